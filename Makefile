@@ -12,13 +12,24 @@
 #   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
 #   make fuzz       fuzz with malformed input: make fuzz SECONDS=600;
 #                   ENGINE=atheris is coverage-guided and needs: pip install '.[fuzz]'
-#   make bench      run the benchmarks
+#   make bench      compare application workloads with Redis and etcd (see docs/performance.md)
 #   make clean      remove build output and caches (keeps ./data)
 
 PYTHON ?= $(shell .ci/python)
 BIN := .venv/bin
 SOURCES := respkv tests
 LOCK := tests/requirements.txt
+
+# A test with real nodes waits about half of the time, so three workers keep two cores busy. Each file runs on one
+# worker, in the order of the arguments: list the directories with slow files first.
+WORKERS ?= 3
+PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+
+# The simulation uses no real time, so it runs in the background on otherwise idle CPU time, without timeouts.
+SIMULATE := nice -n 19 $(BIN)/pytest -q -p no:timeout -o addopts=-ra -W ignore::pytest.PytestWarning tests/sim
+
+# The tests start thousands of Python processes, which should not each compile what they import.
+unexport PYTHONDONTWRITEBYTECODE
 
 # Together these tests exercise every runtime dependency; test_replace_file starts real nodes.
 LOWEST := unit/shard/test_messages integration/test_cli unit/cluster/test_codec \
@@ -27,7 +38,7 @@ LOWEST := unit/shard/test_messages integration/test_cli unit/cluster/test_codec 
 	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension
 
 # These compatibility tests run a second time, against Redis 8.
-NEWER := command_docs later_versions import_export
+NEWER := command_docs redis_8 import_export
 
 SEED ?= 0
 SECONDS ?= 60
@@ -40,7 +51,7 @@ run: .venv/.stamp
 	$(BIN)/respkv cluster ./data
 
 test: lint
-	$(BIN)/pytest -q -n 2 tests/unit tests/contract tests/integration
+	$(BIN)/pytest $(PARALLEL) tests/integration tests/contract tests/unit
 
 test-all: test
 	@.ci/redis
@@ -48,9 +59,13 @@ test-all: test
 	@.ci/browser
 	@.ci/go
 	@.ci/haproxy
-	$(BIN)/pytest -q -n 2 tests/property tests/fuzz tests/sim tests/released
-	$(BIN)/pytest -q tests/compat tests/crash
-	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" $(BIN)/pytest -q $(NEWER:%=tests/compat/test_%.py)
+	@.ci/deploy $(PYTHON)
+	mkdir -p build; $(SIMULATE) >build/sim.log 2>&1 & trap "kill $$!" INT TERM; \
+	$(BIN)/pytest $(PARALLEL) tests/crash tests/released tests/fuzz tests/property tests/models tests/compat; \
+	status=$$?; wait $$! || status=1; cat build/sim.log; exit $$status
+	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" \
+		$(BIN)/pytest -q -n $(WORKERS) $(NEWER:%=tests/compat/test_%.py) \
+		tests/compat/test_multi_key_commands.py::test_redis_8_commands
 
 lint: .venv/.stamp-dev
 	$(BIN)/ruff check $(SOURCES)
@@ -64,7 +79,7 @@ libraries: .venv/.stamp-dev
 	$(BIN)/pytest -q -s tests/libraries
 
 lowest: .venv-lowest/.stamp
-	.venv-lowest/bin/pytest -q -n 2 $(LOWEST:%=tests/%.py)
+	.venv-lowest/bin/pytest -q -n $(WORKERS) $(LOWEST:%=tests/%.py)
 
 # The lock file covers every platform and every supported Python version. uv is needed only to write it.
 lock:
@@ -78,6 +93,7 @@ sim: .venv/.stamp-dev
 
 bench: .venv/.stamp-dev
 	@.ci/redis
+	@.ci/bench $(PYTHON)
 	$(BIN)/python -m tests.bench
 
 crash: .venv/.stamp-dev
@@ -87,7 +103,7 @@ fuzz: .venv/.stamp-dev
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED) --engine $(ENGINE)
 
 clean:
-	rm -rf .venv .venv-lowest .redis-8 .valkey .venv-libraries build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
+	rm -rf .venv .venv-lowest .redis-8 .valkey .deploy-tools .venv-libraries build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
 	find respkv tests \( -name __pycache__ -o -name node_modules \) -type d -prune -exec rm -rf {} +
 
 .venv/.stamp: pyproject.toml

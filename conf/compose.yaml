@@ -28,7 +28,7 @@ x-environment: &environment
   RESPKV_CLUSTER_ID: compose
   RESPKV_CLUSTER_SECRET: ${RESPKV_CLUSTER_SECRET:-${RESPKV_SECRET:?set RESPKV_CLUSTER_SECRET as shown above}}
   RESPKV_REQUIREPASS: ${RESPKV_REQUIREPASS:-}
-  RESPKV_CLUSTER_SHARDS: "3"  # spreads the load; with one shard, transactions can use any keys
+  RESPKV_CLUSTER_SHARDS: "3"  # spreads the load, but commands that span shards are slower
   RESPKV_CLUSTER_REPLICAS: "3"
   RESPKV_CLUSTER_NODES: n1=n1:6379,n2=n2:6379,n3=n3:6379
   RESPKV_METRICS_PORT: "9121"
@@ -54,7 +54,9 @@ services:
     image: prom/prometheus:v3.5.0
     networks: [respkv]
     ports: ["127.0.0.1:9090:9090"]
-    volumes: ["./prometheus.yml:/etc/prometheus/prometheus.yml:ro"]
+    volumes:
+      - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ./alerts.yml:/etc/prometheus/alerts.yml:ro
 
   grafana:
     image: grafana/grafana:12.1.0

@@ -60,6 +60,7 @@ class Server:
     Args:
         directory: the data directory. By default a temporary one is used, and removed when the server stops.
         port: the client port; 0 picks a free one.
+        sentinel_port: the port for Redis Sentinel clients; True picks a free one. By default there is none.
         options: any option of docs/configuration.md, such as `maxmemory="100mb"` or `appendfsync="no"`. A multi-word or
             multi-line value may be a list, and None leaves an option unset. `dir` is an alias of `directory`.
 
@@ -67,11 +68,20 @@ class Server:
         ServerError: the server failed to start.
     """
 
-    def __init__(self, directory: str | os.PathLike[str] | None = None, *, port: int = 0, **options: Any) -> None:
+    def __init__(
+        self,
+        directory: str | os.PathLike[str] | None = None,
+        *,
+        port: int = 0,
+        sentinel_port: int | None = None,
+        **options: Any,
+    ) -> None:
         directory = options.pop("dir", directory)
         self._is_temporary = directory is None
         self.directory = Path(tempfile.mkdtemp(prefix="respkv-") if directory is None else directory)
         self.port = port
+        self._picks_sentinel_port = sentinel_port is True
+        self.sentinel_port = 0 if self._picks_sentinel_port else sentinel_port or 0
         self._options = {name.replace("_", "-"): _text(value) for name, value in options.items() if value is not None}
         self._picks_port = port == 0
         self._process: subprocess.Popen[bytes] | None = None
@@ -129,20 +139,23 @@ class Server:
 
     def _start(self) -> None:
         for tries_left in reversed(range(_TRIES)):
-            ports = _free_ports(self.port)
+            *ports, spare = _free_ports(self.port)
+            sentinel_port = self.sentinel_port or (spare if self._picks_sentinel_port else 0)
             try:
-                self._launch(ports)
+                self._launch([*ports, sentinel_port])
             except ServerError as error:
-                if not (tries_left and self._picks_port and "Address already in use" in str(error)):
+                picks = self._picks_port or self._picks_sentinel_port
+                if not (tries_left and picks and "Address already in use" in str(error)):
                     raise
-                self.port = 0
+                self.port = 0 if self._picks_port else self.port
+                self.sentinel_port = 0 if self._picks_sentinel_port else self.sentinel_port
             else:
-                self.port = ports[0]
+                self.port, self.sentinel_port = ports[0], self._config.sentinel_port
                 return
 
     def _launch(self, ports: list[int]) -> None:
         self._end_process()
-        names = ("port", "cluster-port", "peer-port")
+        names = ("port", "cluster-port", "peer-port", "sentinel-port")
         given = {"dir": str(self.directory), **dict(zip(names, map(str, ports), strict=True)), **self._options}
         self._config = load(environ={}, flags=given)
         self.directory = self._config.dir.absolute()  # `~` is expanded, and a later chdir has no effect
@@ -196,14 +209,14 @@ class Server:
 
 
 def _text(value: object) -> str:
-    """Formats an option's value for its flag."""
+    """Formats an option's value as text: `yes` or `no` for a boolean, and one item per line for a list."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     return "\n".join(map(str, value)) if isinstance(value, (list, tuple)) else str(value)
 
 
 def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, str]]:
-    """Returns the node's flags and environment for options by flag name. Secret ones go into the environment."""
+    """Converts options, keyed by flag name, to the node's flags and environment. Secrets go into the environment."""
     variables = {option.flag[2:]: option.variable for option in options().values() if option.secret}
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RESPKV_")}
     flags = [f"--{name}={value}" for name, value in given.items() if name not in variables]
@@ -211,7 +224,10 @@ def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, 
 
 
 def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.socket) -> bool:
-    """Waits for the node's report on `channel`; returns False if it exits instead. Raises ServerError on a timeout."""
+    """Waits until the node reports on `channel` that it is listening; returns False if it exits instead.
+
+    Raises ServerError on a timeout.
+    """
     deadline = time.monotonic() + START_TIMEOUT_S
     channel.settimeout(_POLL_S)  # a fork of the program may hold the other end open after the node has exited
     while process.poll() is None:
@@ -224,11 +240,12 @@ def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.sock
     return False
 
 
-def _free_ports(wanted: int) -> list[int]:
-    """Returns three ports: `wanted`, or a free port if that is 0, and two more free ports."""
+def _free_ports(requested_port: int) -> list[int]:
+    """Returns values for `port`, `cluster-port`, `peer-port` and `sentinel-port`. The first is `requested_port` unless
+    that is 0; all others are ports that are free now."""
     with ExitStack() as sockets:
-        found = [wanted] if wanted else []
-        while len(found) < 3:
+        found = [requested_port] if requested_port else []
+        while len(found) < 4:
             free = sockets.enter_context(socket.create_server((HOST, 0)))
             found.append(free.getsockname()[1])
     return found

@@ -197,6 +197,10 @@ def no_permission_channel() -> RespError:
     return RespError("NOPERM this user has no permissions to access one of the channels used as arguments")
 
 
+def no_permission_database() -> RespError:
+    return RespError("NOPERM No permissions to access database")
+
+
 def permission_revoked(reason: str) -> RespError:
     """EXEC's reply for a command that the user was allowed to run when it was queued, but is not allowed to now."""
     return RespError(
@@ -210,7 +214,7 @@ def acl_modifier(rule: bytes, reason: str) -> RespError:
 
 
 def users_unknown() -> RespError:
-    """The error of a node without stored users, which cannot authenticate clients until it has the cluster's users."""
+    """The error for a login on a node that has not yet received the cluster's ACL users and has none stored."""
     return RespError("LOADING this node has not loaded the cluster's users yet; the command was not applied")
 
 
@@ -312,6 +316,14 @@ def transaction_too_large(commands_max: int, bytes_max: int) -> RespError:
     return RespError(f"ERR a transaction may hold at most {commands_max} commands and {bytes_max >> 20} MiB")
 
 
+def copy_too_large(bytes_max: int) -> RespError:
+    """The error for a command, such as RENAME or SUNIONSTORE, that would copy too much data between shards."""
+    return RespError(
+        f"ERR a command may copy at most {bytes_max >> 20} MiB between shards; nothing was applied. "
+        "Give its keys a common hash tag"
+    )
+
+
 def too_many_watched(keys_max: int) -> RespError:
     return RespError(f"ERR a connection may watch at most {keys_max} keys")
 
@@ -335,8 +347,18 @@ def moved(slot: int, host: str, port: int) -> RespError:
 
 
 def cluster_down(reason: str = "no leader for the shard of this key") -> RespError:
-    """The error for a command that was never proposed and is therefore safe to retry."""
+    """The error for a command that was never proposed to the Raft log and is therefore safe to retry."""
     return RespError(f"CLUSTERDOWN {reason}; the command was not applied")
+
+
+def held_too_long(seconds: float) -> RespError:
+    """The error for a cross-shard transaction that was aborted because other writes had to wait too long for it."""
+    return cluster_down(f"the transaction held several shards for {seconds:.0f} s (split it, or use a hash tag)")
+
+
+def try_again(reason: str) -> RespError:
+    """The error for a request that was refused because of a temporary condition."""
+    return RespError(f"TRYAGAIN {reason}; try again")
 
 
 def timeout(reason: str = "no outcome in time") -> RespError:
@@ -367,7 +389,10 @@ def is_admission_error(error: RespError) -> bool:
 
 
 def batch_too_large(bytes_max: int) -> RespError:
-    """The error for a batch that has outgrown one log entry. The command may succeed if it is retried alone."""
+    """The error for a command whose batch, the commands that are replicated together, exceeds one Raft log entry.
+
+    The command may succeed if it is retried alone.
+    """
     return RespError(
         f"ERR commands that are applied together may write at most about {bytes_max >> 20} MiB; "
         "the command was not applied"
@@ -385,10 +410,26 @@ def reply_too_large(bytes_max: int) -> RespError:
 
 
 def reply_backlog_full(bytes_max: int) -> RespError:
-    """The error used when too many large replies are queued for one client, or for one forwarding node."""
+    """The error for a reply that is refused because too many reply bytes are undelivered.
+
+    The limit applies to one client, to one peer that forwards its clients' commands, or to all clients of the node.
+    """
     return RespError(
-        f"ERR pending replies exceed maximum allowed size ({bytes_max >> 20} MiB), pipeline fewer commands with large "
-        "replies; the command was not applied"
+        f"ERR pending replies exceed maximum allowed size for this client ({bytes_max >> 20} MiB) or for this node, "
+        "pipeline fewer commands with large replies or retry later; the command was not applied"
+    )
+
+
+def value_above_data_limit() -> RespError:
+    """The error for a write with an argument that would exceed `max-data-bytes` even if all keys were evicted."""
+    return RespError("OOM command not allowed when a value > 'max-data-bytes', use a smaller value or raise the limit")
+
+
+def data_limit() -> RespError:
+    """The error for a write that is rejected because stored keys and values have reached `max-data-bytes`."""
+    return RespError(
+        "OOM command not allowed when stored data > 'max-data-bytes', "
+        "delete keys, raise the limit or change maxmemory-policy"
     )
 
 
@@ -401,7 +442,7 @@ def script_lost() -> RespError:
     return cluster_down("the leader was lost while it was handling this script")
 
 
-def damaged(where: str) -> RespError:
+def corrupt_value(where: str) -> RespError:
     """The error for reading a corrupt value that no other replica can supply."""
     return RespError(f"ERR the value is corrupt on disk and there is no other replica: {where}")
 

@@ -19,6 +19,7 @@ from typing import Final
 from respkv.admin.client import Address, connect
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
+from respkv.config.redis_flags import redis_flags
 from respkv.net import tls
 from respkv.system import platform
 
@@ -29,12 +30,16 @@ _RESPONSE_BYTES_MAX: Final = 4096
 def configuration(command: Sequence[str]) -> Config:
     """Returns the configuration of a node started by `command`: `... server --port 7000`. Raises ConfigError."""
     given = command[command.index("server") + 1 :]
+    flags = redis_flags(given) or _flag_pairs(given)
+    file = flags.pop("config", None) or os.environ.get(CONFIG_VARIABLE)
+    return load(Path(file) if file else None, flags=flags)
+
+
+def _flag_pairs(given: Sequence[str]) -> dict[str, str]:
     words = [part for word in given for part in word.split("=", 1 if word.startswith("--") else 0)]
     if len(words) % 2 or not all(name.startswith("--") for name in words[::2]):
         raise ConfigError("respkv.health", "takes the flags of `respkv server`, such as --port 6379 or --config FILE")
-    flags = {name.removeprefix("--"): value for name, value in zip(words[::2], words[1::2], strict=True)}
-    file = flags.pop("config", None) or os.environ.get(CONFIG_VARIABLE)
-    return load(Path(file) if file else None, flags=flags)
+    return {name.removeprefix("--"): value for name, value in zip(words[::2], words[1::2], strict=True)}
 
 
 def problem(config: Config, host: str) -> str | None:

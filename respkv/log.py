@@ -45,8 +45,9 @@ class _File(WatchedFileHandler):
 def setup(level: str = "info", format: str = "console", file: Path | None = None) -> None:
     """Sends events of at least `level` (debug, info, warning, error) to `file`, or to standard error.
 
-    `format` is `console` or `json`. The file is reopened after it is renamed by log rotation. This function may be
-    called again. Raises OSError if the file cannot be opened.
+    `format` is `console` or `json`. The file is reopened after it is renamed by log rotation. A critical event, which
+    explains why a node exits, also goes to standard error. This function may be called again. Raises OSError if the
+    file cannot be opened.
     """
     handler: logging.Handler = _File(file, encoding="utf-8") if file else logging.StreamHandler(sys.stderr)
     shared: list[structlog.typing.Processor] = [
@@ -66,6 +67,11 @@ def setup(level: str = "info", format: str = "console", file: Path | None = None
         root.removeHandler(old)
         old.close()
     root.addHandler(handler)
+    if file:
+        fatal = logging.StreamHandler(sys.stderr)
+        fatal.setLevel(logging.CRITICAL)
+        fatal.setFormatter(handler.formatter)
+        root.addHandler(fatal)
     set_level(level)
     structlog.configure(
         processors=[structlog.stdlib.filter_by_level, *shared, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],

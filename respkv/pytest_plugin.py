@@ -3,24 +3,30 @@
     def test_counts(respkv_client):
         assert respkv_client.incr("visits") == 1
 
+    async def test_counts_asynchronously(respkv_async_client):  # with pytest-asyncio or AnyIO
+        assert await respkv_async_client.incr("visits") == 1
+
 Each pytest-xdist worker has its own server. The client is a `redis.Redis` and requires redis-py. A `conftest.py` may
 override `respkv_options`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, suppress
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
 if TYPE_CHECKING:
     import redis
+    import redis.asyncio
 
     from respkv import Server
 
 CLEANUP_TIMEOUT_S: Final = 30.0
+_ASYNCIO_FIXTURES: Final = "respkv-asyncio"
 
 
 @pytest.fixture(scope="session")
@@ -40,7 +46,7 @@ def respkv_server(respkv_options: dict[str, Any]) -> Iterator[Server]:
 
 @pytest.fixture
 def respkv_client(respkv_server: Server) -> Iterator[redis.Redis]:
-    """A client of the server. Before each test all databases are empty, and no earlier command runs or blocks.
+    """A client of the server. Each test starts with empty databases, no running script and no blocked client.
 
     Settings and users stay as they are, unless they prevent the cleanup. In that case the server is restarted.
     """
@@ -48,14 +54,60 @@ def respkv_client(respkv_server: Server) -> Iterator[redis.Redis]:
 
     try:
         with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
-            _tidy_up(client)
+            _reset_server(client)
     except RedisError:
         respkv_server.stop()
         respkv_server.start()
         with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
-            _tidy_up(client)
+            _reset_server(client)
     with respkv_server.client() as client:
         yield client
+
+
+@pytest.fixture
+def respkv_async_client(request: pytest.FixtureRequest, respkv_server: Server, respkv_client: redis.Redis) -> Any:
+    """A `redis.asyncio.Redis` for a test that runs under pytest-asyncio or AnyIO, reset like `respkv_client`.
+
+    The client must be closed on the test's event loop, so it comes from a fixture of the plugin that runs the test.
+    """
+    has_asyncio_plugin = request.config.pluginmanager.has_plugin(_ASYNCIO_FIXTURES)
+    if "anyio_backend" in request.fixturenames:
+        # In its auto mode, pytest-asyncio marks and runs every async test, even one that has the `anyio` marker.
+        is_shared = has_asyncio_plugin and request.node.get_closest_marker("asyncio") is not None
+        return request.getfixturevalue("_respkv_asyncio_client_beside_anyio" if is_shared else "_respkv_anyio_client")
+    if not has_asyncio_plugin:
+        pytest.fail("respkv_async_client needs pytest-asyncio, or AnyIO and the `anyio` marker", pytrace=False)
+    return request.getfixturevalue("_respkv_asyncio_client")
+
+
+@pytest.fixture
+async def _respkv_anyio_client(respkv_server: Server) -> AsyncIterator[redis.asyncio.Redis]:
+    async with aclosing(respkv_server.async_client()) as client:
+        yield client
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Registers the fixture for pytest-asyncio if that plugin is active. Its strict mode needs its own decorator."""
+    if not any(map(config.pluginmanager.has_plugin, ("asyncio", "pytest_asyncio.plugin"))):
+        return
+
+    class AsyncioFixtures:
+        @import_module("pytest_asyncio").fixture  # type: ignore[untyped-decorator]
+        async def _respkv_asyncio_client(self, respkv_server: Server) -> AsyncIterator[redis.asyncio.Redis]:
+            async with aclosing(respkv_server.async_client()) as client:
+                yield client
+
+        @import_module("pytest_asyncio").fixture  # type: ignore[untyped-decorator]
+        def _respkv_asyncio_client_beside_anyio(self, respkv_server: Server) -> Iterator[redis.asyncio.Redis]:
+            """The asyncio client for a test that pytest-asyncio runs although it also uses AnyIO. The fixture is
+            synchronous, because AnyIO might run an asynchronous one on another event loop."""
+            import asyncio
+
+            loop, client = asyncio.get_event_loop(), respkv_server.async_client()
+            yield client
+            loop.run_until_complete(client.aclose())
+
+    config.pluginmanager.register(AsyncioFixtures(), _ASYNCIO_FIXTURES)
 
 
 @pytest.fixture(autouse=True)
@@ -69,8 +121,8 @@ def _respkv_running(request: pytest.FixtureRequest) -> None:
             server.start()
 
 
-def _tidy_up(client: redis.Redis) -> None:
-    """Ends running scripts, functions and pauses, unblocks clients, and deletes all functions and keys."""
+def _reset_server(client: redis.Redis) -> None:
+    """Kills a running script or function, ends CLIENT PAUSE, unblocks clients, and deletes all functions and keys."""
     from redis import ResponseError
 
     for end in (client.script_kill, client.function_kill, client.client_unpause):

@@ -38,7 +38,7 @@ class RespError(Exception):
     """
 
     is_counted = False
-    """Whether the error statistics already include this error, because a script received it from a command."""
+    """Whether the error statistics already include this error, from when a script's command failed with it."""
     is_oversize = False
     """Whether this error replaces a reply that exceeds the size limit. The command's writes must be rolled back."""
 
@@ -66,8 +66,8 @@ class LargeBulk:
 class OrderedSet:
     """A RESP3 set (`~`) that keeps its order and may hold unhashable items. RESP2 clients get an array.
 
-    The caller must ensure that the items are unique. Data commands return this type instead of a Python set, which
-    would reach other nodes as a list.
+    The caller must ensure that the items are unique. Commands that execute on a shard return this type instead of a
+    Python set, which MessagePack would turn into a list when the reply is sent to another node.
     """
 
     __slots__ = ("items",)

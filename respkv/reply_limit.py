@@ -8,11 +8,12 @@ little memory until then.
 - `respkv.shard.state.reply_budget` measures each finished reply on the shard, and rolls back a write whose reply is
 refused.
 - `overflows` applies the same limit to all replies that a node holds for one client.
+- `respkv.server.clients.reply_memory` limits the replies of all clients together.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
 from typing import Any, Final, TypeVar
 
@@ -24,14 +25,20 @@ REPLY_BYTES_MAX = 513 << 20
 ELEMENT_BYTES: Final = 32
 """Approximately the memory that a decoded element takes in addition to its bytes."""
 LARGE_REPLY_BYTES = 64 << 10
-"""Smaller replies are always admitted: the number of commands that a client may have in flight bounds them."""
+"""Replies up to this size are not checked against their client's undelivered replies, because the limit on its commands
+in flight bounds their total.
+"""
 BACKLOG_BYTES = 16 << 20
-"""A client with no more than this in undelivered replies can get a reply of any permitted size."""
+"""A client whose undelivered replies total at most this many bytes can get a reply of any permitted size."""
+ALLOWANCE_BYTES: Final = 1 << 20
+"""The bytes of undelivered replies that a client may have even if the node's limit for all clients is reached."""
 
 T = TypeVar("T")
 
 SCALARS: Final = frozenset((int, float, bool, type(None), Simple))
-"""Types of replies that need not be measured."""
+"""Reply types of negligible size, which count only as `ELEMENT_BYTES` in an array or map."""
+_MANY_ELEMENTS: Final = 8  # from this length on, an array of strings is measured faster without a Python loop
+_ONLY_STRINGS: Final = {bytes}
 _ELEMENTS: Final[dict[type, Callable[[Any], Collection[Any]]]] = {
     tuple: tuple,
     set: list,
@@ -62,10 +69,15 @@ def size_of(reply: Any) -> int:
         size += ELEMENT_BYTES * len(elements)
         if size > REPLY_BYTES_MAX:
             break
+        if len(elements) >= _MANY_ELEMENTS and set(map(type, elements)) == _ONLY_STRINGS:
+            size += sum(map(len, elements))
+            continue
         for element in elements:
             kind = type(element)
             if kind is bytes:
                 size += len(element)
+            elif kind in SCALARS:
+                continue
             elif kind is list:
                 arrays.append(element)
             elif kind in _ELEMENTS:
@@ -81,7 +93,7 @@ def too_large() -> RespError:
 
 
 def backlog_full() -> RespError:
-    """The error for a reply that `overflows`."""
+    """The error for a reply that is refused because its client, or the whole node, has too many undelivered bytes."""
     return errors.reply_backlog_full(REPLY_BYTES_MAX)
 
 
@@ -92,14 +104,15 @@ def check_size(size: int) -> None:
 
 
 def check_readable(strings: Collection[bytes]) -> None:
-    """Raises RespError if `strings`, which are stored and read as a unit, could never be returned in a reply."""
+    """Raises RespError if `strings`, the fields and values of one stream entry, could never fit into a reply."""
     bytes_max = REPLY_BYTES_MAX - REPLY_BYTES_MAX // 1024  # the rest is for the key and the enclosing arrays
     if sum(map(len, strings)) + ELEMENT_BYTES * len(strings) > bytes_max:
         raise errors.generic(f"entry exceeds maximum allowed size ({bytes_max >> 20} MiB), split it into several")
 
 
 def is_large(size: int) -> bool:
-    """Whether a reply of `size` bytes has to be checked against its client's undelivered replies."""
+    """Whether a reply of `size` bytes is large enough to be refused if its client has too many undelivered replies
+    (`overflows`)."""
     return size > LARGE_REPLY_BYTES
 
 
@@ -109,7 +122,7 @@ def overflows(undelivered_bytes: int, size: int) -> bool:
 
 
 class Meter:
-    """Counts the parts of one reply while it is built. Every method raises RespError when the limit is exceeded."""
+    """Adds up the size of one reply while it is built. Every method raises RespError above `REPLY_BYTES_MAX`."""
 
     __slots__ = ("_size",)
 
@@ -117,19 +130,31 @@ class Meter:
         self._size = 0
 
     def add(self, part: T) -> T:
-        """Counts a part of any type, and returns it."""
-        self._size += size_of(part)
-        check_size(self._size)
+        """Adds the size of `part`, a reply value of any type, and returns `part`."""
+        self._size += len(part) if isinstance(part, bytes) else size_of(part)
+        if self._size > REPLY_BYTES_MAX:
+            raise too_large()
         return part
 
     def add_strings(self, strings: Collection[bytes], other_bytes: int = 0) -> None:
-        """Counts strings that are already in memory, and `other_bytes` that belong to them."""
+        """Adds strings that are already in memory to the reply's size.
+
+        `other_bytes` is the size of further reply elements that accompany them, such as a stream entry's ID and arrays.
+        """
         self._size += sum(map(len, strings)) + ELEMENT_BYTES * len(strings) + other_bytes
         if self._size > REPLY_BYTES_MAX:
             raise too_large()
 
+    def each(self, strings: Iterable[bytes]) -> Iterator[bytes]:
+        """Yields the lazily loaded `strings`, adding each one's size to the reply's before the next is loaded."""
+        for string in strings:
+            self._size += ELEMENT_BYTES + len(string)
+            if self._size > REPLY_BYTES_MAX:
+                raise too_large()
+            yield string
+
     def collect(self, values: Iterable[bytes | None]) -> list[bytes | None]:
-        """Returns a list of `values`, counting each before the next one is loaded."""
+        """Returns the lazily loaded `values` as a list, adding each one's size before the next is loaded."""
         found, size = [], self._size
         for value in values:
             size += ELEMENT_BYTES if value is None else ELEMENT_BYTES + len(value)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
+from functools import partialmethod
 
 import pytest
+import redis
 from hypothesis import HealthCheck, settings
 
-from respkv.raft import journal
+from respkv.raft import journal_files
 
 settings.register_profile("default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("thorough", deadline=None, max_examples=2000, suppress_health_check=[HealthCheck.too_slow])
@@ -27,7 +28,7 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _pages_as_short_as_journals() -> None:
     """Shrinks the journal's page size so that stale data in small, reused segments survives the next write."""
-    journal.PAGESIZE = 64
+    journal_files.PAGESIZE = 64
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -42,9 +43,8 @@ def _default_signals_in_children() -> None:
             signal.signal(number, lambda *_: None)
 
 
-@pytest.fixture
-def unused_port() -> int:
-    """Returns a local TCP port that is currently free."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+@pytest.fixture(scope="session", autouse=True)
+def _long_client_timeouts() -> None:
+    """Raises redis-py's default timeout of 5 s, after which it would send a slow command a second time."""
+    for kind in (redis.Redis, redis.connection.AbstractConnection):
+        kind.__init__ = partialmethod(kind.__init__, socket_timeout=120)

@@ -23,7 +23,8 @@ class Catalog:
         subcommands: the mask of the subcommands of each container command.
         members: the mask of the commands in each category.
         reach: the mask that a rule on each category changes: its members and their subcommands.
-        baseline: the mask of the Redis 7.0 commands. Only these determine the categories that describe a user.
+        baseline: the mask of the Redis 7.0 commands. Only these count when ACL LIST summarizes a user's commands as
+            categories.
         future: the bit for commands of later versions.
         every: the mask of all commands, including `future`.
     """
@@ -46,7 +47,7 @@ class Catalog:
                 self.reach[category] |= self.mask(name)
 
     def mask(self, name: str) -> int:
-        """Returns the mask of the command `name` and its subcommands."""
+        """Returns the bit mask of the command `name` and its subcommands."""
         return 1 << self.bits[name] | self.subcommands.get(name, 0)
 
     def is_container(self, name: str) -> bool:

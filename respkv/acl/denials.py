@@ -1,4 +1,7 @@
-"""The ACL log: denied commands, keys, channels and logins. Similar denials within a minute share one entry."""
+"""The ACL log: denied commands and logins.
+
+Denials with the same reason, context, object and user share one entry if they are at most a minute apart.
+"""
 
 from __future__ import annotations
 
@@ -8,21 +11,21 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from respkv.acl.selector import CHANNEL, COMMAND, KEY
+from respkv.acl.selector import CHANNEL, COMMAND, DATABASE, KEY
 from respkv.reply import Reply
 
 GROUPING_WINDOW_S: Final = 60.0
 _ENTRIES_SEARCHED: Final = 10
 AUTH: Final = 3
-REASONS: Final = {COMMAND: b"command", KEY: b"key", AUTH: b"auth", CHANNEL: b"channel"}
+REASONS: Final = {COMMAND: b"command", KEY: b"key", AUTH: b"auth", CHANNEL: b"channel", DATABASE: b"database"}
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
     """One entry of the ACL log.
 
-    `object` is the command, key or channel, `context` is for example `toplevel` or `multi`, and `at` is the time of the
-    last denial, in seconds on the caller's clock.
+    `object` is the command, key, channel or database, `context` is for example `toplevel` or `multi`, and `at` is the
+    Unix time of the last denial, in seconds.
     """
 
     reason: int

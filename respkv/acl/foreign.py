@@ -1,7 +1,8 @@
-"""Redis 7.0 commands with their ACL categories, for those that the command table lacks.
+"""The ACL categories of Redis 7.0 commands, as a fallback for commands that respkv does not implement.
 
 Rules written for Redis may name these commands, and a category must have the same meaning whether or not respkv
-implements them. Entries that are also in the command table are ignored. Each group lists categories, then commands.
+implements them. Entries for implemented commands are ignored. Each line has the form `categories: commands`, and an
+indented line continues the previous one.
 """
 
 from typing import Final

@@ -1,7 +1,11 @@
-"""An ACL selector: a set of rules for commands, keys and channels. One selector must permit a command entirely.
+"""An ACL selector: a set of rules for commands, keys, channels and databases.
+
+A user may run a command only if a single selector permits the command and all its keys, channels and databases.
 
 The rules, their order and their errors follow Redis 7.0 (`ACLSetSelector`). `describe` produces the same text as Redis
-(`ACLDescribeSelectorCommandRules`): it lists categories first, as long as they match more commands than they mismatch.
+(`ACLDescribeSelectorCommandRules`): it lists category rules first, as long as each gives more commands the correct
+permission than the wrong one, and then adds rules for the individual commands that still differ. A *mask* is a set of
+commands, with one bit for each.
 """
 
 from __future__ import annotations
@@ -11,16 +15,19 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from respkv.acl.catalog import catalog
+from respkv.acl.databases import databases_of, parse_list
+from respkv.acl.newer import is_unimplemented
 from respkv.commands.access import Access, channels_of, keys_and_access
+from respkv.commands.core.args import INT32_MAX
 from respkv.commands.core.glob import Matcher, matcher, matches
 from respkv.commands.core.table import CATEGORIES, Spec
-from respkv.resp.inline import UnbalancedQuotesError, split_words
+from respkv.quoting import UnbalancedQuotesError, split_words
 
 READ, WRITE = 1, 2
 _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
-_READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|read"))
+_READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|claim", "backup|cut", "backup|read"))
 """Commands that return the values of all keys without naming any. They require `~*` or `%R~*`."""
 
 UNKNOWN: Final = "Unknown command or category name in ACL"
@@ -33,6 +40,7 @@ CHANNELS_AFTER_ALL: Final = (
     "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any effect. "
     "Try 'resetchannels' to start with an empty list of channels"
 )
+DATABASE_OUT_OF_RANGE: Final = "The provided database ID is out of range"
 SUBCOMMAND_ARGUMENT: Final = "Allowing first-arg of a subcommand is not supported"
 
 
@@ -54,16 +62,18 @@ class RuleError(ValueError):
 
 
 class Denial(NamedTuple):
-    """The reason why a command is denied. If several selectors deny it, the largest `reason` is reported.
+    """The reason why a command is denied.
 
-    `position` is the index of the denied key or channel in the arguments.
+    `reason` is `DATABASE`, `COMMAND`, `KEY` or `CHANNEL`. If several selectors deny the command, the denial with the
+    numerically highest `reason` is reported, and among those the one with the highest `position`. `position` is the
+    index of the denied key, channel or database in the arguments, or 0 if no argument names it.
     """
 
     reason: int
     position: int
 
 
-COMMAND, KEY, CHANNEL = 1, 2, 4
+DATABASE, COMMAND, KEY, CHANNEL = 0, 1, 2, 4
 
 
 def has_space(text: bytes) -> bool:
@@ -72,20 +82,23 @@ def has_space(text: bytes) -> bool:
 
 
 class Selector:
-    """The commands, keys and channels that one set of rules permits.
+    """The commands, keys, channels and databases that one set of rules permits.
 
     Attributes:
         commands: the mask of permitted commands. If `every_command` is set, it need not be checked.
         first_words: for a command that is otherwise denied, the first arguments with which it is permitted.
         keys: the permissions (`READ | WRITE`) for each key pattern.
         channels: the permitted channel patterns.
+        databases: the permitted databases, or None if all are.
     """
 
     __slots__ = (
         "_allowed",
+        "_description",
         "_matchers",
         "channels",
         "commands",
+        "databases",
         "every_channel",
         "every_command",
         "every_key",
@@ -101,23 +114,25 @@ class Selector:
         self.first_words: dict[str, list[str]] = {}
         self.keys: dict[bytes, int] = {}
         self.channels: list[bytes] = []
+        self.databases: frozenset[int] | None = None
         self._clear_caches()
 
     def _clear_caches(self) -> None:
-        """Clears the caches that are derived lazily from the rules."""
+        """Clears the cached command permissions, rule text and key matchers, which are rebuilt on demand."""
         self._allowed: dict[Spec, bool] = {}
+        self._description: bytes | None = None
         self._matchers: list[tuple[int, Matcher]] | None = None
 
     def copy(self) -> Selector:
         other = Selector(self.every_channel)
         other.commands, other.every_command, other.every_key = self.commands, self.every_command, self.every_key
         other.first_words = {name: list(words) for name, words in self.first_words.items()}
-        other.keys, other.channels = dict(self.keys), list(self.channels)
+        other.keys, other.channels, other.databases = dict(self.keys), list(self.channels), self.databases
         return other
 
     @classmethod
     def parse(cls, text: bytes, every_channel: bool) -> Selector:
-        """Parses the space-separated rules between a selector's parentheses. Raises RuleError."""
+        """Parses the space-separated rules between a selector's parentheses. Raises RuleError if one is invalid."""
         selector = cls(every_channel)
         try:
             rules = split_words(text)
@@ -130,7 +145,7 @@ class Selector:
     # -- rules
 
     def apply(self, rule: bytes) -> None:
-        """Applies one rule. Raises RuleError, in which case the selector is unchanged."""
+        """Applies one rule. Raises RuleError if it is invalid, and then leaves the selector unchanged."""
         word = rule.lower()
         self._clear_caches()
         if word in _KEYWORDS:
@@ -139,6 +154,10 @@ class Selector:
             self._add_keys(rule)
         elif rule[:1] == b"&":
             self._add_channels(rule[1:])
+        elif word.startswith(b"db="):
+            self._set_databases(word[3:])
+        elif word[:1] in (b"+", b"-") and is_unimplemented(word[1:].decode(errors="replace")):
+            pass  # an unimplemented command cannot be called
         elif word[:2] in (b"+@", b"-@"):
             self._change_category(word[2:].decode(errors="replace"), word[:1] == b"+")
         elif word[:1] == b"-":
@@ -173,6 +192,20 @@ class Selector:
         self.commands = 0
         self.every_command = False
         self.first_words.clear()
+
+    def all_databases(self) -> None:
+        self.databases = None
+
+    def reset_databases(self) -> None:
+        self.databases = frozenset()
+
+    def _set_databases(self, text: bytes) -> None:
+        numbers = parse_list(text)
+        if numbers is None:
+            raise RuleError(SYNTAX)
+        if min(numbers) < 0 or max(numbers) > INT32_MAX:
+            raise RuleError(DATABASE_OUT_OF_RANGE)
+        self.databases = numbers
 
     def _add_keys(self, rule: bytes) -> None:
         if self.every_key:
@@ -247,11 +280,18 @@ class Selector:
 
     def describe(self) -> bytes:
         """Returns the rules that turn an empty selector into this one."""
+        if self._description is None:
+            self._description = self._describe()
+        return self._description
+
+    def _describe(self) -> bytes:
         parts = [self.describe_keys()] if self.every_key or self.keys else []
         if self.every_channel:
             parts.append(b"&*")
         else:
             parts += [b"resetchannels", *(b"&" + channel for channel in self.channels)]
+        if self.databases is not None:  # `alldbs` is the default, and Redis does not know the rule
+            parts.append(self.describe_databases())
         return b" ".join([*parts, self.describe_commands()])
 
     def describe_keys(self) -> bytes:
@@ -261,6 +301,11 @@ class Selector:
 
     def describe_channels(self) -> bytes:
         return b"&*" if self.every_channel else b" ".join(b"&" + channel for channel in self.channels)
+
+    def describe_databases(self) -> bytes:
+        if self.databases is None:
+            return b"alldbs"
+        return b"db=" + b",".join(b"%d" % each for each in sorted(self.databases)) if self.databases else b"resetdbs"
 
     def describe_commands(self) -> bytes:
         known = catalog()
@@ -281,7 +326,11 @@ class Selector:
 
     @staticmethod
     def _fitting_categories(left: int, add: bool) -> list[str]:
-        """Greedily selects the categories that best cover the mask `left`, each one fitted to what remains of it."""
+        """Greedily selects the categories that best summarize `left`, the mask of permitted commands.
+
+        With `add`, they cover the permitted commands (`+@category`), otherwise the denied ones (`-@category`). Each
+        one is chosen for the commands that the earlier categories have not covered.
+        """
         known, chosen = catalog(), list[str]()
         while True:
             best, fewest, most = "", 1 << 30, 0
@@ -300,8 +349,19 @@ class Selector:
 
     # -- permission checks
 
-    def check(self, spec: Spec, args: Sequence[bytes]) -> Denial | None:
-        """Returns why this selector denies the command, or None if it is allowed. `args` must match `spec`'s arity."""
+    @property
+    def allows_everything(self) -> bool:
+        return self.every_command and self.every_key and self.every_channel and self.databases is None
+
+    def check(self, spec: Spec, args: Sequence[bytes], database: int) -> Denial | None:
+        """Returns why this selector denies the command while `database` is selected, or None if it is allowed.
+
+        `args` must match `spec`'s arity.
+        """
+        if self.databases is not None:
+            for number, position in databases_of(spec, args, database):
+                if number not in self.databases:
+                    return Denial(DATABASE, position)
         if not (self.every_command or "no_auth" in spec.flags or self._allows(spec, args)):
             return Denial(COMMAND, 0)
         if not self.every_key:
@@ -328,7 +388,7 @@ class Selector:
         return args[1].decode("utf-8", "surrogateescape").lower() in map(str.lower, words)
 
     def allows_key(self, key: bytes, access: Access) -> bool:
-        """Whether `key` may be accessed as the key spec flags `access` describe."""
+        """Whether a key pattern matches `key` and grants the permissions that the key spec flags `access` require."""
         if self.every_key:
             return True
         if self._matchers is None:
@@ -344,7 +404,7 @@ class Selector:
         return self.every_key or bool(self.keys.get(b"*", 0) & READ)
 
     def allows_channel(self, channel: bytes, is_pattern: bool) -> bool:
-        """Whether a channel matches an allowed pattern. A subscription pattern must equal an allowed pattern."""
+        """Whether `channel` matches an allowed pattern or, with `is_pattern` (PSUBSCRIBE), is identical to one."""
         if self.every_channel:
             return True
         if is_pattern:
@@ -359,6 +419,8 @@ _KEYWORDS: Final = {
     b"allchannels": Selector.all_channels,
     b"&*": Selector.all_channels,
     b"resetchannels": Selector.reset_channels,
+    b"alldbs": Selector.all_databases,
+    b"resetdbs": Selector.reset_databases,
     b"allcommands": Selector.all_commands,
     b"+@all": Selector.all_commands,
     b"nocommands": Selector.no_commands,

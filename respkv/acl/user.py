@@ -1,7 +1,8 @@
 """An ACL user: its enabled state, passwords and permissions.
 
 A `User` is immutable once it is in use. `changed` returns a new one, so an invalid rule leaves no partial change, and
-connections can be checked against both versions. Rules and error texts follow Redis 7.0 (`ACLSetUser`).
+connections can be checked against both the old and the new permissions. Rules and error texts follow Redis 7.0
+(`ACLSetUser`).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Final
 
-from respkv.acl.selector import COMMAND, SYNTAX, Denial, RuleError, Selector
+from respkv.acl.selector import DATABASE, SYNTAX, Denial, RuleError, Selector
 from respkv.commands.core.table import Spec
 
 DEFAULT: Final = b"default"
@@ -24,7 +25,7 @@ _HASH_CHARACTERS: Final = 64
 
 
 class UnmatchedParenthesis(ValueError):
-    """A selector that `rule` opens is never closed."""
+    """An ACL rule, `rule`, starts a selector with `(`, but no later rule ends it with `)`."""
 
     def __init__(self, rule: bytes) -> None:
         super().__init__(rule)
@@ -45,7 +46,7 @@ class User:
     Attributes:
         passwords: the SHA-256 hash of each password, in hexadecimal.
         open: whether any password is accepted (`nopass`).
-        sanitize: None until a rule sets it. respkv always validates RESTORE payloads.
+        sanitize: the `sanitize-payload` flag, or None if unset. It has no effect: RESTORE always validates payloads.
         selectors: the root selector, followed by those given in parentheses.
     """
 
@@ -92,11 +93,14 @@ class User:
         return other
 
     def refresh(self) -> None:
-        """Recomputes `everything` after the selectors have changed."""
-        self.everything = any(s.every_command and s.every_key and s.every_channel for s in self.selectors)
+        """Recomputes `everything`, the flag for an unrestricted user, after the selectors have changed."""
+        self.everything = any(selector.allows_everything for selector in self.selectors)
 
     def apply(self, rule: bytes, every_channel: bool) -> None:
-        """Applies one rule to a user that is not in use yet. Raises RuleError, in which case nothing has changed."""
+        """Applies one rule to a user that is not in use yet.
+
+        Raises RuleError if the rule is invalid, and then changes nothing.
+        """
         word, first = rule.lower(), rule[:1]
         if not rule:
             return
@@ -137,19 +141,19 @@ class User:
         found = [hmac.compare_digest(given, known) for known in self.passwords]
         return self.open or any(found)
 
-    def check(self, spec: Spec, args: Sequence[bytes]) -> Denial | None:
-        """Returns why this user may not run the command, or None if it is allowed."""
-        worst = Denial(COMMAND, 0)
+    def check(self, spec: Spec, args: Sequence[bytes], database: int) -> Denial | None:
+        """Returns why this user may not run the command while `database` is selected, or None if it is allowed."""
+        worst = Denial(DATABASE, 0)
         for selector in self.selectors:
-            denial = selector.check(spec, args)
+            denial = selector.check(spec, args, database)
             if denial is None:
                 return None
             worst = max(worst, denial)
         return worst
 
-    def reads_every_key(self, spec: Spec, args: Sequence[bytes]) -> bool:
+    def reads_every_key(self, spec: Spec, args: Sequence[bytes], database: int) -> bool:
         """Whether a selector allows this command and also allows reading every key."""
-        return any(each.reads_every_key and each.check(spec, args) is None for each in self.selectors)
+        return any(each.reads_every_key and each.check(spec, args, database) is None for each in self.selectors)
 
     def allows_channel(self, channel: bytes, is_pattern: bool) -> bool:
         return any(selector.allows_channel(channel, is_pattern) for selector in self.selectors)
@@ -168,9 +172,14 @@ class User:
 
     def describe(self) -> bytes:
         """Returns the rules that turn a new user into this one, as ACL LIST shows them."""
+        return b"%b %b" % (self.describe_credentials(), self.describe_permissions())
+
+    def describe_credentials(self) -> bytes:
+        return b" ".join([*self.flags, *(b"#" + hashed for hashed in self.passwords)])
+
+    def describe_permissions(self) -> bytes:
         own, *others = self.selectors
-        words = [*self.flags, *(b"#" + hashed for hashed in self.passwords), own.describe()]
-        return b" ".join([*words, *(b"(%b)" % selector.describe() for selector in others)])
+        return b" ".join([own.describe(), *(b"(%b)" % selector.describe() for selector in others)])
 
 
 _FLAGS: Final[dict[bytes, tuple[str, bool]]] = {
@@ -189,7 +198,10 @@ def default_user(password: str = "") -> User:
 
 
 def _hash(rule: bytes) -> bytes:
-    """Returns the password hash that a `>`, `<`, `#` or `!` rule refers to. Raises RuleError."""
+    """Returns the password hash that a `>`, `<`, `#` or `!` rule refers to.
+
+    Raises RuleError if the hash is malformed.
+    """
     if rule[:1] in (b">", b"<"):
         return sha256(rule[1:]).hexdigest().encode()
     if len(rule) != 1 + _HASH_CHARACTERS or not _HEX.issuperset(rule[1:]):
@@ -198,7 +210,10 @@ def _hash(rule: bytes) -> bytes:
 
 
 def merged(rules: Iterable[bytes]) -> list[bytes]:
-    """Rejoins the selectors in `rules` that were split at spaces. Raises UnmatchedParenthesis."""
+    """Returns `rules` with each parenthesized selector joined into one rule: `(+get`, `~a)` becomes `(+get ~a)`.
+
+    Raises UnmatchedParenthesis.
+    """
     found: list[bytes] = []
     opened: list[bytes] = []
     for rule in rules:

@@ -1,12 +1,18 @@
 """The immutable set of a server's users, and its conversion to and from Redis's ACL file format.
 
-The file has one line per user, `user <name> <rules>`. The only other lines allowed are blank ones.
+The file has one line per user, `user <name> <rules>`. Blank lines and, as in Redis 8, lines that start with `#` are
+ignored.
+
+The *user record*, in which the cluster replicates all users, has the same format, with one exception. An earlier
+version of respkv (commit `bf34db6`) rejects a record with database rules (`db=`), but ignores rules about unknown
+commands. The permissions of a user with database rules are therefore encoded as a rule about an unknown command,
+`+permissions:<hex>`. To that version the user has no permissions at all.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from respkv import errors
 from respkv.acl.selector import SYNTAX, UNKNOWN, RuleError, has_space
@@ -14,6 +20,7 @@ from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, me
 from respkv.config.textfile import to_utf8
 
 _NOTHING_CHANGED = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
+_ENCODED_PERMISSIONS = re.compile(rb" \+permissions:((?:[0-9a-f]{2})+)$", re.MULTILINE)
 
 
 class UsersError(ValueError):
@@ -28,7 +35,7 @@ class UsersError(ValueError):
 
 
 class Users(Mapping[bytes, User]):
-    """A mapping of users, sorted by name. A set that is used for authentication always contains `default`."""
+    """Maps user names to users, in name order. An instance used for authentication always has the `default` user."""
 
     def __init__(self, users: Mapping[bytes, User]) -> None:
         self._users = dict(sorted(users.items()))
@@ -43,7 +50,7 @@ class Users(Mapping[bytes, User]):
         return len(self._users)
 
     def with_rules(self, name: bytes, rules: Sequence[bytes], every_channel: bool) -> Users:
-        """Returns the users after ACL SETUSER. Raises RespError."""
+        """Returns the users after ACL SETUSER. Raises RespError if the name or a rule is invalid."""
         if has_space(name):
             raise errors.generic("Usernames can't contain spaces or null characters")
         user = self.get(name) or User(name, every_channel)
@@ -75,11 +82,30 @@ class Users(Mapping[bytes, User]):
     def to_text(self) -> bytes:
         return b"".join(line + b"\n" for line in self.lines())
 
+    def to_record(self) -> bytes:
+        """Returns the content of the replicated user record."""
+        return b"".join(_record_line(user) + b"\n" for user in self.values())
+
+    @classmethod
+    def from_record(cls, content: bytes, default: User, known: Iterable[User] = ()) -> Users:
+        """Parses the result of `to_record`, which another version may have written.
+
+        Raises UsersError if a line is invalid.
+
+        A user in `known` whose line in the record is unchanged is reused instead of being parsed again.
+        """
+        by_line = {_record_line(user): user for user in known}
+        lines = content.split(b"\n")
+        unchanged = {by_line[line].name: by_line[line] for line in lines if line in by_line}
+        text = b"".join(b"\n" if line in by_line else line + b"\n" for line in lines)
+        text = _ENCODED_PERMISSIONS.sub(lambda found: b" " + bytes.fromhex(found[1].decode()), text)
+        return cls({**cls.from_text(text, "users", default, lenient=True), **unchanged})
+
     @classmethod
     def from_text(
         cls, text: bytes, source: str, default: User, *, every_channel: bool = False, lenient: bool = False
     ) -> Users:
-        """Parses an ACL file. `source` names it in error messages. Raises UsersError.
+        """Parses an ACL file. `source` names it in error messages. Raises UsersError if a line is invalid.
 
         `default` is used if the file does not define the default user. With `lenient`, rules about unknown commands are
         ignored, because they cannot allow or deny anything on this node.
@@ -89,7 +115,7 @@ class Users(Mapping[bytes, User]):
         text = to_utf8(text)
         for number, line in enumerate(text.split(b"\n" if b"\n" in text else b"\r"), 1):
             line = line.strip(b" \t\r\n")
-            if line:
+            if line and not line.startswith(b"#"):
                 _read_line(users, problems, line.split(b" "), f"{source}:{number}", number, every_channel)
         if lenient:
             problems = [problem for problem in problems if UNKNOWN not in problem]
@@ -98,6 +124,13 @@ class Users(Mapping[bytes, User]):
         for user in users.values():
             user.refresh()
         return cls({DEFAULT: default, **users})
+
+
+def _record_line(user: User) -> bytes:
+    permissions = user.describe_permissions()
+    if any(selector.databases is not None for selector in user.selectors):
+        permissions = b"+permissions:" + permissions.hex().encode()
+    return b"user %b %b %b" % (user.name, user.describe_credentials(), permissions)
 
 
 def _read_line(
@@ -139,9 +172,10 @@ def _read_line(
 
 
 def _hides_rules(word: bytes) -> bool:
-    """Whether `word` hides rules after Unicode whitespace that is not a separator, such as a no-break space.
+    """Whether `word` is several ACL rules joined by non-ASCII whitespace, such as a no-break space.
 
-    Names and patterns may contain such whitespace, so this is true only if the parts parse as rules.
+    Only a plain space separates rules. Names and patterns may contain other whitespace, so this is true only if the
+    first part is `user` or all later parts parse as rules.
     """
     if word.isascii():
         return False

@@ -14,11 +14,14 @@ from urllib.parse import unquote, urlsplit
 
 import hiredis
 
+from respkv.address import HostPort, connect_host
+
 READ_BYTES: Final = 1 << 16
 _CONNECT_S: Final = 5.0
+_PLAIN_SCHEMES: Final = ("redis", "valkey")
+_TLS_SCHEMES: Final = ("rediss", "valkeys")
 _URL_FORM: Final = "must look like redis://[[user]:password@]host:port (or rediss://)"
 _ENCODE: Final = "percent-encode characters such as / ? # [ ] in a password"
-_ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - maps wildcards to loopback
 
 
 class ClientError(Exception):
@@ -29,8 +32,15 @@ class ClientError(Exception):
         self.code = code
 
 
+def error_code(reply: hiredis.ReplyError) -> str:
+    """Returns the first word of an error reply, such as `MOVED`."""
+    return str(reply).split(" ", 1)[0]
+
+
 @dataclass(frozen=True)
 class Address:
+    """A server to connect to, with the credentials and the TLS context to use."""
+
     host: str
     port: int
     password: str = field(default="", repr=False)
@@ -43,6 +53,7 @@ class Address:
 
         The reason never quotes the URL, because the password can be anywhere in a malformed one. With `rediss`, the
         server's certificate must be signed by a CA that this machine trusts, or by one in SSL_CERT_FILE.
+        `valkey` and `valkeys` are synonyms of the two schemes.
         """
         try:
             parts = urlsplit(url if "://" in url else f"redis://{url}")
@@ -51,22 +62,21 @@ class Address:
             raise ValueError(f"{_URL_FORM}: the host or port is invalid; {_ENCODE}") from None
         if "@" in parts.path + parts.query + parts.fragment:
             raise ValueError(f"{_URL_FORM}: {_ENCODE}")
-        if parts.scheme not in ("redis", "rediss") or not parts.hostname:
+        if parts.scheme not in (*_PLAIN_SCHEMES, *_TLS_SCHEMES) or not parts.hostname:
             raise ValueError(_URL_FORM)
         if parts.path not in ("", "/", "/0"):
             raise ValueError(f"{_URL_FORM}, without a database number or path")
-        context = _verifying_context() if parts.scheme == "rediss" else None
+        context = _verifying_context() if parts.scheme in _TLS_SCHEMES else None
         password = unquote(parts.password or "", errors="surrogateescape")
         return cls(parts.hostname, port, password, unquote(parts.username or ""), context)
 
     @classmethod
     def local(cls, bind: str, port: int) -> Address:
         """Returns the address for connecting to a local node that listens on `bind`."""
-        host = bind.removeprefix("-")
-        return cls(_ANY.get(host, host), port)
+        return cls(connect_host(bind), port)
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return str(HostPort(self.host, self.port))
 
 
 class Client:
@@ -74,6 +84,8 @@ class Client:
 
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
         self._reader = hiredis.Reader()
+        # Appended to connection errors until the first reply. Peer and TLS ports close on a plain command.
+        self._hint = f"; check that {address} is a client port, not a peer port, and use rediss:// if it needs TLS"
         try:
             self._socket = connect(address, timeout_s)
         except OSError as error:
@@ -85,6 +97,11 @@ class Client:
             self.close()
             raise
 
+    @property
+    def local_host(self) -> str:
+        """This end's IP address."""
+        return str(self._socket.getsockname()[0])
+
     def call(self, *args: str | bytes) -> Any:
         """Sends one command and returns its reply: bytes, int, None or a list of these."""
         parts = [arg if isinstance(arg, bytes) else arg.encode(errors="surrogateescape") for arg in args]
@@ -93,14 +110,16 @@ class Client:
             while (reply := self._reader.gets()) is False:
                 data = self._socket.recv(READ_BYTES)
                 if not data:
-                    raise ClientError("the server closed the connection")
+                    raise ClientError(f"the server closed the connection{self._hint}")
                 self._reader.feed(data)
         except OSError as error:
-            raise ClientError(f"no answer: {error.strerror or error}") from None
+            hint = self._hint if isinstance(error, ConnectionError) else ""
+            raise ClientError(f"no answer: {error.strerror or error}{hint}") from None
         except hiredis.ProtocolError as error:
             raise ClientError(f"not a Redis server: {error}") from None
+        self._hint = ""
         if isinstance(reply, hiredis.ReplyError):
-            raise ClientError(str(reply), str(reply).split(" ", 1)[0])
+            raise ClientError(str(reply), error_code(reply))
         return reply
 
     def text(self, *args: str | bytes) -> str:

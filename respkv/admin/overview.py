@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from typing import Any, Final
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
+from respkv.cluster.status import ClusterStatus
+from respkv.cluster.status_info import from_info
 from respkv.cluster.topology import redis_id
 from respkv.config.advice import cluster_warnings
 from respkv.printable import printable
 
-SLOWLOG_ENTRIES: Final = 10
-_WORD_MAX: Final = 100
-_CLIENT_NAME: Final = "respkv-overview"
-"""The client name of these connections, whose own commands are omitted from the slow log view."""
+_QUERIES_IN_FLIGHT: Final = 16
+CLIENT_NAME: Final = "respkv-overview"
+"""The client name of this module's connections. `respkv top` and the dashboard hide their slow log entries."""
 
 
 @dataclass
@@ -30,6 +32,21 @@ class NodeStatus:
     info: dict[str, str] = field(default_factory=dict)
     shards: dict[int, dict[str, str]] = field(default_factory=dict)
     slow: list[Any] = field(default_factory=list)  # SLOWLOG GET entries
+    cluster_nodes: list[str] = field(default_factory=list)  # the lines of CLUSTER NODES, if requested
+    commands_sent: list[str] = field(default_factory=list)  # the commands of this query
+    endpoint: Address | None = None  # where it was queried
+
+    @cached_property
+    def membership(self) -> ClusterStatus | None:
+        """The members, shards and running membership change as this node sees them.
+
+        None if the node did not respond or its release does not report membership.
+        """
+        return from_info(self.info)
+
+    @property
+    def epoch(self) -> int:
+        return 0 if self.membership is None else self.membership.epoch
 
     @property
     def reason(self) -> str:
@@ -38,45 +55,92 @@ class NodeStatus:
 
     @property
     def not_ready(self) -> str:
-        """Why the node cannot serve although it answers; empty if it is ready or too old to report that."""
+        """Why the node responds but cannot serve clients; empty if it is ready or its release does not report that."""
         return printable(self.info.get("not_ready_reason", ""))
 
 
+class Watcher:
+    """Polls a cluster, starting at the node `first`. If that node fails or is removed, it uses another member."""
+
+    def __init__(self, first: Address) -> None:
+        self._first = first
+        self._seeds = [first]
+
+    def gather(self, slow: int = 0) -> list[NodeStatus]:
+        """Queries all members through the first known node that responds. If none does, returns their errors.
+
+        `slow` is the maximum number of slow log entries per node.
+        """
+        failed = []
+        for seed in self._seeds:
+            nodes = gather(seed, slow)
+            if not all(node.error for node in nodes):
+                members = sorted(nodes, key=lambda node: bool(node.error))
+                seeds = [node.endpoint for node in members if node.endpoint is not None]
+                self._seeds = list(dict.fromkeys([*seeds, self._first]))  # the first may be a proxy
+                return nodes
+            failed += nodes
+        return failed
+
+
 def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
-    """Queries the node at `first` and every node that it knows, including up to `slow` slow log entries of each."""
-    found = [query_node(first, slow)]
-    if found[0].error:
-        return found
-    try:
-        with Client(first) as client:
-            lines = client.text("CLUSTER", "NODES").splitlines()
-    except ClientError:  # without a cluster view, no other nodes can be discovered
-        return found
-    unreachable: dict[str, NodeStatus] = {}
-    for line in lines:
+    """Queries the node at `first` and every other member, including up to `slow` slow log entries of each.
+
+    If another node reports a newer membership (a higher topology epoch) than `first`, the query is repeated with that
+    node's member list.
+    """
+    nodes = _query_members(first, slow)
+    newest = max(nodes, key=lambda node: node.epoch)
+    if newest.epoch > nodes[0].epoch and newest.endpoint is not None:
+        nodes = _query_members(newest.endpoint, slow)
+    removed = {name for node in nodes if node.membership is not None for name in node.membership.removed}
+    return [node for node in nodes if node.node not in removed] or nodes
+
+
+def _query_members(first: Address, slow: int) -> list[NodeStatus]:
+    """Queries the node at `first`, and then concurrently the nodes in its CLUSTER NODES."""
+    seed = query_node(first, slow, lists_nodes=True)
+    others: dict[str, Address] = {}
+    for line in seed.cluster_nodes:
         id_, _, flags = line.split(" ")[:3]
-        if "myself" in flags.split(","):
-            if len(lines) > 1:  # show every node with its cluster view port
-                found[0].address = str(_address_in(line, first))
-            continue
-        status = query_node(_address_in(line, first), slow)
-        found.append(status)
-        if status.error:
-            unreachable[id_] = status
-    names = _names(found)
-    for id_, status in unreachable.items():
-        status.node = names.get(id_, status.node)
-    return found
+        if "myself" not in flags.split(","):
+            others[id_] = _address_in(line, first)
+        elif len(seed.cluster_nodes) > 1:  # show every node with its cluster view port
+            seed.address = str(_address_in(line, first))
+    with ThreadPoolExecutor(_QUERIES_IN_FLIGHT) as pool:
+        found = dict(zip(others, pool.map(partial(query_node, slow=slow), others.values()), strict=True))
+    names = _names([seed, *found.values()])
+    for id_, status in found.items():
+        name = names.get(id_, status.node)
+        if not status.error and name != status.node:  # such as the replacement of a lost node
+            error = f"node {status.node} responds at {status.address} instead"
+            found[id_] = NodeStatus(status.address, name, error)
+        elif field_name := _differing_id(seed, status):
+            error = (
+                f"the node at {status.address} belongs to another cluster than {seed.node} (its {field_name} differs):"
+                " keep clients away from it, and restart it with its own directory, or with an empty one and --join"
+            )
+            found[id_] = NodeStatus(status.address, name, error)
+        status.node = name
+    return [seed, *found.values()]
+
+
+def _differing_id(one: NodeStatus, other: NodeStatus) -> str:
+    """Returns the INFO field which shows that two nodes belong to different clusters, or ""."""
+    for name in ("cluster_id", "history_id"):
+        if one.info.get(name) and other.info.get(name) and one.info[name] != other.info[name]:
+            return name
+    return ""
 
 
 def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
-    """Maps CLUSTER NODES ids to node names, for every leader and follower that `nodes` mention."""
-    found = {}
+    """Maps CLUSTER NODES ids to node names. Older releases report only the names of shard leaders and followers."""
+    found: dict[str, str] = {}
     for node in nodes:
+        names = [] if node.membership is None else [member.id for member in node.membership.nodes]
         for values in node.shards.values():
-            followers = [name[4:] for name in values if name.startswith("lag_")]
-            for name in (values.get("leader", "-"), *followers):
-                found[redis_id(node.info.get("cluster_id", ""), name)] = name
+            names += [values.get("leader", "-"), *(name[4:] for name in values if name.startswith("lag_"))]
+        found |= {redis_id(node.info.get("cluster_id", ""), name): name for name in names}
     return found
 
 
@@ -86,19 +150,27 @@ def _address_in(line: str, first: Address) -> Address:
     return replace(first, host=host.strip("[]") or first.host, port=int(port))
 
 
-def query_node(address: Address, slow: int = 0) -> NodeStatus:
-    """Queries one node. On failure, the result's `error` holds the reason."""
+def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
+    """Queries one node. On failure, the result's `error` holds the reason. Only INFO has to be permitted."""
     try:
         with Client(address) as client:
             with suppress(ClientError):
-                client.call("CLIENT", "SETNAME", _CLIENT_NAME)
+                client.call("CLIENT", "SETNAME", CLIENT_NAME)
             info = parse_info(client.text("INFO", "everything"))
-            status = NodeStatus(str(address), info.get("node", str(address)), info=info, shards=parse_shards(info))
+            name, shards = info.get("node", str(address)), parse_shards(info)
+            status = NodeStatus(str(address), name, info=info, shards=shards, endpoint=address)
+            status.commands_sent = [*(["auth"] if address.password else []), "client setname", "info"]
+            if lists_nodes:
+                status.commands_sent.append("cluster nodes")
+                with suppress(ClientError):
+                    status.cluster_nodes = client.text("CLUSTER", "NODES").splitlines()
             if slow:
-                with suppress(ClientError):  # the user may lack permission
-                    status.slow = client.call("SLOWLOG", "GET", str(slow))
+                status.commands_sent.append("slowlog get")
+                with suppress(ClientError):
+                    entries = client.call("SLOWLOG", "GET", str(slow))
+                    status.slow = entries if isinstance(entries, list) else []
     except ClientError as error:
-        return NodeStatus(str(address), str(address), str(error), bool(error.code))
+        return NodeStatus(str(address), str(address), str(error), bool(error.code), endpoint=address)
     return status
 
 
@@ -114,75 +186,22 @@ def find_leaders(nodes: Iterable[NodeStatus]) -> dict[int, str | None]:
     return {shard: node for shard, (_, node) in sorted(best.items())}
 
 
-def find_warnings(nodes: Iterable[NodeStatus]) -> list[str]:
-    """Returns the warnings about unsafe cluster settings that any of `nodes` reports, each once."""
+def find_mismatches(nodes: Iterable[NodeStatus]) -> list[str]:
+    """Returns a warning for each shard whose replicas differ according to any of `nodes`."""
+    suspects = {
+        name.removeprefix("mismatch_shard"): value.removeprefix("differs=").replace("+", ", ")
+        for node in nodes
+        for name, value in node.info.items()
+        if name.startswith("mismatch_shard")
+    }
+    details = {shard: f"not in the majority: {names}" if names else "no majority" for shard, names in suspects.items()}
+    return [f"the replicas of shard {shard} differ ({text}); run `respkv verify`" for shard, text in details.items()]
+
+
+def find_warnings(nodes: Iterable[NodeStatus], omit: Collection[str] = ()) -> list[str]:
+    """Returns a warning for each unsafe cluster option that the INFO of any node shows, except those in `omit`."""
     found: dict[str, str] = {}
     for node in nodes:
         count, replicas = int(node.info.get("nodes", 0)), int(node.info.get("replication_factor", 0))
         found |= cluster_warnings(count, replicas, has_example_secret=node.info.get("example_secret") == "1")
-    return list(found.values())
-
-
-def sample_cluster(first: Address) -> dict[str, Any]:
-    """Returns a JSON-compatible summary of nodes, shards and slow commands.
-
-    Counters are cumulative; callers compute rates from the difference between two samples.
-    """
-    nodes = gather(first, SLOWLOG_ENTRIES)
-    leaders = find_leaders(nodes)
-    slow = [_slow(node, entry) for node in nodes for entry in node.slow if entry[5] != _CLIENT_NAME.encode()]
-    return {
-        "time": time.time(),
-        "nodes": [_node(node) for node in nodes],
-        "shards": [
-            {"shard": shard, "leader": leader, "replicas": _replicas(nodes, shard)} for shard, leader in leaders.items()
-        ],
-        "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOWLOG_ENTRIES],
-    }
-
-
-def _node(node: NodeStatus) -> dict[str, Any]:
-    if node.error:
-        return {"node": node.node, "address": node.address, "error": node.reason}
-    info = node.info
-    counts = {
-        "commands": "total_commands_processed", "clients": "connected_clients", "blocked": "blocked_clients",
-        "memory": "used_memory_rss", "uptime": "uptime_in_seconds",
-    }  # fmt: skip
-    cpu = float(info.get("used_cpu_user", 0)) + float(info.get("used_cpu_sys", 0))
-    return (
-        {"node": node.node, "address": node.address, "error": "", "not_ready": node.not_ready, "cpu": cpu}
-        | {name: int(info.get(field_name, 0)) for name, field_name in counts.items()}
-        | {"by_command": _by_command(info)}
-    )
-
-
-def _replicas(nodes: list[NodeStatus], shard: int) -> list[dict[str, Any]]:
-    holding = [(node.node, node.shards[shard]) for node in nodes if shard in node.shards]
-    commit = max(int(values.get("commit", 0)) for _, values in holding)
-    return [
-        {"node": name, "role": values.get("role", "?"), "lag": commit - int(values.get("applied", 0))}
-        | {field_name: int(values.get(field_name, 0)) for field_name in ("term", "keys", "bytes")}
-        for name, values in holding
-    ]
-
-
-def _by_command(info: dict[str, str]) -> dict[str, dict[str, float]]:
-    """Returns, per command, the calls and microseconds since startup and the 99th percentile of latency."""
-    found = {}
-    for line, text in info.items():
-        if line.startswith("cmdstat_"):
-            name = line.removeprefix("cmdstat_")
-            values = dict(part.split("=") for part in text.split(","))
-            percentiles = info.get(f"latency_percentiles_usec_{name}", "")
-            p99 = dict(part.split("=") for part in percentiles.split(",") if part).get("p99", 0)
-            found[name.replace("|", " ")] = {
-                "calls": int(values["calls"]), "us": int(values["usec"]), "p99_us": float(p99)
-            }  # fmt: skip
-    return found
-
-
-def _slow(node: NodeStatus, entry: Any) -> dict[str, Any]:
-    _, at, took_us, words, client, *_ = entry
-    command = " ".join(printable(word[:_WORD_MAX]) for word in words)
-    return {"node": node.node, "time": at, "us": took_us, "command": command, "client": printable(client)}
+    return [warning for option, warning in found.items() if option not in omit]

@@ -1,8 +1,9 @@
 """The entry point of the `respkv` command.
 
-The exit status is 0 on success, 1 if the command ran and found a problem, and 2 for a usage or configuration error. The
-last prints one line that names the option on standard error, never a traceback. Subcommands are imported on demand:
-`respkv server` with plain flags starts without `respkv.cli.commands`, which declares every command and its help.
+The exit status is 0 on success, 1 if the command ran and found a problem, and 2 for a usage or configuration error.
+Such an error is printed on standard error as one line that names the option, never as a traceback. Subcommands are
+imported on demand: `respkv server` with plain flags starts without `respkv.cli.commands`, which declares every command
+and its help.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ import sys
 from collections.abc import Sequence
 
 from respkv.cli import credentials, server
-from respkv.cli.output import complain, refuse
+from respkv.cli.output import print_error, refuse
 from respkv.config import ConfigError
+from respkv.config.redis_flags import redis_flags
 from respkv.system import stdio
 
 
@@ -22,7 +24,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     stdio.open_missing()
     words = sys.argv[1:] if argv is None else argv
     try:
-        flags = server.plain_flags(words[1:]) if words[:1] == ["server"] else None
+        flags = (redis_flags(words[1:]) or server.plain_flags(words[1:])) if words[:1] == ["server"] else None
         if flags is not None:
             return server.run(flags)
 
@@ -39,7 +41,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 130
     except OSError as error:
         if not isinstance(error, BrokenPipeError):  # a broken pipe is normal, as in `respkv status | head`
-            complain(credentials.redacted(f"{error.filename or 'standard output'}: {error.strerror}", words))
+            print_error(credentials.redacted(f"{error.filename or 'standard output'}: {error.strerror}", words))
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # so that the flush at exit does not fail too
         return 1
     return status

@@ -1,7 +1,8 @@
 """`respkv cluster`: generates the configuration files of a local cluster and runs it.
 
 Each node's file, DIR/node-i/respkv.toml, is written once and never modified. It contains the cluster secret, so only
-its owner may read it. `respkv.cli.supervisor` runs the nodes.
+its owner may read it. `respkv.cli.supervisor` runs the nodes, including those for which the operator has added such a
+file with the `join` option, which makes a node join the running cluster.
 """
 
 from __future__ import annotations
@@ -9,11 +10,14 @@ from __future__ import annotations
 import dataclasses
 import secrets
 import sys
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from respkv.cli.supervisor import Supervisor, describe_cluster, node_environment
+from respkv.address import is_loopback
+from respkv.cli.supervisor import Supervisor, describe_cluster, newest_changed_map, node_environment
+from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
@@ -33,32 +37,33 @@ class ClusterFlags:
     replicas: int | None = None
     port: int | None = None
     hosts: str | None = None
+    sentinel_port: int | None = None
 
 
 def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int:
     """Creates missing configuration files and runs the nodes until a signal arrives. Returns the exit status."""
     environ = node_environment()
-    existing = {path.parent.name: load(path, environ) for path in _files(directory)}
+    existing = _load(directory, environ)
+    changed = newest_changed_map(existing.values())
+    founders = {name: config for name, config in existing.items() if config.is_listed or not config.join}
     if existing:
-        first = next(iter(existing.values()))
-        cluster = first.cluster
-        for line in _ignored_flags(flags, cluster):
-            print(f"respkv: {line}", file=sys.stderr)
-        for name, config in existing.items():
-            if config.cluster != cluster:
-                raise ConfigError(str(directory / name / "respkv.toml"), "its [cluster] table differs from node-1's")
+        first = next(iter((founders or existing).values()))
+        founding, sentinel_port = first.cluster, _first_sentinel_port(first)
     else:
-        cluster = _new_cluster(flags)
-    names = [f"node-{number}" for number in range(1, len(cluster.nodes) + 1)]
-    for name, node in zip(names, cluster.nodes, strict=True):
-        if name not in existing:
-            path = directory / name / "respkv.toml"
-            _write(path, _render(node, cluster))
-            if existing:
-                print(f"{path} was missing: recreated from the other nodes' files")
-    configs = {name: load(directory / name / "respkv.toml", environ) for name in names}
-    for remark in dict.fromkeys(remark for config in configs.values() for remark in config.remarks):
-        print(f"respkv: {remark}", file=sys.stderr)
+        founding = _new_cluster(flags)
+        sentinel_port = _checked_sentinel_port(flags.sentinel_port, founding)
+    cluster = founding if changed is None else _as_changed(founding, changed)
+    for line in _ignored_flags(flags, cluster, sentinel_port):
+        print(f"respkv: {line}", file=sys.stderr)
+    for name, config in founders.items():
+        if changed is None and config.cluster != founding:
+            raise ConfigError(str(directory / name / "respkv.toml"), "its [cluster] table differs from node-1's")
+    removed = () if changed is None else changed.removed
+    if founders or not existing:
+        _write_missing(directory, founding, sentinel_port, existing, removed)
+    configs = _load(directory, environ)
+    for warning in dict.fromkeys(warning for config in configs.values() for warning in config.warnings):
+        print(f"respkv: {warning}", file=sys.stderr)
     if any(_rejects_remote_clients(config) for config in configs.values()):
         print(
             "respkv: without a password only loopback clients are accepted: set requirepass or users, or "
@@ -68,15 +73,43 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
     if init_only:
         print(f"{directory}: {describe_cluster(cluster)}")
         return 0
-    return Supervisor({directory / name: config for name, config in configs.items()}).run()
+    return Supervisor({directory / name: config for name, config in configs.items()}, cluster, removed).run()
+
+
+def _load(directory: Path, environ: Mapping[str, str]) -> dict[str, Config]:
+    return {path.parent.name: load(path, environ) for path in _files(directory)}
+
+
+def _as_changed(founding: Cluster, cluster_map: ClusterMap) -> Cluster:
+    """Returns the initial configuration `founding`, updated to the membership stored in `cluster_map`."""
+    topology = cluster_map.topology
+    return dataclasses.replace(
+        founding,
+        id=topology.cluster_id,
+        shards=len(topology.shards),
+        replicas=min(map(len, cluster_map.placement)),
+        nodes=tuple(
+            ClusterNode(each.id, each.host, each.port, each.cluster_port, each.peer_port) for each in topology.nodes
+        ),
+    )
+
+
+def _write_missing(
+    directory: Path, founding: Cluster, sentinel_port: int, existing: Mapping[str, Config], removed: Container[str]
+) -> None:
+    """Writes the respkv.toml of each initial member of the cluster that has none and has not been removed."""
+    for index, node in enumerate(founding.nodes):
+        path = directory / f"node-{index + 1}" / "respkv.toml"
+        if path.parent.name not in existing and node.id not in removed:
+            _write(path, _render(node, founding, sentinel_port + index if sentinel_port else 0))
+            if existing:
+                print(f"{path} was missing: recreated from the other nodes' files")
 
 
 def _rejects_remote_clients(config: Config) -> bool:
     """Whether protected mode rejects clients that connect to the node's configured address."""
     has_users = bool(config.requirepass or config.user or config.aclfile)
-    host = config.self_node.host
-    is_loopback = host in {"localhost", "::1"} or host.startswith("127.")
-    return config.protected_mode and not has_users and not is_loopback
+    return config.protected_mode and not has_users and not is_loopback(config.self_node.host)
 
 
 def _files(directory: Path) -> list[Path]:
@@ -84,7 +117,23 @@ def _files(directory: Path) -> list[Path]:
     return sorted(found, key=lambda path: int(path.parent.name[5:]))
 
 
-def _ignored_flags(flags: ClusterFlags, cluster: Cluster) -> list[str]:
+def _first_sentinel_port(config: Config) -> int:
+    """Derives node 1's Sentinel port from any node's `config`, as the ports are consecutive; 0 if it has none."""
+    return config.sentinel_port and config.sentinel_port - config.cluster.nodes.index(config.self_node)
+
+
+def _checked_sentinel_port(wanted: int | None, cluster: Cluster) -> int:
+    """Returns the Sentinel port of node 1 of a new cluster, or 0 for none. Raises ConfigError."""
+    count = len(cluster.nodes)
+    first = _within("--sentinel-port", wanted, 0, 0, 65535 - count + 1)
+    for node in cluster.nodes:
+        for port in (node.port, node.cluster_port, node.peer_port):
+            if first and first <= port < first + count:
+                raise ConfigError("--sentinel-port", f"node {node.id} already uses port {port}; choose another range")
+    return first
+
+
+def _ignored_flags(flags: ClusterFlags, cluster: Cluster, sentinel_port: int) -> list[str]:
     """Returns a message for each flag that conflicts with the existing files, which take precedence."""
     nodes = cluster.nodes
     hosts = [node.host for node in nodes]
@@ -94,6 +143,7 @@ def _ignored_flags(flags: ClusterFlags, cluster: Cluster) -> list[str]:
         "--replicas": (flags.replicas, cluster.replicas),
         "--port": (flags.port, nodes[0].port),
         "--hosts": (None if flags.hosts is None else _hosts(flags.hosts, len(nodes)), hosts),
+        "--sentinel-port": (flags.sentinel_port, sentinel_port),
     }
     return [
         f"{flag} is ignored: this directory holds a cluster with {_listed(actual)}, not {_listed(asked)}"
@@ -118,7 +168,7 @@ def _new_cluster(flags: ClusterFlags) -> Cluster:
     nodes = tuple(
         ClusterNode(f"n{i + 1}", hosts[i], port + i, port + i + 1_000, port + i + 10_000) for i in range(count)
     )
-    return Cluster(secrets.token_hex(8), secrets.token_hex(32), shards, replicas, nodes)
+    return Cluster(id=secrets.token_hex(8), secret=secrets.token_hex(32), shards=shards, replicas=replicas, nodes=nodes)
 
 
 def _within(flag: str, value: int | None, default: int, low: int, high: int) -> int:
@@ -142,11 +192,12 @@ def _hosts(hosts: str, count: int) -> list[str]:
     return found
 
 
-def _render(node: ClusterNode, cluster: Cluster) -> str:
+def _render(node: ClusterNode, cluster: Cluster, sentinel_port: int) -> str:
     lines = [
         f"# Node {node.id}, written by `respkv cluster`. conf/respkv.toml explains every key.",
         f'node = "{node.id}"',
         'dir = "."  # the directory of this file',
+        *([f"sentinel-port = {sentinel_port}"] if sentinel_port else []),
         "",
         "[cluster]  # the same on every node",
         f'id = "{cluster.id}"',
@@ -159,7 +210,8 @@ def _render(node: ClusterNode, cluster: Cluster) -> str:
         for field in dataclasses.fields(other):
             value = getattr(other, field.name)
             key = field.name.replace("_", "-")
-            lines.append(f'{key} = "{value}"' if isinstance(value, str) else f"{key} = {value}")
+            if value != "":  # earlier versions reject keys that they do not know
+                lines.append(f'{key} = "{value}"' if isinstance(value, str) else f"{key} = {value}")
     return "\n".join(lines) + "\n"
 
 

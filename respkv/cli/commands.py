@@ -10,8 +10,9 @@ from cyclopts import App, CycloptsError, Group, Parameter
 from cyclopts.exceptions import UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
+from respkv.cli import change_commands
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_password
-from respkv.cli.output import path_given, refuse
+from respkv.cli.output import refuse, resolve_path_argument
 from respkv.config import Option, options
 from respkv.config.redis import as_text
 from respkv.config.values import Choice
@@ -35,11 +36,16 @@ For example:
 
     respkv server --dir /var/lib/respkv --port 6379
     respkv server --config /etc/respkv/respkv.toml --log-level debug
+    respkv server /etc/redis/redis.conf --loglevel warning
     RESPKV_REQUIREPASS=secret respkv server
 
 Every option can be set by a flag, an environment variable (RESPKV_PORT=7001)
 or the TOML file, in that order of precedence.
 conf/respkv.toml documents all options.
+
+A redis.conf and the flags of redis-server (--appendonly, --save, --loglevel,
+--logfile and others) are accepted too. Settings without effect are logged, and
+security settings that respkv cannot enforce are refused.
 """
 
 CLUSTER = """Runs a cluster on this machine, with one process per node.
@@ -58,15 +64,20 @@ files unchanged. Node i listens on three ports:
     1000 higher     cluster view        redis-cli -c -p 8001
     10000 higher    peer traffic
 
-Several shards spread the load over several leaders, but a transaction or a
-multi-key command then needs all its keys on one shard.
+With --sentinel-port 26379, node i also serves Redis Sentinel clients on port
+26379 + i - 1.
+
+Several shards spread the load over several leaders. Commands and transactions
+that span shards are atomic, but slower; keys with the same hash tag, such as
+{user1}:name and {user1}:age, are on the same shard.
 
 Each node logs to DIR/node-i/respkv.log. Ctrl-C stops the nodes that this
 command started. A node that is already running is left alone; a node that
-exits is reported and not restarted.
+exits is reported and not restarted. A node that was removed from the cluster
+is not started.
 """
 
-STATUS = """Shows nodes, shards, leaders and replication lag.
+STATUS = """Shows nodes, shards, leaders, replication lag and the running change.
 
 For example:
 
@@ -74,13 +85,25 @@ For example:
     RESPKVCLI_AUTH=password respkv status --url 10.0.0.1:6379
     respkv status --url localhost:7001 --json
 
-The exit status is 0 if every node is ready and every shard has a leader,
-otherwise 1. A node that is cut off from a majority is not ready. Warnings about
-unsafe settings do not change the exit status.
+The exit status is 0 if every node is ready, every shard has a leader and no
+replicas are known to differ, otherwise 1. A node that is cut off from a
+majority is not ready. Other warnings do not change the exit status.
+docs/status.md describes the JSON document.
+"""
+
+VERIFY = """Compares the checksums of each shard's replicas while the cluster serves.
+
+For example:
+
+    respkv verify --url 10.0.0.1:6379
+
+It needs a user with the right to run CLUSTER VERIFY (@admin). The exit status
+is 0 if all replicas match, 1 if some differ or on an error, and 3 if some could
+not be compared.
 """
 
 TOP = """Shows live cluster activity, refreshed every second: nodes, shards, commands,
-latency, memory and slow commands. Press Ctrl-C to quit.
+latency, memory and slow commands. Press q or Ctrl-C to quit.
 
 For example:
 
@@ -98,6 +121,29 @@ The exit status is 0 if the data is intact, 1 if it is corrupt (one line per
 finding), and 2 if DIR is not a node's directory or is in use.
 """
 
+RECOVER = """Rebuilds a cluster from the survivors of a lost majority, or from a backup.
+It MAY LOSE ACKNOWLEDGED WRITES: use it only if the other nodes are lost for good.
+
+Stop all survivors first. If their directories are on this machine:
+
+    respkv recover /var/lib/respkv
+    respkv recover ./data/node-1 ./data/node-4
+
+If they are on several machines, save a summary on each, copy all summaries to
+each machine, and run the second command on each:
+
+    respkv recover /var/lib/respkv --save-summary n1.json
+    respkv recover /var/lib/respkv --summaries n1.json n4.json
+
+Each shard keeps its most recent surviving log. All other nodes are removed and
+fenced off. The command prints what may be lost and asks for confirmation. If it
+is interrupted, run it again. Then start the survivors as usual, and grow the
+cluster with `respkv server --join` and `respkv shard replicas`.
+
+A directory of cluster version 1 needs the node's configuration: pass the file
+instead of DIR, unless it is DIR/respkv.toml or set by RESPKV_* variables.
+"""
+
 KEYSLOT = """Prints the hash slot of a key. With --url, also prints the shard that owns
 the slot and its leader.
 
@@ -107,17 +153,21 @@ For example:
     respkv keyslot '{user:1000}.cart' --url localhost:7001
 """
 
-IMPORT = """Imports all data from an RDB file, or from a running Redis, Valkey or
-Redis Cluster.
+IMPORT = """Imports all data from an RDB file or an append-only file, which may be gzipped,
+or from a running Redis, Valkey or Redis Cluster.
 
 For example:
 
     respkv import dump.rdb
+    respkv import /var/lib/redis/appendonlydir
+    redis-cli -h 10.0.0.1 --rdb - | respkv import -
     respkv import redis://10.0.0.1:6379 --url localhost:7001
+    respkv import valkey://10.0.0.1:6379/3      only database 3
 
 From a running server it copies a snapshot and then follows new writes, as a
 replica would. To migrate without loss, stop writing to the old server, press
-Ctrl-C, and then point clients at the new one.
+Ctrl-C, and then point clients at the new one. A server that refuses PSYNC is
+copied once with SCAN and DUMP, which is not one point in time.
 
 After an interruption, run it again: with --replace for a file, or with an
 emptied target for a running server, which may have deleted keys meanwhile.
@@ -131,9 +181,10 @@ For example:
     respkv import backup.rdb --url localhost:9001     into another cluster
 
     respkv export | gzip > backup.rdb.gz
-    gunzip < backup.rdb.gz | respkv import
+    respkv import backup.rdb.gz
 
-Each shard is exported from a point-in-time snapshot while it keeps serving.
+The export is a point-in-time copy of all shards, taken while they keep serving.
+ACL users are included only with --users.
 """
 
 COMPARE = """Compares all keys of two servers, and prints those that differ.
@@ -152,10 +203,14 @@ _URL = Annotated[str, Parameter(help=f"Any node of the cluster. {_PASSWORD}")]
 app = App(
     name="respkv", version=f"respkv {__version__}", version_flags=["--version"], help=ABOUT, help_format="plaintext"
 )
+for _group in change_commands.GROUPS:
+    app.command(_group)
 
 
 def run(words: Sequence[str]) -> int:
     """Runs the command line `words` and returns the exit status. Raises ConfigError and OSError."""
+    if words and words[0] in ("import", "export"):  # the parser would take `-`, the standard stream, for an option
+        words = ["" if word == "-" else word for word in words]
     try:
         result = app(words, exit_on_error=False, print_error=False, result_action="return_value")
     except UnusedCliTokensError as error:
@@ -189,7 +244,7 @@ def _server_signature() -> inspect.Signature:
         cli = Parameter(name=f"--{name}", help=about, group=group, show_default=False, allow_leading_hyphen=hyphen)
         return inspect.Parameter(name.replace("-", "_"), kind, default=None, annotation=Annotated[annotation, cli])
 
-    about = "TOML file to read (also RESPKV_CONFIG)."
+    about = "TOML file or redis.conf to read (also RESPKV_CONFIG)."
     file = Annotated[str | None, Parameter(name="--config", help=about, show_default=False)]
     parameters = [inspect.Parameter("config", kind, default=None, annotation=file)]
     for option in options().values():
@@ -219,12 +274,13 @@ def _cluster(
     replicas: Annotated[int | None, Parameter(help="Replicas per shard. [default: 3]")] = None,
     port: Annotated[int | None, Parameter(help="Port of node 1. [default: 7001]")] = None,
     hosts: Annotated[str | None, Parameter(help="One address for all, or one per node. [default: 127.0.0.1]")] = None,
+    sentinel_port: Annotated[int | None, Parameter(help="Sentinel port of node 1. [default: none]")] = None,
     init_only: Annotated[bool, Parameter(negative="", help="Write the configuration and exit.")] = False,
 ) -> int:
     from respkv.cli import cluster
 
-    wanted = cluster.ClusterFlags(nodes, shards, replicas, port, hosts)
-    return cluster.run(path_given("DIR", directory), wanted, init_only=init_only)
+    wanted = cluster.ClusterFlags(nodes, shards, replicas, port, hosts, sentinel_port)
+    return cluster.run(resolve_path_argument("DIR", directory), wanted, init_only=init_only)
 
 
 @app.command(name="status", help=STATUS)
@@ -236,6 +292,17 @@ def _status(
     from respkv.cli import status
 
     return status.run(with_password(url), as_json=json)
+
+
+@app.command(name="verify", help=VERIFY)
+def _verify(
+    *,
+    url: _URL = "redis://127.0.0.1:6379",
+    json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
+) -> int:
+    from respkv.cli import verify
+
+    return verify.run(with_password(url), as_json=json)
 
 
 @app.command(name="top", help=TOP)
@@ -254,7 +321,31 @@ def _top(
 def _check(directory: Annotated[str, Parameter(name="DIR", help="The directory of one node.")], /) -> int:
     from respkv.cli import check
 
-    return check.run(path_given("DIR", directory))
+    return check.run(resolve_path_argument("DIR", directory))
+
+
+@app.command(name="recover", help=RECOVER)
+def _recover(
+    *paths: Annotated[str, Parameter(name="DIR", help="A survivor's data directory or configuration file.")],
+    save_summary: Annotated[str | None, Parameter(help="Only write a summary of DIR to this file.")] = None,
+    summaries: Annotated[
+        list[str] | None,
+        Parameter(negative="", consume_multiple=True, help="The summaries of all survivors, including DIR."),
+    ] = None,
+    recreate_lost_shards: Annotated[
+        bool, Parameter(negative="", help="Recreate shards without a surviving replica as empty.")
+    ] = False,
+    yes: Annotated[bool, Parameter(negative="", help="Do not ask for confirmation.")] = False,
+) -> int:
+    from respkv.cli import recover
+
+    flags = recover.Flags(
+        save_summary=None if save_summary is None else resolve_path_argument("--save-summary", save_summary),
+        summaries=[resolve_path_argument("--summaries", file) for file in summaries or ()],
+        recreate_lost_shards=recreate_lost_shards,
+        yes=yes,
+    )
+    return recover.run([resolve_path_argument("DIR", path) for path in paths], flags)
 
 
 @app.command(name="keyslot", help=KEYSLOT)
@@ -271,8 +362,12 @@ def _keyslot(
     return keyslot.run(key, None if url is None else with_password(url))
 
 
-_SOURCE = f"An RDB file, or redis://[[user]:password@]host:port. {_SOURCE_PASSWORD} [default: standard input]"
-_FILE = "The file to write; it must not exist. [default: standard output]"
+_SOURCE = (
+    "An RDB file, an append-only file or directory, - for standard input, or "
+    f"redis://[[user]:password@]host:port[/database]. {_SOURCE_PASSWORD} [default: standard input]"
+)
+_SKIP = "Omit keys of modules, arrays, and databases that the target lacks."
+_FILE = "The file to write; it must not exist. A name that ends in .gz selects gzip. [default: standard output]"
 
 
 @app.command(name="import", help=IMPORT)
@@ -283,12 +378,16 @@ def _import(
     url: _URL = "redis://127.0.0.1:6379",
     replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys.")] = False,
     once: Annotated[bool, Parameter(negative="", help="Copy a snapshot without following new writes.")] = False,
+    skip_unsupported: Annotated[bool, Parameter(negative="", help=_SKIP)] = False,
+    users: Annotated[bool, Parameter(negative="", help="Also restore the ACL users of a backup.")] = False,
 ) -> int:
     from respkv.cli import transfer
 
     if transfer.is_address(source):
         source = with_password(source, SOURCE_AUTH_VARIABLE)
-    return transfer.run_import(source, with_password(url), replaces=replace, once=once)
+    return transfer.run_import(
+        source, with_password(url), replaces=replace, once=once, skips_unsupported=skip_unsupported, with_users=users
+    )
 
 
 @app.command(name="export", help=EXPORT)
@@ -297,11 +396,14 @@ def _export(
     /,
     *,
     url: _URL = "redis://127.0.0.1:6379",
+    users: Annotated[bool, Parameter(negative="", help="Include the ACL users and their password hashes.")] = False,
 ) -> int:
     from respkv.cli import transfer
 
     url = with_password(url)
-    return transfer.run_export(path_given("FILE", file), url) if file else transfer.run_export_to_stream(url)
+    if file:
+        return transfer.run_export(resolve_path_argument("FILE", file), url, with_users=users)
+    return transfer.run_export_to_stream(url, with_users=users)
 
 
 @app.command(name="compare", help=COMPARE)

@@ -21,7 +21,9 @@ AUTH_VARIABLE: Final = "RESPKVCLI_AUTH"
 SOURCE_AUTH_VARIABLE: Final = "RESPKVCLI_SOURCE_AUTH"
 
 _URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:@]*:(.+)@|.*[?&]password=(.+)", re.DOTALL)
-_PASSWORD_FLAG: Final = re.compile(r"-a|--.*(pass|secret|auth$).*")  # also matches misspelled flags and redis-cli's -a
+# Also matches misspelled flags and redis-cli's -a, but no flag that names a file.
+_PASSWORD_FLAG: Final = re.compile(r"-a|--.*(pass|secret|auth$).*(?<!-file)")
+_MULTI_WORD_SECRETS: Final = ("--user", "--rename-command")  # as in redis-server: --user alice on >password
 
 
 def with_password(url: str, variable: str = AUTH_VARIABLE) -> str:
@@ -33,6 +35,16 @@ def with_password(url: str, variable: str = AUTH_VARIABLE) -> str:
     return f"{scheme}://{user}:{quote(os.fsencode(password), safe='')}@{address}" if password and not given else url
 
 
+def with_login_hint(error: str) -> str:
+    """Returns a server's error for display, with a remedy if it is about a missing or unexpected password."""
+    text = error.removeprefix("ERR ")
+    if text.startswith("NOAUTH"):
+        return f"{text.rstrip('.')}: set {AUTH_VARIABLE} to the password"
+    if "without any password configured" in text:
+        return f"this port takes no password: unset {AUTH_VARIABLE}, or if it is a Sentinel port, use the client port"
+    return text
+
+
 def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
     """Returns `words` with each byte of a password or secret replaced by `*`, except the values of the flags `keep`."""
     secret_flags = {option.flag for option in options().values() if option.secret}
@@ -40,13 +52,17 @@ def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
     for word in words:
         name, equals, value = word.partition("=")
         flag, prefix, value = (name, name + equals, value) if equals and name.startswith("--") else (previous, "", word)
+        if flag in _MULTI_WORD_SECRETS and not prefix and word.startswith("--"):
+            flag = ""
+        flag = flag.lower()
         if flag not in keep and (flag in secret_flags or _PASSWORD_FLAG.fullmatch(flag)):
             value = _stars(value)
         elif match := _URL_PASSWORD.match(value):
             start, end = match.span(match.lastindex or 0)
             value = value[:start] + _stars(value[start:end]) + value[end:]
         found.append(prefix + value)
-        previous = "" if prefix else word
+        takes_more = flag in _MULTI_WORD_SECRETS and (bool(prefix) or not word.startswith("--"))
+        previous = flag if takes_more else "" if prefix else word
     return found
 
 
@@ -55,7 +71,7 @@ def _stars(text: str) -> str:
 
 
 def redacted(message: str, words: Sequence[str]) -> str:
-    """Returns an error `message` in which the command line `words` that it quotes are masked."""
+    """Returns the error `message` with the passwords masked wherever it quotes one of the command-line `words`."""
     for word, mask in zip(words, masked(words), strict=True):
         if word != mask:
             for shown, hidden in ((word, mask), (repr(word)[1:-1], mask), (str(Path(word)), str(Path(mask)))):

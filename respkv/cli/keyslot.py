@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from respkv.admin.client import Client, ClientError
-from respkv.cli.output import complain
+from respkv.cli.output import print_error
 from respkv.cli.status import address_of
 from respkv.cluster.slots import slot_of
 from respkv.printable import printable
@@ -21,7 +21,7 @@ def run(key: str, url: str | None) -> int:
         with Client(address_of(url)) as client:
             shards = client.call("CLUSTER", "SHARDS")
     except ClientError as error:
-        complain(error)
+        print_error(error)
         return 1
     for number, shard in enumerate(shards):
         found = _pairs(shard)

@@ -1,4 +1,4 @@
-"""Helpers for the command line: path arguments, error messages, plurals, tables and progress bars."""
+"""Helpers for the command line: path arguments, error messages, confirmation, tables and progress bars."""
 
 from __future__ import annotations
 
@@ -21,32 +21,44 @@ if TYPE_CHECKING:
 WIDE: Final = 400  # columns, more than any table needs
 
 
-def complain(problem: object) -> None:
+def say(*lines: str) -> None:
+    """Prints lines on standard output, with control characters escaped."""
+    for line in lines:
+        print(printable(line), flush=True)
+
+
+def ask() -> bool:
+    """Asks whether to carry out the plan that was just printed. Raises ConfigError without a terminal."""
+    if not sys.stdin.isatty():
+        raise ConfigError("--yes", "required to carry out the plan when standard input is not a terminal")
+    try:
+        return input("Proceed? [y/N] ").strip().lower() in ("y", "yes")
+    except EOFError:
+        print()
+        return False
+
+
+def print_error(problem: object) -> None:
     """Prints an error on standard error, with control characters escaped."""
     print(f"respkv: {printable(problem)}", file=sys.stderr)
 
 
 def refuse(reason: object) -> int:
     """Prints a usage error on one line and returns its exit status, 2."""
-    complain(" ".join(str(reason).split()).rstrip("."))
+    print_error(" ".join(str(reason).split()).rstrip("."))
     return 2
 
 
-def path_given(written: str, text: str) -> Path:
-    """Resolves the path `text` that was given for the argument named `written`. Raises ConfigError."""
+def resolve_path_argument(written: str, text: str) -> Path:
+    """Unquotes the path `text` and expands `~`. Raises ConfigError, which names the argument `written`."""
     try:
-        resolved, remark = resolve_path(text, Path())
+        resolved, warning = resolve_path(text, Path())
         found = directory(resolved)
     except ValueError as error:
         raise ConfigError(written, str(error)) from None
-    if remark:
-        complain(f"{written}: {remark}")
+    if warning:
+        print_error(f"{written}: {warning}")
     return found
-
-
-def counted(count: int, noun: str) -> str:
-    """Returns a count with its noun in the right number: `1 shard`, `3 shards`."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def console(*, stderr: bool = False) -> Console:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +20,8 @@ def running_pid(directory: Path) -> int | None:
     """
     try:
         pid = int((directory / PID_FILE).read_text().split()[0])
-        os.kill(pid, 0)
+        with suppress(PermissionError):  # the process exists, but belongs to another user
+            os.kill(pid, 0)
     except (OSError, ValueError, IndexError, OverflowError):
         return None
     command = platform.command_line(pid)

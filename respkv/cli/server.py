@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from respkv.cli.credentials import hide_from_process_list
-from respkv.cli.output import path_given
+from respkv.cli.output import resolve_path_argument
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import CONFIG_VARIABLE
 
@@ -35,12 +35,15 @@ def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
 
 
 def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: None) -> int:
-    """Runs a node in the foreground and returns the exit status; see `respkv.node.node.run`. Raises ConfigError."""
+    """Runs a node in the foreground and returns the exit status. Raises ConfigError.
+
+    `on_listening` is called whenever the node has opened its client listeners.
+    """
     given = dict(flags)
     config = given.pop("config", None)
-    file = None if config is None else path_given("--config", config)
+    file = None if config is None else resolve_path_argument("--config", config)
     if file is None and os.environ.get(CONFIG_VARIABLE):
-        file = path_given(CONFIG_VARIABLE, os.environ[CONFIG_VARIABLE])
+        file = resolve_path_argument(CONFIG_VARIABLE, os.environ[CONFIG_VARIABLE])
     loaded = load(file, flags=given)
     # `respkv.health` reads the node's flags, and needs the key to connect to a port that speaks only TLS.
     hide_from_process_list(keep=["--tls-key-file-pass"] if loaded.tls_port == loaded.port else [])
@@ -56,8 +59,14 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
         log.setup(loaded.log_level, loaded.log_format, loaded.log_file)
     except OSError as error:
         raise ConfigError("log-file", f"{loaded.log_file}: {error.strerror}") from None
-    for remark in loaded.remarks:
-        log.get_logger().warning("config_remark", option=remark.option, reason=remark.reason)
+    for warning in loaded.warnings:
+        log.get_logger().warning("config_remark", option=warning.option, reason=warning.reason)
+    if loaded.appendfsync != "always":
+        reason = (
+            f"with {loaded.appendfsync}, a power failure can lose acknowledged writes; "
+            "the default, always, syncs each write before it is acknowledged"
+        )
+        log.get_logger().warning("reduced_durability", option="appendfsync", reason=reason)
     preflight.check(loaded)
     for option, reason in preflight.warnings(loaded).items():
         log.get_logger().warning("unsafe_configuration", option=option, reason=reason)

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
+import time
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from respkv.admin.client import Address
-from respkv.admin.overview import NodeStatus, find_leaders, find_warnings, gather
-from respkv.cli.output import cell, complain, console
+from respkv.admin.overview import NodeStatus, gather
+from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, summarize
+from respkv.cli.credentials import with_login_hint
+from respkv.cli.output import cell, console, print_error
 from respkv.config import ConfigError
 from respkv.printable import printable
 
@@ -26,89 +32,107 @@ def address_of(url: str, argument: str = "--url") -> Address:
 
 def run(url: str, *, as_json: bool) -> int:
     nodes = gather(address_of(url))
-    leaders = find_leaders(nodes)
+    summary = summarize(nodes)
     if as_json:
-        print(json.dumps(as_data(nodes), indent=2))
+        print(json.dumps(as_data(nodes, summary), indent=2))
     elif all(node.error for node in nodes):
-        complain(nodes[0].reason)
+        print_error(with_login_hint(nodes[0].reason))
     else:
-        _show(nodes)
-    all_serve = not any(node.error or node.not_ready for node in nodes)
-    return 0 if all_serve and leaders and None not in leaders.values() else 1
+        _show(nodes, summary)
+    return 0 if summary.healthy else 1
 
 
-def as_data(nodes: list[NodeStatus]) -> dict[str, Any]:
-    """Returns the document that `--json` prints."""
-    return {
-        "nodes": [
-            {"node": node.node, "address": node.address, "error": node.error or None, "info": node.info}
-            | {"not_ready": node.not_ready or None}
-            | {"shards": {str(shard): values for shard, values in node.shards.items()}}
-            for node in nodes
-        ],
-        "leaders": {str(shard): leader for shard, leader in find_leaders(nodes).items()},
-        "warnings": find_warnings(nodes),
-    }
+def as_data(nodes: list[NodeStatus], summary: Summary) -> dict[str, Any]:
+    """Returns the document that `--json` prints: the summary, and the fields that each node reported."""
+    data: dict[str, Any] = msgspec.to_builtins(summary)
+    for node, entry in zip(nodes, data["nodes"], strict=True):
+        entry |= {"info": node.info, "shards": {str(shard): values for shard, values in node.shards.items()}}
+    return data | {"leaders": {str(shard.shard): shard.leader for shard in summary.shards}}
 
 
-def _show(nodes: list[NodeStatus]) -> None:
-    out = console()
-    out.print(_nodes_table(nodes))
+def describe_cluster(version: int, *, is_upgrade_due: bool) -> str:
+    due = "; every node supports a later one: run `respkv change upgrade`" if is_upgrade_due else ""
+    return f"cluster version {version}{due}"
+
+
+def describe_downtime(since: float) -> str:
+    return f"down since {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(since))}"
+
+
+def _show(nodes: list[NodeStatus], summary: Summary) -> None:
+    out, cluster, change = console(), summary.cluster, summary.change
+    out.print(_nodes_table(nodes, summary.nodes))
     for node in nodes:
         if problem := node.reason or node.not_ready:
             print(printable(f"{node.node}: {problem}"))
-    out.print(_shards_table(nodes))
-    for warning in find_warnings(nodes):
-        print(f"warning: {warning}")
+    for name, since in summary.down_since.items():
+        print(printable(f"{name}: {describe_downtime(since)}"))
+    out.print(_shards_table(summary))
+    if cluster is not None:
+        print(describe_cluster(cluster.version, is_upgrade_due=cluster.upgrade_due))
+    if change is not None:
+        print(printable(f"running `{change.title}`: {change.progress}"))
+    for warning in summary.warnings:
+        print(printable(f"warning: {warning}"))
 
 
-def _nodes_table(nodes: list[NodeStatus]) -> Table:
+def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> Table:
     from rich.table import Column, Table
 
     address = "cluster view" if len(nodes) > 1 else "address"  # the addresses come from CLUSTER NODES
     names = (Column("node", no_wrap=True), Column(address, no_wrap=True))
     table = Table(*names, "state", "leads", "replicas", "keys", "size", "clients", title="Nodes", title_justify="left")
-    for node in nodes:
+    shows_zones = has_zones(each.zone for each in summaries)
+    if shows_zones:
+        table.add_column("zone")
+    for node, summary in zip(nodes, summaries, strict=True):
         roles = [values.get("role") for values in node.shards.values()]
         keys = sum(int(values.get("keys", 0)) for values in node.shards.values())
         size = sum(int(values.get("bytes", 0)) for values in node.shards.values())
         counts = (roles.count("leader"), len(roles), keys, human_bytes(size), node.info.get("connected_clients", ""))
-        table.add_row(cell(node.node), cell(node.address), _state(node), *map(cell, () if node.error else counts))
+        state = cell(summary.state, "green" if summary.state == "up" else "red")
+        cells = [cell("" if node.error else count) for count in counts]
+        zone = [cell(summary.zone or "")] if shows_zones else []
+        table.add_row(cell(node.node), cell(node.address), state, *cells, *zone)
     return table
 
 
-def _state(node: NodeStatus) -> Text:
-    if node.error:
-        return cell("refuses" if node.refuses else "down", "red")
-    return cell("not ready", "red") if node.not_ready else cell("up", "green")
+def has_zones(zones: Iterable[str | None]) -> bool:
+    """Returns whether the nodes are in several zones (failure domains), in which case tables show a zone column."""
+    return len(set(zones) - {None}) > 1
 
 
-def _shards_table(nodes: list[NodeStatus]) -> Table:
+def _shards_table(summary: Summary) -> Table:
     from rich.table import Table
 
     columns = ("shard", "node", "role", "term", "commit", "applied", "lag", "keys", "size")
     table = Table(*columns, title="Shards", title_justify="left")
-    for shard, leader in find_leaders(nodes).items():
-        replicas = [node for node in nodes if shard in node.shards]
-        replicas.sort(key=lambda node: node.node != leader)
-        commit = max(int(node.shards[shard].get("commit", 0)) for node in replicas)
-        if leader is None:
-            table.add_row(str(shard), cell("no leader", "red"))
-        for node in replicas:
-            table.add_row(str(shard), cell(node.node), *_replica_row(node.shards[shard], commit))
+    absent = {node.node: "unreachable" for node in summary.nodes if node.state == "down"}
+    absent |= dict.fromkeys(summary.down_since, "down")
+    for shard in summary.shards:
+        number, non_voters = str(shard.shard), shard.non_voters or ()
+        if shard.leader is None:
+            table.add_row(number, cell("no leader", "red"))
+        for replica in sorted(shard.replicas, key=lambda replica: replica.node != shard.leader):
+            table.add_row(number, *_replica_row(replica, is_non_voter=replica.node in non_voters))
+        for name in (*(shard.voters or ()), *non_voters):
+            if all(replica.node != name for replica in shard.replicas):
+                role = "non-voter" if name in non_voters else "leader" if name == shard.leader else "voter"
+                shown = cell(f"{role}, {absent[name]}", "red") if name in absent else cell(role)
+                table.add_row(number, cell(name), shown)
         table.add_section()
     return table
 
 
-def _replica_row(values: dict[str, str], commit: int) -> tuple[Text, ...]:
-    role = values.get("role", "?")
-    lag = commit - int(values.get("applied", 0))
+def _replica_row(replica: ReplicaSummary, *, is_non_voter: bool) -> tuple[Text, ...]:
+    role = "non-voter" if is_non_voter else replica.role
     return (
-        cell(role, {"leader": "bold", "learner": "yellow"}.get(role, "")),
-        *(cell(values.get(name, "")) for name in ("term", "commit", "applied")),
-        cell(lag, "yellow" if lag else ""),
-        cell(values.get("keys", "")),
-        cell(human_bytes(int(values["bytes"])) if "bytes" in values else ""),
+        cell(replica.node),
+        cell(role, {"leader": "bold", "learner": "yellow", "non-voter": "yellow"}.get(role, "")),
+        *map(cell, (replica.term, replica.commit, replica.applied)),
+        cell(replica.lag, "yellow" if replica.lag else ""),
+        cell(replica.keys),
+        cell(human_bytes(replica.bytes)),
     )
 
 

@@ -2,7 +2,9 @@
 
 The supervisor starts each node once, polls it with INFO twice a second, and prints every change of state. It stops the
 nodes that it started when it receives a termination signal, when its terminal closes, and when it fails itself. It
-never restarts a node, and neither starts nor stops a node that is already running.
+never restarts a node, and neither starts nor stops a node that is already running. A node that was removed from the
+cluster is reported once, and is not started again. Members without a directory in the local cluster's directory are not
+supervised, but are reported if they lead a shard.
 
 Each node runs in its own session, so a Ctrl-C reaches it only as a SIGTERM from the supervisor. If the supervisor is
 killed, the nodes keep running and the next `respkv cluster` leaves them alone.
@@ -27,14 +29,16 @@ from typing import Final
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus, find_leaders
-from respkv.cli.output import console, counted
+from respkv.cli.output import console
 from respkv.cli.process import running_pid
+from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, Config, ConfigError, options
 from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX
 from respkv.log import FILE_MODE
 from respkv.net import tls
-from respkv.printable import printable
+from respkv.node.startup import changed_map
+from respkv.printable import counted, printable
 from respkv.system import launch
 from respkv.system.signals import WITHOUT_EFFECT
 
@@ -51,6 +55,7 @@ class Process:
 
     directory: Path
     config: Config
+    cluster_id: str
     child: subprocess.Popen[bytes] | None = None
     client: Client | None = None
     up: bool = False
@@ -76,12 +81,12 @@ class Process:
 
     def poll(self) -> bool:
         """Requests the node's state and returns whether it responded. Sets `other_server` if a different server did."""
-        self.status.shards = {}
+        self.status = NodeStatus(str(self.address), self.name)
         self.other_server = ""
         try:
             if self.client is None:
                 self.client = Client(self.address, timeout_s=1.0)
-            info = parse_info(self.client.text("INFO", "raft", "respkv"))
+            info = parse_info(self.client.text("INFO", "raft", "respkv", "membership"))
         except ClientError as error:
             self._disconnect()
             if not error.code or error.code in ("LOADING", "CLUSTERDOWN"):
@@ -94,7 +99,7 @@ class Process:
         if self.other_server:
             self._disconnect()
             return False
-        self.status.shards = parse_shards(info)
+        self.status = NodeStatus(str(self.address), self.name, info=info, shards=parse_shards(info))
         return True
 
     @property
@@ -111,9 +116,15 @@ class Process:
         """Describes the server that sent `info`, or returns "" if it is this node."""
         if "node" not in info or "cluster_id" not in info:
             return "not a respkv node"
-        if info["cluster_id"] != self.config.cluster.id:
+        if info["cluster_id"] != self.cluster_id:
             return f"node {info['node']} of another cluster"
         return f"node {info['node']} of this cluster" if info["node"] != self.name else ""
+
+
+def newest_changed_map(configs: Iterable[Config]) -> ClusterMap | None:
+    """Returns the newest membership record in the nodes' directories, or None if the membership has never changed."""
+    maps = filter(None, (changed_map(config.dir) for config in configs))
+    return max(maps, key=lambda each: each.revision, default=None)
 
 
 def node_command(directory: Path) -> list[str]:
@@ -133,10 +144,12 @@ def _own_variables() -> frozenset[str]:
 
 
 class Supervisor:
-    """Starts, monitors and stops the nodes in the given directories."""
+    """Starts, monitors and stops the nodes in the given directories, except those whose ids are `removed`."""
 
-    def __init__(self, configs: dict[Path, Config]) -> None:
-        self._processes = [Process(directory.resolve(), config) for directory, config in configs.items()]
+    def __init__(self, configs: dict[Path, Config], cluster: Cluster, removed: Iterable[str]) -> None:
+        self._processes = [Process(directory.resolve(), config, cluster.id) for directory, config in configs.items()]
+        self._cluster = cluster
+        self._removed = set(removed)
         self._leaders: dict[int, str | None] = {}
         self._stop = threading.Event()
         self._signals = 0
@@ -147,7 +160,7 @@ class Supervisor:
     def run(self) -> int:
         """Starts the nodes, monitors them until a signal arrives, and then stops them.
 
-        Returns 1 if a node had to be killed or every node has exited, otherwise 0.
+        Returns 1 if a node had to be killed or every node that is still a member has exited, otherwise 0.
         """
         handlers = dict.fromkeys(WITHOUT_EFFECT, signal.SIG_IGN) | dict.fromkeys(SIGNALS, self._on_signal)
         if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # started with nohup
@@ -156,9 +169,16 @@ class Supervisor:
         try:
             if left_out := variables(os.environ, _own_variables())[0]:
                 say(f"ignoring variables that each node's own file sets: {', '.join(left_out)}")
+            self._forget_removed()
             for process in self._processes:
-                self._start(process)
-            return self._shut_down() if self._watch() else 1
+                if process.name not in self._removed:
+                    self._start(process)
+            if self._watch():
+                return self._shut_down()
+            say(
+                "no node is running" if self._processes else "all nodes in this directory were removed from the cluster"
+            )
+            return 1 if self._processes else 0
         except BaseException:
             self._shut_down()
             raise
@@ -171,7 +191,6 @@ class Supervisor:
         while not self._stop.is_set():
             self._poll_nodes()
             if not any(_alive(process) for process in self._processes):
-                say("no node is running")
                 return False
             self._stop.wait(POLL_S)
         return True
@@ -205,37 +224,55 @@ class Supervisor:
                 raise ConfigError("ulimit -u", reason) from None
             raise ConfigError(str(process.log), error.strerror or str(error)) from None
 
+    def _forget_removed(self) -> None:
+        """Stops supervising the nodes that were removed from the cluster, once they have exited."""
+        for process in list(self._processes):
+            if process.name in self._removed and not process.runs:
+                say(
+                    f"{process.name} was removed from the cluster and stays stopped; {process.directory} can be deleted"
+                )
+                self._processes.remove(process)
+
+    def _report_exit(self, process: Process, status: int) -> None:
+        if (stored := newest_changed_map([process.config])) is not None:
+            self._removed.update(stored.removed)
+        if process.name not in self._removed:
+            say(f"{process.name} down: {_describe_exit(status)}; see {process.log}")
+            if not process.ever_up:
+                say(f"{process.name} last log line: {_last_line(process.log)}")
+        process.child = None
+        process.up = False
+        process.status = NodeStatus(str(process.address), process.name)
+
     def _poll_nodes(self) -> None:
-        """Polls each node once and reports exits, changes in availability and leader changes."""
+        """Polls each node once and reports exits, removals, changes in availability and leader changes."""
         for process in self._processes:
             if process.child is not None and process.child.poll() is not None:
-                say(f"{process.name} down: {_describe_exit(process.child.returncode)}; see {process.log}")
-                if not process.ever_up:
-                    say(f"{process.name} last log line: {_last_line(process.log)}")
-                process.child = None
-                process.up = False
-                process.status.shards = {}
+                self._report_exit(process, process.child.returncode)
                 continue
             before = process.other_server
             answers = process.poll()
+            if process.status.membership is not None:
+                self._removed.update(process.status.membership.removed)
             if answers and not process.up:
                 self._report_up(process)
             elif process.other_server not in ("", before):
                 say(f"{process.name}: another server responds at {process.address}: {process.other_server}")
-            elif process.up and not answers:
+            elif process.up and not answers and process.name not in self._removed:
                 say(f"{process.name} is not responding")
             process.up = answers
+        self._forget_removed()
         self._poll_leaders()
         if not self._ready and self._is_ready():
             self._ready = True
-            print_connections(self._processes)
+            print_connections(self._processes, self._cluster)
         elif not self._ready and not self._warned and time.monotonic() > self._started + READY_WARNING_S:
             self._warned = True
             self._report_not_ready()
 
     def _report_not_ready(self) -> None:
         unresponsive = [process.name for process in self._processes if not process.up]
-        shards = range(self._processes[0].config.cluster.shards)
+        shards = range(self._cluster.shards)
         leaderless = [str(shard) for shard in shards if not self._leaders.get(shard)]
         missing = [f"{', '.join(unresponsive)} to respond"] if unresponsive else []
         missing += [f"a leader of shard {', '.join(leaderless)}"] if leaderless else []
@@ -250,7 +287,8 @@ class Supervisor:
         process.ever_up = True
 
     def _poll_leaders(self) -> None:
-        leaders = find_leaders(process.status for process in self._processes)
+        claimed = find_leaders(process.status for process in self._processes)
+        leaders = claimed | {shard: node for shard, node in self._external_leaders().items() if not claimed.get(shard)}
         for shard, leader in leaders.items():
             before = self._leaders.get(shard)
             if leader != before and self._ready:
@@ -262,12 +300,18 @@ class Supervisor:
                 leaders[shard] = None
         self._leaders |= leaders
 
+    def _external_leaders(self) -> dict[int, str]:
+        """Returns, by shard, each leader that is not supervised here, as the supervised nodes report it."""
+        supervised = {process.name for process in self._processes}
+        views = filter(None, (process.status.membership for process in self._processes))
+        shards = (shard for view in views for shard in view.shards)
+        return {shard.id: shard.leader for shard in shards if shard.leader and shard.leader not in supervised}
+
     def _is_ready(self) -> bool:
         """Whether every running node responds and every shard has a leader."""
         running = [process for process in self._processes if _alive(process)]
-        shards = self._processes[0].config.cluster.shards
         leaders = [leader for leader in self._leaders.values() if leader]
-        return bool(running) and all(process.up for process in running) and len(leaders) == shards
+        return bool(running) and all(process.up for process in running) and len(leaders) == self._cluster.shards
 
     def _shut_down(self) -> int:
         """Sends SIGTERM to the nodes started here, then SIGKILL after STOP_S seconds or on a second signal."""
@@ -299,7 +343,7 @@ class Supervisor:
         return 1 if killed else 0
 
 
-def print_connections(processes: list[Process]) -> None:
+def print_connections(processes: list[Process], cluster: Cluster) -> None:
     """Prints the nodes' addresses and connection examples once the cluster is ready."""
     from rich.table import Table
 
@@ -310,7 +354,6 @@ def print_connections(processes: list[Process]) -> None:
         state = str(pid or "?") if process.up else "down"
         table.add_row(process.name, f"{node.host}:{node.port}", f"{node.host}:{node.cluster_port}", state)
     first = next(process for process in processes if process.up).config.self_node
-    cluster = processes[0].config.cluster
     say(f"ready: {describe_cluster(cluster)}")
     host = "" if first.host in ("127.0.0.1", "localhost") else f" -h {first.host}"
     with _output():
@@ -321,10 +364,19 @@ def print_connections(processes: list[Process]) -> None:
   redis-cli{host} -c -p {first.cluster_port}       acts as a Redis Cluster
   redis.Redis(host="{first.host}", port={first.port}, decode_responses=True)
   redis.RedisCluster(host="{first.host}", port={first.cluster_port}, decode_responses=True)
-
+{_sentinel_hint(processes)}
 {_shard_hint(cluster)}
 {_stop_hint(processes)}
 """)
+
+
+def _sentinel_hint(processes: list[Process]) -> str:
+    """Returns a line with a connection example for the nodes' Sentinel ports, or an empty string if they have none."""
+    configs = [process.config for process in processes if process.config.sentinel_port]
+    if not configs:
+        return ""
+    sentinels = ", ".join(f'("{config.self_node.host}", {config.sentinel_port})' for config in configs)
+    return f'  redis.Sentinel([{sentinels}]).master_for("{configs[0].sentinel_master_name}")\n'
 
 
 def _stop_hint(processes: list[Process]) -> str:
@@ -336,11 +388,8 @@ def _stop_hint(processes: list[Process]) -> str:
 
 def _shard_hint(cluster: Cluster) -> str:
     if cluster.shards > 1:
-        return "A transaction or multi-key command needs all its keys on one shard: {user1}:name, {user1}:age."
-    return (
-        "One shard: transactions and commands can combine any keys. Several shards spread the load, but require\n"
-        "the keys of a transaction to be on one shard: respkv cluster NEW-DIR --shards 3"
-    )
+        return "Commands are fastest within one shard. A hash tag keeps keys together: {user1}:name, {user1}:age."
+    return "One leader executes all writes. To spread them over the nodes: respkv cluster NEW-DIR --shards 3"
 
 
 def describe_cluster(cluster: Cluster) -> str:

@@ -1,4 +1,8 @@
-"""`respkv top`: a live view of the cluster in the terminal."""
+"""`respkv top`: a live view of the cluster in the terminal.
+
+A *sample* holds the cluster's state and each node's cumulative counters at one moment. Rates are computed from the
+latest sample, `now`, and the previous one, `before`.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from respkv.admin.overview import sample_cluster
+from respkv.admin.overview import Watcher
+from respkv.admin.sample import CROSS_SHARD_COUNTERS, sample_cluster
 from respkv.cli import output
+from respkv.cli.keyboard import Keyboard
 from respkv.cli.output import cell
-from respkv.cli.status import address_of, human_bytes
+from respkv.cli.status import address_of, describe_cluster, describe_downtime, has_zones, human_bytes
 from respkv.config import ConfigError
 
 _COMMANDS: Final = 12
@@ -27,31 +33,39 @@ _NO_CALLS: Final = {"calls": 0.0, "us": 0.0, "p99_us": 0.0}
 def run(url: str, every_s: float, *, once: bool) -> int:
     if not 0 <= every_s <= _EVERY_S_MAX:
         raise ConfigError("--every", f"must be 0 to {_EVERY_S_MAX} seconds")
-    address, console = address_of(url), output.console()
-    before = sample_cluster(address)
+    watcher, console = Watcher(address_of(url)), output.console()
+    before = sample_cluster(watcher)
     if all(node["error"] for node in before["nodes"]):
-        output.complain(before["nodes"][0]["error"])
+        output.print_error(before["nodes"][0]["error"])
         return 1
     history: list[float] = []
-    prints_once = once or not console.is_terminal
-    with Live(console=console, screen=not prints_once, auto_refresh=False) as live:
-        while True:
-            time.sleep(every_s)
-            now = sample_cluster(address)
+    if once or not console.is_terminal:
+        time.sleep(every_s)
+        console.print(_screen(sample_cluster(watcher), before, history))
+        return 0
+    with Keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
+        live.update(_screen(before, before, []), refresh=True)
+        while not keyboard.wait_for(b"qQ", every_s):
+            now = sample_cluster(watcher)
             live.update(_screen(now, before, history), refresh=True)
             before = now
-            if prints_once:
-                return 0
+    return 0
 
 
 def _previous_sample(node: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
-    """Returns the node's sample in `before`, or `node` itself if it was down then or has restarted since."""
+    """Returns the node's entry in the earlier sample `before`, as the baseline for its rates.
+
+    If the node was down then or has restarted since, returns `node` itself, so that its rates are zero.
+    """
     last = next((last for last in before["nodes"] if last["node"] == node["node"]), node)
     return node if last["error"] or last["uptime"] > node["uptime"] else last
 
 
 def _command_deltas(now: dict[str, Any], before: dict[str, Any]) -> dict[str, dict[str, float]]:
-    """Returns, per command, the cluster's calls and microseconds since `before`, and the highest p99 of any node."""
+    """Returns, per command, the cluster's calls and microseconds since `before`, and the highest p99 of any node.
+
+    The monitoring commands that took the sample are subtracted, with a proportional share of the command's time.
+    """
     found: dict[str, dict[str, float]] = {}
     for node in now["nodes"]:
         if node["error"]:
@@ -59,8 +73,10 @@ def _command_deltas(now: dict[str, Any], before: dict[str, Any]) -> dict[str, di
         earlier = _previous_sample(node, before)["by_command"]
         for name, each in node["by_command"].items():
             last, total = earlier.get(name, _NO_CALLS), found.setdefault(name, dict(_NO_CALLS))
-            for count in ("calls", "us"):
-                total[count] += max(0, each[count] - last[count])
+            calls = each["calls"] - last["calls"]
+            if (by_clients := calls - node["polling"].count(name)) > 0:
+                total["calls"] += by_clients
+                total["us"] += max(0, each["us"] - last["us"]) * by_clients / calls
             total["p99_us"] = max(total["p99_us"], each["p99_us"])
     return found
 
@@ -73,8 +89,21 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     highest = max(*history, 1)
     bars = "".join(_BARS[round(value / highest * (len(_BARS) - 1))] for value in history)
     head = Text.assemble((f"{history[-1]:,.0f} commands/s  ", "bold"), (bars, "cyan"))
-    unready = [cell(f"{node['node']}: {node['not_ready']}", "red") for node in now["nodes"] if node.get("not_ready")]
-    return Group(head, _nodes(now, before), *unready, _shards(now), _commands(called, seconds), _slow(now))
+    cross_shard = [_cross_shard(now, before, seconds, history[-1])] if len(now["shards"]) > 1 else []
+    tables = _nodes(now, before), _shards(now), _commands(called, seconds), _slow(now)
+    return Group(head, *cross_shard, *_notices(now), *tables)
+
+
+def _cross_shard(now: dict[str, Any], before: dict[str, Any], seconds: float, commands_per_s: float) -> Text:
+    """Returns the line with the cluster's cross-shard activity since `before`."""
+    up = [node for node in now["nodes"] if not node["error"]]
+    pairs = [(node["cross_shard"], _previous_sample(node, before)["cross_shard"]) for node in up]
+    commands, rounds, aborts, lock_waits = (
+        sum(max(0, new[name] - old[name]) for new, old in pairs) / seconds for name in CROSS_SHARD_COUNTERS
+    )
+    share = commands / max(commands, commands_per_s) if commands else 0
+    rates = f"{rounds:,.0f} rounds/s, {aborts:,.1f} aborts/s, {lock_waits:,.0f} lock waits/s"
+    return cell(f"cross-shard: {share:.1%} of commands, {rates}")
 
 
 def _table(title: str, *columns: str) -> Table:
@@ -87,28 +116,49 @@ def _table(title: str, *columns: str) -> Table:
     return table
 
 
+def _notices(now: dict[str, Any]) -> list[Text]:
+    """Returns the lines above the tables: the protocol version, any membership change, errors and warnings."""
+    lines = []
+    if cluster := now["cluster"]:
+        version = describe_cluster(cluster["version"], is_upgrade_due=cluster["upgrade_due"])
+        lines.append(cell(version, "yellow" if cluster["upgrade_due"] else "dim"))
+    if change := now["change"]:
+        lines.append(cell(f"running `{change['title']}`: {change['progress']}", "cyan"))
+    for node in now["nodes"]:
+        if problem := node["error"] or node["not_ready"]:
+            lines.append(cell(f"{node['node']}: {problem}", "red"))
+    lines += [cell(f"{name}: {describe_downtime(since)}", "red") for name, since in now["down_since"].items()]
+    return lines + [cell(f"warning: {warning}", "yellow") for warning in now["warnings"]]
+
+
 def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
-    table = _table("Nodes", "node", "address", "commands/s", "CPU", "memory", "clients", "blocked")
+    shows_zones = has_zones(node["zone"] for node in now["nodes"])
+    columns = ("commands/s", "CPU", "memory", "clients", "blocked")
+    table = _table("Nodes", "node", "address", *(["zone"] if shows_zones else []), *columns)
     seconds = max(0.001, now["time"] - before["time"])
     for node in now["nodes"]:
-        names = cell(node["node"]), cell(node["address"])
+        names = [cell(node["node"]), cell(node["client_address"] or node["address"])]
+        names += [cell(node["zone"] or "")] if shows_zones else []
         if node["error"]:
-            table.add_row(*names, cell(node["error"], "red"))
+            table.add_row(*names, cell(node["state"], "red"))
             continue
         since = _previous_sample(node, before)
-        rate, cpu = ((node[name] - since[name]) / seconds for name in ("commands", "cpu"))
+        rate = max(0, node["commands"] - since["commands"] - len(node["polling"])) / seconds
+        cpu = (node["cpu"] - since["cpu"]) / seconds
         counts = human_bytes(node["memory"]), str(node["clients"]), str(node["blocked"])
         table.add_row(*names, f"{rate:,.0f}", f"{cpu:.0%}", *counts)
     return table
 
 
 def _shards(now: dict[str, Any]) -> Table:
-    table = _table("Shards", "shard", "leader", "keys", "size", "max lag")
+    table = _table("Shards", "shard", "leader", "keys", "size", "max lag", "voters", "non-voters")
     for shard in now["shards"]:
-        largest = max(shard["replicas"], key=lambda replica: replica["term"])
         leader = cell("none", "red") if shard["leader"] is None else cell(shard["leader"])
-        lag = max(replica["lag"] for replica in shard["replicas"])
-        table.add_row(str(shard["shard"]), leader, f"{largest['keys']:,}", human_bytes(largest["bytes"]), f"{lag:,}")
+        counts = ["", "", ""]
+        if shard["replicas"]:
+            counts = [f"{shard['keys']:,}", human_bytes(shard["bytes"]), f"{shard['max_lag']:,}"]
+        voters = cell(" ".join(shard["voters"] or ()), "red" if shard["has_majority"] is False else "")
+        table.add_row(str(shard["shard"]), leader, *counts, voters, cell(" ".join(shard["non_voters"] or ()), "yellow"))
     return table
 
 

@@ -2,134 +2,240 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import re
-import shutil
 import signal
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from threading import Event
-from typing import IO, BinaryIO, Final
+from typing import IO, BinaryIO, Final, cast
 
 from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.transfer.backup import write_backup
 from respkv.admin.transfer.comparing import differences
-from respkv.admin.transfer.copying import copy_file
+from respkv.admin.transfer.copying import Admit, copy_file
+from respkv.admin.transfer.evictions import failing_on_eviction
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.following import Following
-from respkv.admin.transfer.pipeline import ReadingPipeline
-from respkv.admin.transfer.replication import START_AGAIN, Replication
+from respkv.admin.transfer.inputs import open_as_rdb
+from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
+from respkv.admin.transfer.replication import START_AGAIN, Replication, ReplicationRefused
+from respkv.admin.transfer.scanning import write_snapshot
 from respkv.admin.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
 from respkv.admin.transfer.target import TargetError, nodes_of
-from respkv.cli.output import complain, counted, progress
+from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.users import restore_users, stored_users
+from respkv.cli.credentials import SOURCE_AUTH_VARIABLE, with_login_hint
+from respkv.cli.output import print_error, progress
 from respkv.cli.status import address_of, human_bytes
 from respkv.config import ConfigError
 from respkv.fileio.disk import naming
-from respkv.printable import printable
+from respkv.printable import counted, printable
 from respkv.system import platform
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
+_GZIP_LEVEL: Final = 6  # the default of the gzip program
 _IDLE_S: Final = 0.02
 _REPORT_INTERVAL_S: Final = 5.0
 _COPY_TIMEOUT_S: Final = 60.0
 _DIFFERENCES_SHOWN: Final = 100
+_URL_WITH_DATABASE: Final = re.compile(r"([a-z]+://[^/?#]*)(?:/|/?\?db=)([0-9]{1,9})")
+_USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"
+
+
+@dataclass(frozen=True)
+class _Import:
+    """The destination nodes and the options of an import. `only_database` is None if all databases are imported."""
+
+    target: Sequence[Address]
+    unsupported: Unsupported
+    replaces: bool
+    only_database: int | None
+
+    def copy(self, file: IO[bytes], name: object, admit: Admit = lambda _item: True) -> int:
+        """Copies an RDB file with a progress bar, and returns the number of keys.
+
+        Only the keys and function libraries that `admit` accepts are restored.
+        """
+        with progress(f"copying {name}") as on_progress:
+            return copy_file(
+                file, self.target, on_progress, self.unsupported,
+                replaces=self.replaces, only_database=self.only_database, admit=admit,
+            )  # fmt: skip
 
 
 def is_address(source: str) -> bool:
     """Whether `source` names a server rather than a file. As with --url, `host:port` is enough."""
-    return source.startswith(("redis://", "rediss://")) or (
+    return source.startswith(("redis://", "rediss://", "valkey://", "valkeys://")) or (
         re.fullmatch(r"[^/]+:[0-9]+", source) is not None and not Path(source).exists()
     )
 
 
-def run_import(source: str, url: str, *, replaces: bool, once: bool) -> int:
+def _split_database(url: str) -> tuple[str, int | None]:
+    """Returns the URL without its database, and that database or None for all databases.
+
+    `/0` also means all databases, because many URLs end in it by default.
+    """
+    match = _URL_WITH_DATABASE.fullmatch(url)
+    return (match[1], int(match[2]) or None) if match else (url, None)
+
+
+def _target_address(url: str, only_database: int | None) -> Address:
+    """Parses --url, which may name a database only if the source names the same one."""
+    url, database = _split_database(url)
+    if database not in (None, only_database):
+        raise ConfigError(
+            "--url", f"names database {database}, but keys keep their database number; remove /{database}"
+        )
+    return address_of(url)
+
+
+def _warn(text: str) -> None:
+    print_error(f"warning: {text}")
+
+
+def run_import(
+    source: str, url: str, *, replaces: bool, once: bool, skips_unsupported: bool = False, with_users: bool = False
+) -> int:
     if not source and sys.stdin.isatty():
         raise ConfigError("SOURCE", "is required when standard input is a terminal")
+    address, only_database = None, None
+    if is_address(source):
+        if with_users:
+            raise ConfigError("--users", "needs a file that was written by `respkv export --users`")
+        source, only_database = _split_database(source)
+        address = address_of(source, "SOURCE")
     _exit_on_signals()
     try:
-        address = address_of(source, "SOURCE") if is_address(source) else None
-        target = nodes_of(address_of(url))
-        if address is not None:
-            return _import_server(address, target, replaces=replaces, once=once)
-        with _opened(source) as file, progress(f"copying {source or 'standard input'}") as on_progress:
-            count = copy_file(file, target, on_progress, replaces=replaces)
-        print(f"{counted(count, 'key')} copied")
+        target = nodes_of(_target_address(url, only_database))
+        job = _Import(target, Unsupported(print_error, skips=skips_unsupported), replaces, only_database)
+        with failing_on_eviction(target[0]):
+            if address is None:
+                _import_file(Path(source) if source else None, job, with_users=with_users)
+            else:
+                _import_server(address, job, once=once)
     except (ClientError, FileError) as error:
         return _failed(error)
     except (KeyboardInterrupt, SystemExit):
-        print(f"respkv: the import was interrupted and is incomplete; {START_AGAIN}", file=sys.stderr)
+        remedy = "run it again with --replace" if address is None else START_AGAIN
+        print(f"respkv: the import was interrupted and is incomplete; {remedy}", file=sys.stderr)
         raise
     return 0
 
 
-@contextmanager
-def _opened(source: str) -> Iterator[IO[bytes]]:
-    """Opens the file, or standard input if `source` is empty. A pipe is spooled to a temporary file."""
+def _import_file(path: Path | None, job: _Import, *, with_users: bool) -> None:
+    """Imports a file, or standard input if `path` is None."""
+    name = path or "standard input"
     with ExitStack() as closing:
-        file: IO[bytes] = closing.enter_context(Path(source).open("rb")) if source else sys.stdin.buffer
-        if not file.seekable():
-            whole = closing.enter_context(tempfile.TemporaryFile())
-            with naming(tempfile.gettempdir()):
-                shutil.copyfileobj(file, whole)
-                whole.flush()
-            file = whole
-        yield file
+        with progress(f"reading {name}") as on_progress:
+            file = closing.enter_context(open_as_rdb(path, on_progress, _warn, job.unsupported))
+        stored = stored_users(file)
+        if with_users and stored is None:
+            raise FileError(f"{name} has no ACL users; only `respkv export --users` includes them")
+        print(f"{counted(job.copy(file, name), 'key')} copied")
+    if with_users and stored is not None:
+        count = restore_users(stored, job.target[0], _warn)  # last, because it may change the credentials of --url
+        print(f"{counted(count, 'user')} restored")
+    elif stored is not None:
+        print_error("the file has ACL users, which were not restored; --users restores them")
 
 
 def _failed(error: Exception) -> int:
     text = str(error)
     if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
         text += "; --replace overwrites existing keys and functions"
-    complain(text)
+    elif text.startswith("NOAUTH"):
+        text = with_login_hint(text)
+    print_error(text)
     return 1
 
 
-def _import_server(address: Address, target: Sequence[Address], *, replaces: bool, once: bool) -> int:
-    """Imports a running server, or all masters of a Redis Cluster, as their replica."""
-    with _explaining_rights(address), ExitStack() as closing:
+def _import_server(address: Address, job: _Import, *, once: bool) -> None:
+    """Imports a running server, or all masters of a Redis Cluster."""
+    _check_login(address)
+    with _explain_permission_errors(address):
         masters = cluster_masters(address) if is_cluster(address) else {}
         addresses = list(masters.values()) or [address]
         follows = not once or len(addresses) > 1  # keys may move between masters while their snapshots are taken
         if follows:
             with Client(address) as client:
                 client.call("INFO", "replication")  # without this permission, fail now rather than after the copy
-        following = closing.enter_context(Following(target, master_count=len(addresses)))
-        count, replications = 0, []
+        try:
+            first = _replicate(addresses[0])
+        except ReplicationRefused as refusal:
+            _import_by_scan(addresses, job, refusal)
+        else:
+            _import_as_replica(first, masters, job, once=once, follows=follows)
+
+
+def _replicate(address: Address) -> Replication:
+    with progress(f"waiting for {address}"):
+        return Replication(address)
+
+
+def _import_by_scan(addresses: Sequence[Address], job: _Import, refusal: ReplicationRefused) -> None:
+    _warn(
+        f"{addresses[0]} refuses replication ({str(refusal).strip()}), so it is copied with SCAN and DUMP. This copy "
+        "is not one point in time, and later writes are not followed: stop all writes first, and verify the result "
+        "with `respkv compare`"
+    )
+    with tempfile.TemporaryFile() as snapshot:
+        with progress(f"scanning {addresses[0]}") as on_progress, naming(tempfile.gettempdir()):
+            write_snapshot(addresses, snapshot, on_progress, _warn, job.only_database)
+            snapshot.flush()
+        print(f"{counted(job.copy(snapshot, addresses[0]), 'key')} copied")
+
+
+def _import_as_replica(
+    first: Replication, masters: dict[str, Address], job: _Import, *, once: bool, follows: bool
+) -> None:
+    """Copies the snapshot of each source master, starting with `first`, and then replays their replication streams."""
+    addresses = list(masters.values()) or [first.address]
+    with ExitStack() as closing:
+        following = Following(job.target, master_count=len(addresses), only_database=job.only_database)
+        closing.enter_context(following)
+        count = 0
+        replications: list[Replication] = []
         for each in addresses:
-            with progress(f"waiting for {each}"):
-                replications.append(replication := Replication(each))
+            replications.append(replication := _replicate(each) if replications else first)
             closing.callback(replication.close)
             following.add_master(replication)
-            admit = following.admit if follows else lambda _item: True
-            with replication.snapshot, progress(f"copying {each}") as on_progress:
-                count += copy_file(replication.snapshot, target, on_progress, replaces=replaces, admit=admit)
+            with replication.snapshot:
+                count += job.copy(replication.snapshot, each, following.admit if follows else lambda _item: True)
         with _reporting_stale_keys(following):
             if once:
                 if follows:
                     _finish(following, replications, masters)
                 print(f"{counted(count, 'key')} copied")
-                return 0
+                return
             with _ctrl_c() as stop_requested:
                 print(f"{counted(count, 'key')} copied", flush=True)
                 print("following new writes; stop writing to the old server, then press Ctrl-C", flush=True)
                 _follow(following, replications, masters, stop_requested)
                 _finish(following, replications, masters)
         print(f"{_describe_progress(following)}; clients can now switch to the new server", flush=True)
-    return 0
 
 
 @contextmanager
-def _explaining_rights(source: Address) -> Iterator[None]:
+def _explain_permission_errors(source: Address) -> Iterator[None]:
     try:
         yield
     except ClientError as error:
         if error.code != "NOPERM" or isinstance(error, TargetError):
             raise
         raise ClientError(f"{error}; the user at {source} needs the ACL rules {RIGHTS}") from None
+
+
+def _check_login(source: Address) -> None:
+    """Raises ClientError with the remedy if `source` needs a password. Missing ACL permissions are not an error."""
+    if lacks_password(source):
+        raise ClientError(f"the source {source} requires a password: set {SOURCE_AUTH_VARIABLE}")
 
 
 @contextmanager
@@ -162,7 +268,7 @@ def _ctrl_c() -> Iterator[Event]:
 def _follow(
     following: Following, replications: list[Replication], masters: dict[str, Address], stop_requested: Event
 ) -> None:
-    """Applies writes and reports progress until `stop_requested` is set."""
+    """Replays the source's writes on the target and reports progress until `stop_requested` is set."""
     report_at = 0.0
     while not stop_requested.is_set():
         is_busy = following.advance()
@@ -223,14 +329,18 @@ def _exit_on_signals() -> None:
             signal.signal(number, lambda number, _: sys.exit(128 + number))
 
 
-def run_export(path: Path, url: str) -> int:
+def run_export(path: Path, url: str, *, with_users: bool = False) -> int:
     if path.exists():
         raise ConfigError("FILE", f"{path} already exists")
     _exit_on_signals()
     partial = path.with_name(path.name + ".part")
     try:
         with naming(path), partial.open("wb") as output:
-            count = _export(output, url, str(path))
+            if with_users:
+                os.fchmod(output.fileno(), 0o600)  # the file has password hashes
+            with _compressed_by_suffix(output, path) as stream:
+                count = _export(stream, url, str(path), with_users=with_users)
+            output.flush()
             platform.sync_all(output.fileno())
         partial.rename(path)
     except ClientError as error:
@@ -241,23 +351,35 @@ def run_export(path: Path, url: str) -> int:
     return 0
 
 
-def run_export_to_stream(url: str) -> int:
+@contextmanager
+def _compressed_by_suffix(output: BinaryIO, path: Path) -> Iterator[BinaryIO]:
+    """Yields a gzip stream on top of `output` if the name `path` ends in `.gz`, and otherwise `output` itself."""
+    if path.suffix.lower() != ".gz":
+        yield output
+        return
+    with gzip.GzipFile(path.name, "wb", _GZIP_LEVEL, output) as stream:
+        yield cast("BinaryIO", stream)
+
+
+def run_export_to_stream(url: str, *, with_users: bool = False) -> int:
     if sys.stdout.isatty():
         raise ConfigError("FILE", "is required when standard output is a terminal")
     _exit_on_signals()
     try:
-        count = _export(sys.stdout.buffer, url, "standard output")
+        count = _export(sys.stdout.buffer, url, "standard output", with_users=with_users)
     except ClientError as error:
         return _failed(error)
     print(f"{counted(count, 'key')} written", file=sys.stderr)
     return 0
 
 
-def _export(output: BinaryIO, url: str, name: str) -> int:
+def _export(output: BinaryIO, url: str, name: str, *, with_users: bool) -> int:
     os.nice(_NICE)
     with progress(f"writing {name}") as on_progress:
-        count = write_backup(address_of(url), output, on_progress, lambda text: complain(f"warning: {text}"))
+        count = write_backup(address_of(url), output, on_progress, _warn, with_users=with_users)
     output.flush()
+    if not with_users:
+        print_error(_USERS_OMITTED)
     return count
 
 
@@ -265,12 +387,14 @@ def run_compare(source: str, url: str) -> int:
     count = 0
     try:
         with ExitStack() as closing:
+            source, only_database = _split_database(source)
             address = address_of(source, "SOURCE")
+            _check_login(address)
             masters = slot_owners(address) if is_cluster(address) else [address]
             old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
-            new = closing.enter_context(ReadingPipeline(address_of(url)))
+            new = closing.enter_context(ReadingPipeline(_target_address(url, only_database)))
             with progress("comparing") as on_progress:
-                for database, name, reason in differences(old, new, on_progress):
+                for database, name, reason in differences(old, new, on_progress, only_database):
                     count += 1
                     if count <= _DIFFERENCES_SHOWN:
                         print(f"{printable(name)} (database {database}): {printable(reason)}")

@@ -41,8 +41,7 @@ class BadFrame(Exception):
 
 
 class Parts(list[bytes]):
-    """A large last field of a message. The receiver gets the same bytes in smaller parts, none of which spans two of
-    these."""
+    """A message's large last field, as a list of byte strings. The receiver may get them split, but never joined."""
 
 
 def header(payload: bytes | memoryview, flags: int = 0) -> bytes:
@@ -54,7 +53,7 @@ def shard_of(message: Message) -> int | None:
 
 
 def is_large(message: Message) -> bool:
-    """Returns whether a message is so large that others should not wait for it. Only the last field can be large."""
+    """Returns whether a message is sent in fragments, so that others can overtake it. Only its last field counts."""
     content = message[-1]
     if type(content) is Parts:
         return True

@@ -9,6 +9,9 @@ nonces.
 | 2    | acceptor | 64    | nonce of the acceptor, proof of the acceptor        |
 | 3    | dialer   | 32    | proof of the dialer                                 |
 
+While the secret is rotated, a node also has an *alternate* secret. The acceptor always uses its main secret, and the
+dialer continues with whichever of its two secrets verifies the acceptor's proof.
+
 This module does no I/O. It authenticates the two ends of the connection but not the bytes that follow, whose CRC only
 detects accidental corruption. On an untrusted network, use `tls-cluster` or a tunnel for the peer port.
 """
@@ -31,8 +34,9 @@ class HandshakeError(Exception):
 class Handshake:
     """One side of the handshake. `feed` it the received bytes and send what `take_output` returns until `done`."""
 
-    def __init__(self, secret: bytes, *, dialer: bool, nonce: bytes | None = None) -> None:
+    def __init__(self, secret: bytes, *, dialer: bool, nonce: bytes | None = None, alternate: bytes = b"") -> None:
         self._secret = secret
+        self._alternate = alternate
         self._dialer = dialer
         self._nonce = nonce or os.urandom(NONCE_BYTES)
         self._theirs = b""
@@ -62,6 +66,8 @@ class Handshake:
         if self.done or len(self._buffer) < NONCE_BYTES + PROOF_BYTES:
             return
         self._theirs = self._take(NONCE_BYTES)
+        if self._alternate and not hmac.compare_digest(self._buffer[:PROOF_BYTES], self._proof(b"acceptor")):
+            self._secret = self._alternate
         self._verify(b"acceptor")
         self._output += self._proof(b"dialer")
         self.done = True

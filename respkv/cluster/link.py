@@ -1,4 +1,5 @@
-"""The connection to one peer, which carries one frame per loop iteration in each direction (`respkv.cluster.frames`).
+"""The connection to one peer, which carries one frame (a batch of messages) per loop iteration in each direction
+(`respkv.cluster.frames`).
 
 Sending: the messages queued in one iteration are sent as one frame. Large messages are sent in fragments as the socket
 drains, so that heartbeats and other shards' messages can pass them. The link is closed if the peer sends nothing or
@@ -6,6 +7,9 @@ reads nothing for `DEAD_AFTER_S`, or if more output arrives while over `SEND_BUF
 
 Receiving: a peer may use `ITERATION_BUDGET` per loop iteration, counted in messages plus KiB. Anything beyond that
 waits for the next iteration, and the socket is not read meanwhile. Any invalid input closes the link.
+
+A *claim* is a node's description of its data directory, carried in a `PING`. A link is *blocked*, and delivers only
+pings and control messages, until the two ends have accepted each other's cluster maps and claims.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol, cast
 
-import structlog
+import msgspec
 
 from respkv.cluster.codec import encode
 from respkv.cluster.frames import (
@@ -32,13 +36,15 @@ from respkv.cluster.frames import (
     shard_of,
 )
 from respkv.cluster.handshake import Handshake, HandshakeError
-from respkv.cluster.messages import HELLO, LEAVING, LEFT, PING, Hello, parse_ping
+from respkv.cluster.link_failures import FailureLog
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.cluster.messages import GATE_KINDS, HELLO, LEAVING, LEFT, PING, Greeting, Hello, greeting_in, parse_ping
+from respkv.cluster.timeofday import wall_ms
 from respkv.net.schema import BadMessage
-
-log = structlog.get_logger()
 
 WRITE_BUFFER_BYTES = 1 << 20
 URGENT_KIND_MAX = 6  # Raft messages up to this kind may overtake a large message; all others keep their order
+HANDSHAKE_S = 5.0
 DEAD_AFTER_S = 4.0
 SEND_BUFFER_BYTES_MAX = 1 << 30  # two values of the largest size
 ITERATION_BUDGET = 1024
@@ -59,31 +65,34 @@ class LinkOwner(Protocol):
 
     loop: asyncio.AbstractEventLoop
     secret: bytes
+    alternate_secret: bytes
+    process: str
     hello: Hello
     counts: Counts
+    failures: FailureLog
     deliver: Callable[[str, Message], None]
-    heard_time: Callable[[str, int], None]
+    on_peer_time: Callable[[str, int], None]
 
     def admit(self, link: Link) -> None:
         """Reports a new connection that has not authenticated yet."""
 
-    def refused(self, reason: str, address: Any) -> None:
-        """Reports a failed handshake."""
+    def on_hello(self, link: Link, hello: Hello) -> str | None:
+        """Reports the peer's `HELLO`, of which only the node id is validated. Returns a reason to close the link."""
 
-    def welcome(self, link: Link, hello: Hello, *, dialed: str | None) -> str | None:
-        """Reports the peer's unvalidated `HELLO`. Returns the reason if the link must be closed."""
+    def control(self, link: Link, message: Message) -> None:
+        """Reports a control message, such as the peer's copy of the cluster topology.
+
+        These are delivered even on a blocked link.
+        """
 
     def pinged(self, link: Link, claim: Any) -> None:
         """Reports a `PING`; `claim` is None if it carried none."""
 
     def dismiss(self, link: Link) -> None:
-        """Reports a `LEAVING`."""
+        """Reports a `LEAVING`: the peer is shutting down and must be sent nothing more."""
 
     def drained(self, link: Link) -> None:
-        """Reports a `LEFT`."""
-
-    def broken(self, peer: str | None, reason: str, *, once: bool) -> None:
-        """Reports why the link is being closed. `once` is true if it was never established."""
+        """Reports a `LEFT`: the peer has received this node's `LEAVING` and will send nothing more."""
 
     def lost(self, link: Link) -> None:
         """Reports that the connection is closed."""
@@ -94,22 +103,32 @@ class Link(asyncio.Protocol):
 
     Attributes:
         name: the peer's node id; None until its `HELLO` has been accepted.
-        parting: whether the peer has sent `LEAVING`.
+        dialed: the id of the node that this end meant to reach; None if it accepted the connection.
+        greeting: the peer's protocol version and process token, which arrive with `HELLO`, its first message.
+        handshake_done: set when the peer's `HELLO` has been handled or the connection is closed.
+        is_leaving: whether the peer has announced its shutdown with `LEAVING`.
         out: the messages queued for the next `flush`.
     """
 
     def __init__(self, owner: LinkOwner, dialed: str | None) -> None:
         self.name: str | None = None
-        self.parting = False
-        self.is_blocked = False  # only pings are delivered
+        self.dialed = dialed
+        self.greeting = Greeting()
+        self.is_leaving = False
+        self.is_blocked = False  # only pings and control messages are delivered
+        self.was_unblocked = False
         self.out: list[Message] = []
-        self.heard_at = owner.loop.time()
+        self.last_received_at = owner.loop.time()
         self.created_ms = time.time_ns() // 1_000_000
         self.sent_bytes = 0
+        self.handshake_done = asyncio.Event()
         self.closed = asyncio.Event()
         self._owner = owner
-        self._dialed = dialed
-        self._handshake: Handshake | None = Handshake(owner.secret, dialer=dialed is not None)
+        self._logged_name = dialed
+        self._is_rejected = False
+        self._handshake: Handshake | None = Handshake(
+            owner.secret, dialer=dialed is not None, alternate=owner.alternate_secret
+        )
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader()
         self._messages: Iterator[Any] = iter(())  # the undelivered messages of the current frame
@@ -132,9 +151,11 @@ class Link(asyncio.Protocol):
         self._transport.write(self._handshake.take_output())
 
     def data_received(self, data: bytes) -> None:
+        if self._is_rejected:
+            return
         now = self._owner.loop.time()  # constant within a loop iteration
-        if now != self.heard_at:
-            self.heard_at, self._spent = now, 0
+        if now != self.last_received_at:
+            self.last_received_at, self._spent = now, 0
         if self._handshake is not None:
             data = self._feed_handshake(data)
             if not data:
@@ -153,6 +174,7 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
+        self.handshake_done.set()
         self.closed.set()
         self._owner.lost(self)
 
@@ -164,18 +186,20 @@ class Link(asyncio.Protocol):
         try:
             self._handshake.feed(data)
         except HandshakeError as error:
-            self._owner.refused(str(error), self._transport.get_extra_info("peername"))
+            self._owner.failures.refused(str(error), self._transport.get_extra_info("peername"))
             self.abort()
             return b""
         self._transport.write(self._handshake.take_output())
         if not self._handshake.done:
             return b""
         rest, self._handshake = self._handshake.rest, None
-        self.send_now([self._owner.hello])
+        greeting = msgspec.msgpack.encode(Greeting(NEWEST_VERSION, self._owner.process, self.dialed))
+        self.send_now([self._owner.hello, (PING, wall_ms(), None, greeting)])
+        self._owner.counts.sent_pings += 1
         return rest
 
     def _read(self) -> None:
-        """Delivers received messages until this iteration's budget is spent."""
+        """Delivers received messages until this loop iteration's `ITERATION_BUDGET` is spent."""
         self._is_throttled = False
         try:
             while self._transport is not None and not self._transport.is_closing():
@@ -192,7 +216,9 @@ class Link(asyncio.Protocol):
                 self._owner.counts.received += len(messages)
                 self._messages = iter(messages)
                 if self.name is None:
-                    self._on_hello(next(self._messages, None))
+                    self._on_hello(next(self._messages, None), greeting_in(messages))
+                    if self.name is None:
+                        return
         except BadFrame as error:
             self._refuse(str(error))
         except BadMessage as error:
@@ -210,18 +236,23 @@ class Link(asyncio.Protocol):
         if not self._is_throttled and self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def _on_hello(self, hello: Any) -> None:
-        if type(hello) is not list or len(hello) != 5 or hello[0] != HELLO:
+    def _on_hello(self, hello: Any, greeting: Greeting) -> None:
+        if type(hello) is not list or len(hello) != 5 or hello[0] != HELLO or type(hello[1]) is not str:
             raise BadFrame("no HELLO")
-        reason = self._owner.welcome(self, Hello(*hello), dialed=self._dialed)
+        self.greeting, self._logged_name = greeting, hello[1]
+        reason = self._owner.on_hello(self, Hello(*hello))
         if reason:
             raise BadFrame(reason)
         self._reader.trusted = True
+        self.handshake_done.set()
 
     def _deliver(self, message: Any) -> None:
         if type(message) is not list or not message or type(message[0]) is not int:
             raise BadMessage("not a message")
         kind = message[0]
+        if kind in GATE_KINDS:
+            self._owner.control(self, message)
+            return
         if self.is_blocked and kind != PING:
             self._owner.pinged(self, None)  # a claim comes first, so a peer that has not sent one has none
         if kind == PING:
@@ -239,11 +270,11 @@ class Link(asyncio.Protocol):
         self._owner.counts.received_pings += 1
         unix_ms, claim = parse_ping(message)
         if unix_ms is not None:
-            self._owner.heard_time(str(self.name), unix_ms)
+            self._owner.on_peer_time(str(self.name), unix_ms)
         self._owner.pinged(self, claim)
 
     def _refuse(self, reason: str) -> None:
-        self._owner.broken(self.name or self._dialed, reason, once=self.name is None)
+        self._owner.failures.broken(self._logged_name, reason, once=self.name is None)
         self.abort()
 
     def flush(self) -> None:
@@ -321,10 +352,15 @@ class Link(asyncio.Protocol):
         waiting = self._transport.get_write_buffer_size() if self._transport is not None else 0
         if not waiting or self.sent_bytes - waiting != self._drained_bytes:
             self._drained_bytes, self._drained_at = self.sent_bytes - waiting, now
-        if now - self.heard_at > DEAD_AFTER_S:
+        if now - self.last_received_at > DEAD_AFTER_S:
             self._refuse(f"the peer has sent nothing for {DEAD_AFTER_S} s")
         elif now - self._drained_at > DEAD_AFTER_S:
             self._refuse(f"the peer has read nothing for {DEAD_AFTER_S} s")
+
+    def reject(self, message: Message) -> None:
+        """Sends a last message on a link that was not accepted, and ignores all input until the peer closes it."""
+        self.send_now([message])
+        self._is_rejected = True
 
     def abort(self) -> None:
         if self._transport is not None:

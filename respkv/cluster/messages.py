@@ -1,10 +1,27 @@
-"""The control messages of a peer link. Unlike all other peer messages, they carry no shard number."""
+"""The control messages of a peer link. Unlike all other peer messages, they carry no shard number.
+
+The *cluster version* selects the peer messages and file formats that nodes may use.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
 
 from __future__ import annotations
 
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
-from respkv.net.schema import BadMessage
+import msgspec
+
+from respkv.cluster.map import FIRST_VERSION, ClusterMap
+from respkv.net.schema import BadMessage, decode_field
+
+T = TypeVar("T")
+
+# These kinds are sent only to peers that support cluster version 2. Their one field is a MessagePack payload.
+STATUS: Final = 240  # a `Status`
+MAP: Final = 241  # a `respkv.cluster.map.ClusterMap`
+ACKNOWLEDGED: Final = 242  # by shard, the highest committed index that the sender has synced to disk
+DUPLICATE: Final = 243  # has no payload: the sender keeps its link to another process with the receiver's node id
+GATE_KINDS: Final = range(240, 250)
 
 HELLO: Final = 250
 PING: Final = 251
@@ -13,7 +30,11 @@ LEFT: Final = 253  # has no fields: the response to LEAVING, and the last messag
 
 
 class Hello(NamedTuple):
-    """The first message on a link: the sender's node id, and what both ends must have in common."""
+    """The first message on a link: the sender's node id, and what both ends must have in common.
+
+    `fingerprint` is the hash of the cluster's initial topology, and `agreement` the text of the settings that must be
+    equal on all nodes.
+    """
 
     kind: Literal[250]
     node: str
@@ -30,11 +51,66 @@ class Ping(NamedTuple):
 
 
 class PingWithClaim(NamedTuple):
-    """A ping that also carries the sender's description of its data directory, which earlier versions ignore."""
+    """A ping with a *claim*: the sender's description of its data directory. Earlier releases ignore the claim."""
 
     kind: Literal[251]
     unix_ms: int
     claim: bytes
+
+
+class Greeting(msgspec.Struct, frozen=True):
+    """Describes the sender's process. It is the fourth field of a ping that shares its frame with `HELLO`.
+
+    Attributes:
+        version: the highest cluster version that the sender supports.
+        process: a random token that tells two processes with the same node id apart.
+        dialed: the id of the node that the sender meant to reach; None if the sender accepted the connection.
+    """
+
+    version: int = FIRST_VERSION
+    process: str = ""
+    dialed: str | None = None
+
+
+class Status(msgspec.Struct, frozen=True):
+    """Describes the sender's cluster map.
+
+    Attributes:
+        revision, founding: the map's version number, and its hash of the cluster's initial topology.
+        cluster: the cluster id of the sender's data directory; empty if it has none yet.
+        is_new: this release created the sender's data directory, and none of its peers so far has had an older one.
+        is_standalone: the sender is a single node that no other has joined. It needs the receiver's map to find out
+            whether it is in fact a member that has lost its disk.
+    """
+
+    revision: int
+    cluster: str
+    founding: str
+    is_new: bool
+    is_standalone: bool = False
+
+
+def greeting_in(frame: list[Any]) -> Greeting:
+    """Returns the greeting in a link's first frame, or the default for a peer that sends none. Raises BadMessage."""
+    ping = frame[1] if len(frame) > 1 else None
+    if type(ping) is not list or len(ping) < 4 or ping[0] != PING:
+        return Greeting()
+    return decode_payload(ping[2:], Greeting)
+
+
+def decode_payload(message: list[Any], payload_type: type[T]) -> T:
+    """Decodes the MessagePack payload in the second field of `message`. Raises BadMessage."""
+    return decode_field(message[1] if len(message) > 1 else None, payload_type)
+
+
+def decode_map(message: list[Any]) -> ClusterMap:
+    """Decodes a `MAP` message. Raises BadMessage, also for a map that is inconsistent."""
+    cluster_map = decode_payload(message, ClusterMap)
+    try:
+        cluster_map.check()
+    except ValueError as error:
+        raise BadMessage(f"an inconsistent cluster map: {error}") from None
+    return cluster_map
 
 
 def parse_ping(message: list[Any]) -> tuple[int | None, Any]:

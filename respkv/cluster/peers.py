@@ -1,67 +1,84 @@
 """The links between nodes: one connection per pair of nodes, shared by all shards (`respkv.cluster.link`).
 
-The node that comes first in the topology dials. Both ends prove that they know the cluster secret (`handshake`), and
-the first message names the sender, its cluster and the fingerprint of its topology. At most `HANDSHAKES_MAX`
+Either node may dial (`respkv.cluster.connector`). Both ends prove that they know the cluster secret (`handshake`), and
+the first frame names the sender, its cluster and the hash of the initial topology. At most `HANDSHAKES_MAX`
 connections may be in this phase; beyond that the oldest is closed.
 
-With a `Gate`, a new link is *blocked*: it carries only pings, and counts as connected once the gate unblocks it.
+Of two links to one process, the one dialed by the lower node id is kept. A link that carries traffic is never replaced
+by one to a second process with the same node id.
+
+With a `Gate`, which decides whether to accept a peer, a new link is *blocked*: it carries only pings and control
+messages, and counts as connected once the gate unblocks it. A ping may carry a *claim* for the gate: the sender's
+description of its data directory.
 
 Delivery is at most once, and in order for the lifetime of a link. A link that breaks loses the messages in flight, and
 `disconnected` is called. A node that shuts down gracefully first asks its peers to stop sending, and waits up to
 `LEAVE_S` for their remaining messages so that it can respond to them.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
+import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import structlog
 
+from respkv.cluster.admission import rejection_reason
+from respkv.cluster.connector import Connector
 from respkv.cluster.frames import Message
-from respkv.cluster.link import DEAD_AFTER_S, Counts, Link
-from respkv.cluster.messages import HELLO, LEAVING, LEFT, PING, Hello, Ping, PingWithClaim
+from respkv.cluster.link import DEAD_AFTER_S, HANDSHAKE_S, Counts, Link
+from respkv.cluster.link_failures import FailureLog
+from respkv.cluster.map import FIRST_VERSION, ClusterMap
+from respkv.cluster.messages import DUPLICATE, HELLO, LEAVING, LEFT, PING, Hello, Ping
 from respkv.cluster.timeofday import wall_ms
-from respkv.cluster.topology import Topology
-from respkv.net.listener import connect, listen, relisten
+from respkv.cluster.topology import Node, Topology, precedes
+from respkv.config import Config
 from respkv.net.tls import PeerContexts
 
 log = structlog.get_logger()
 
-HANDSHAKE_S = 5.0
-REFUSED_LOG_INTERVAL_S = 1.0
-BROKEN_LOG_INTERVAL_S = 60.0
 LEAVE_S = 0.5
 HANDSHAKES_MAX = 128
-BACKLOG = 512
 
 
 class Gate(Protocol):
-    """Decides which links carry traffic, by calling `Peers.present`, `Peers.unblock` and `Peers.block`."""
+    """Decides which links carry traffic, by calling `Peers.send_control`, `unblock`, `block` and `close`."""
 
-    def link_up(self, name: str) -> None: ...
+    def link_up(self, name: str, version: int, /) -> None:
+        """Handles a new link to node `name`, which supports the peer protocol (cluster version) up to `version`.
 
-    def link_down(self, name: str) -> None: ...
+        Only a peer of version 1 has already been checked against the cluster map. The gate must check the others.
+        """
 
-    def heard(self, name: str, claim: Any) -> None:
+    def link_down(self, name: str, /) -> None: ...
+
+    def on_ping(self, name: str, claim: Any, /) -> None:
         """Handles a ping from node `name`; `claim` is None if it carried none. May raise BadMessage."""
+
+    def receive(self, name: str, message: Message, /) -> None:
+        """Handles a control message from node `name`. May raise BadMessage."""
 
 
 class Peers:
     """All links of this node.
 
     Args:
+        topology: the topology until `use` is called.
         agreement: the settings that all nodes must share, as text. A node with different ones is refused.
         deliver: called as `deliver(node_id, message)` for each message received, a list that starts with an int. If it
             raises `BadMessage`, the link is closed.
         connected, disconnected: called with the peer's id when a link becomes ready and when it is lost.
         dirty: called when there is output to flush in this loop iteration.
+        configured: the nodes of the configuration, whose addresses are dialed as well as those in the map.
         tls: the TLS contexts for links, or None for plain TCP.
-        heard_time: called with a peer's id and the current reading of its wall clock in milliseconds.
-        other_map: called with the fingerprint of a peer of this cluster that has another topology and is refused.
+        on_peer_time: called with a peer's id and the current reading of its wall clock in milliseconds.
+        on_topology_mismatch: called with the topology hash of a peer of this cluster whose topology differs.
     """
 
     def __init__(
@@ -75,54 +92,64 @@ class Peers:
         connected: Callable[[str], None],
         disconnected: Callable[[str], None],
         dirty: Callable[[], None],
+        configured: Sequence[Node] = (),
         tls: PeerContexts | None = None,
-        heard_time: Callable[[str, int], None] = lambda name, unix_ms: None,
-        other_map: Callable[[str], None] = lambda fingerprint: None,
+        on_peer_time: Callable[[str, int], None] = lambda name, unix_ms: None,
+        on_topology_mismatch: Callable[[str], None] = lambda fingerprint: None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.secret = secret
+        self.alternate_secret = b""
+        self.process = os.urandom(12).hex()
         self.hello = Hello(HELLO, node, topology.cluster_id, topology.fingerprint, agreement)
         self.deliver = deliver
         self.links: dict[str, Link] = {}
         self.gate: Gate | None = None
         self._blocked: dict[str, Link] = {}
         self.counts = Counts()
-        self.heard_time = heard_time
-        self._other_map = other_map
-        self._topology = topology
+        self.failures = FailureLog(self.loop.time)
+        self.on_peer_time = on_peer_time
+        self._on_topology_mismatch = on_topology_mismatch
+        self._map = ClusterMap.initial(topology)
         self._node = node
         self._connected = connected
         self._disconnected = disconnected
         self._dirty = dirty
-        self._tls = tls
+        self._connector = Connector(
+            self._map, node, configured, tls, make_link=partial(Link, self), link_to=self._link_to
+        )
         self._waiting: list[Link] = []
         self._handshaking: dict[Link, asyncio.TimerHandle] = {}  # connections in the handshake, oldest first
-        self._broken: dict[str | None, tuple[str, float]] = {}  # by peer: the last failure and when it was logged
-        self._refused: dict[str, tuple[float, int]] = {}  # by reason: when last logged, and the count since
-        self._servers: list[asyncio.Server] = []
         self._sending: set[Link] = set()  # during shutdown, the links whose peers may still send
         self._all_drained = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._watcher: asyncio.Task[None] | None = None
 
     async def start(self, addresses: Sequence[str], port: int) -> None:
-        """Listens on the peer port and dials the nodes that come after this one. Raises ConfigError."""
-        if len(self._topology.nodes) == 1:
-            return
-        context = self._tls.listens if self._tls is not None else None
-        self._servers = await listen(self.loop, self._accept, addresses, port, BACKLOG, context, option="peer-port")
-        names = [node.id for node in self._topology.nodes]
-        for name in names[names.index(self._node) + 1 :]:
-            self._tasks.append(self.loop.create_task(self._dial(name)))
-        self._tasks.append(self.loop.create_task(self._watch()))
+        """Listens on the peer port and dials the other nodes, unless there is no secret.
 
-    def _accept(self) -> Link:
-        return Link(self, None)
+        Raises ConfigError if it cannot listen.
+        """
+        if self.secret or len(self._map.topology.nodes) > 1:
+            await self._connector.start(addresses, port)
+            self._watcher = self.loop.create_task(self._watch())
+
+    def use(self, cluster_map: ClusterMap) -> None:
+        """Dials the nodes of `cluster_map` from now on. The gate closes the links to removed nodes."""
+        self._map = cluster_map
+        self.hello = self.hello._replace(fingerprint=cluster_map.founding)
+        self._connector.use(cluster_map)
+
+    def use_secrets(self, config: Config) -> None:
+        """Authenticates new links with the secrets of `config`. Established links stay open."""
+        self.secret, self.alternate_secret = config.cluster.secret.encode(), config.cluster.alternate_secret.encode()
+
+    def check_listener(self) -> None:
+        """Raises ConfigError if this node could not accept the links of a node that joins."""
+        self._connector.check_listener()
 
     async def renew(self, tls: PeerContexts | None) -> None:
         """Uses these certificates for links that are established from now on."""
-        self._tls = tls
-        if tls is not None:
-            self._servers = await relisten(self.loop, self._accept, self._servers, BACKLOG, tls.listens)
+        await self._connector.renew(tls)
 
     async def leave(self) -> None:
         """Asks all peers to stop sending and waits up to `LEAVE_S` for their remaining messages."""
@@ -137,13 +164,12 @@ class Peers:
         await asyncio.sleep(0)  # lets the event loop send what was written
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        for server in self._servers:
-            server.close()
+        await self._connector.stop()
         for link in (*self.links.values(), *self._blocked.values(), *self._handshaking):
             link.abort()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.gather(self._watcher, return_exceptions=True)
 
     def send(self, name: str, message: Message) -> bool:
         """Queues a message for this iteration's frame to node `name`.
@@ -151,13 +177,18 @@ class Peers:
         Returns False and drops the message if there is no link or that node is shutting down.
         """
         link = self.links.get(name)
-        if link is None or link.parting:
+        if link is None or link.is_leaving:
             return False
         if not link.out:
             self._waiting.append(link)
             self._dirty()
         link.out.append(message)
         return True
+
+    def version_of(self, name: str) -> int:
+        """Returns the highest cluster (protocol) version that node `name` supports, or 0 if it is not connected."""
+        link = self.links.get(name)
+        return 0 if link is None else link.greeting.version
 
     def waiting_bytes(self, name: str) -> int:
         """Returns how many bytes from earlier loop iterations are still buffered for node `name`."""
@@ -177,16 +208,23 @@ class Peers:
 
     # -- called by the gate
 
-    def present(self, name: str, claim: bytes) -> None:
-        """Sends node `name` a ping with `claim` immediately, ahead of any later message."""
+    def send_control(self, name: str, message: Message) -> None:
+        """Sends a ping or a control message immediately, ahead of all queued messages, even on a blocked link."""
         link = self.links.get(name) or self._blocked[name]
-        link.send_now([PingWithClaim(PING, wall_ms(), claim)])
-        self.counts.sent_pings += 1
+        if message[0] == PING or link.greeting.version > FIRST_VERSION:
+            link.send_now([message])
+            self.counts.sent_pings += message[0] == PING
+
+    def close(self, name: str, reason: str) -> None:
+        """Logs `reason` and closes the link. The gate receives `link_down` in a later loop iteration."""
+        self.failures.broken(name, reason, once=True)
+        (self.links.get(name) or self._blocked[name]).abort()
 
     def unblock(self, name: str) -> None:
         link = self._blocked.pop(name, None)
         if link is not None:
-            link.is_blocked = False
+            link.is_blocked, link.was_unblocked = False, True
+            self.failures.connected(name)
             self.links[name] = link
             log.info("peer_connected", peer=name)
             self._connected(name)
@@ -203,7 +241,11 @@ class Peers:
 
     def pinged(self, link: Link, claim: Any) -> None:
         if self.gate is not None and link.name is not None:
-            self.gate.heard(link.name, claim)
+            self.gate.on_ping(link.name, claim)
+
+    def control(self, link: Link, message: Message) -> None:
+        if self.gate is not None and link.name is not None:
+            self.gate.receive(link.name, message)
 
     def admit(self, link: Link) -> None:
         """Registers a connection that has not identified itself yet, and closes the oldest if there are too many."""
@@ -218,58 +260,71 @@ class Peers:
         if timer is not None:
             timer.cancel()
 
-    def refused(self, reason: str, address: Any) -> None:
-        """Logs a failed handshake, at most once per second for each reason, with the number suppressed in between."""
-        now = self.loop.time()
-        logged_at, suppressed = self._refused.get(reason, (float("-inf"), 0))
-        if now - logged_at < REFUSED_LOG_INTERVAL_S:
-            self._refused[reason] = (logged_at, suppressed + 1)
-            return
-        log.warning("peer_refused", reason=reason, address=address, untold_before=suppressed)
-        self._refused[reason] = (now, 0)
-
-    def broken(self, peer: str | None, reason: str, *, once: bool) -> None:
-        """Logs why the link to `peer` failed.
-
-        `once` means that it could not be established. That is retried every second, so the same reason is logged at
-        most once a minute.
-        """
-        now = self.loop.time()
-        logged, logged_at = self._broken.get(peer, ("", 0.0))
-        if not once or reason != logged or now - logged_at >= BROKEN_LOG_INTERVAL_S:
-            log.warning("peer_link_broken", peer=peer, reason=reason)
-            self._broken[peer] = reason, now
-
-    def welcome(self, link: Link, hello: Hello, *, dialed: str | None) -> str | None:
-        """Accepts a link whose peer has sent `hello`. Returns the reason if it is refused, and otherwise None."""
-        name, fingerprint, agreement = hello.node, hello.fingerprint, hello.agreement
-        known = [node.id for node in self._topology.nodes if node.id != self._node]
-        if name not in known or (dialed is not None and name != dialed):
-            return f"unexpected node {name!r}"
-        if hello.cluster_id != self._topology.cluster_id:
-            return f"node {name} belongs to another cluster"
-        if fingerprint != self._topology.fingerprint:
-            self._other_map(fingerprint)
-            here = len(self._topology.shards)
-            return f"node {name} has other cluster.shards, cluster.replicas or cluster.nodes; shards here: {here}"
-        if agreement != self.hello.agreement:
-            own = self.hello.agreement
-            return f"node {name} has {agreement!r}, this one {own!r}: all must run the same version and agree"
-        self._end_handshake(link)
-        old = self.links.get(name) or self._blocked.get(name)
+    def on_hello(self, link: Link, hello: Hello) -> str | None:
+        """Accepts a link whose peer has sent `hello`. Returns the reason if it must be closed, and otherwise None."""
+        name = hello.node
+        if reason := self._rejection_reason(link, hello):
+            return reason
+        old = self._link_to(name)
         if old is not None:
+            if self._keeps(old, link):
+                self._reject(link, name, old)
+                return None
             old.abort()
             old.name = None
             self._forget(name)
+        self._end_handshake(link)
         link.name, link.is_blocked = name, True
         self._blocked[name] = link
-        self._broken.pop(name, None)
         if self.gate is None:
-            self._ping(link)
             self.unblock(name)
         else:
-            self.gate.link_up(name)
+            self.gate.link_up(name, link.greeting.version)
         return None
+
+    def _rejection_reason(self, link: Link, hello: Hello) -> str | None:
+        name, version = hello.node, link.greeting.version
+        if name == self._node or (version == FIRST_VERSION and link.dialed not in {None, name}):
+            return f"unexpected node {name!r}"
+        if self._map.is_standalone and link.greeting.dialed not in {None, self._node}:
+            return f"node {name} of another cluster expects its member {link.greeting.dialed} at this address"
+        if hello.cluster_id != self.hello.cluster_id:
+            return f"node {name} belongs to another cluster"
+        if hello.fingerprint != self.hello.fingerprint:
+            self._on_topology_mismatch(hello.fingerprint)
+        exchanges_maps = self.gate is not None and version > FIRST_VERSION
+        if not exchanges_maps and (reason := rejection_reason(self._map, name, hello.fingerprint, version)):
+            return reason
+        if hello.agreement != self.hello.agreement:
+            own = self.hello.agreement
+            return f"node {name} has {hello.agreement!r}, this one {own!r}: all must run the same version and agree"
+        return None
+
+    def _keeps(self, old: Link, new: Link) -> bool:
+        """Returns whether the existing link to a node stays when a second one arrives. Both ends decide alike."""
+        if old.greeting.process != new.greeting.process:
+            return not old.is_blocked
+        if new.greeting.version == FIRST_VERSION:
+            return False
+        if new.dialed not in {None, old.name} or new.greeting.dialed not in {None, self._node}:
+            return True  # an outdated address of another node has led here
+        is_lower = precedes(self._node, str(old.name))
+        old_is_preferred, new_is_preferred = ((link.dialed is not None) == is_lower for link in (old, new))
+        return old_is_preferred and not new_is_preferred
+
+    def _reject(self, link: Link, name: str, old: Link) -> None:
+        self._ping(old)  # if the peer has restarted, its kernel resets the old link, and the next attempt succeeds
+        if old.greeting.process == link.greeting.process:
+            link.abort()
+            return
+        self.failures.broken(name, f"a second process uses the node id {name}; the first stays connected", once=True)
+        if link.greeting.version == FIRST_VERSION:
+            link.abort()
+        else:
+            link.reject((DUPLICATE,))
+
+    def _link_to(self, name: str) -> Link | None:
+        return self.links.get(name) or self._blocked.get(name)
 
     def _forget(self, name: str) -> None:
         self.block(name)
@@ -278,9 +333,9 @@ class Peers:
             self.gate.link_down(name)
 
     def dismiss(self, link: Link) -> None:
-        """Confirms a peer's shutdown. It receives what has been queued so far and nothing after that."""
+        """Acknowledges a peer's shutdown notice. The peer is sent what is queued so far and nothing after that."""
         self.send(str(link.name), (LEFT,))
-        link.parting = True
+        link.is_leaving = True
 
     def drained(self, link: Link) -> None:
         """Notes that the peer on `link` will send nothing more."""
@@ -295,26 +350,7 @@ class Peers:
         if name is not None and link in (self.links.get(name), self._blocked.get(name)):
             self._forget(name)
 
-    # -- tasks
-
-    async def _dial(self, name: str) -> None:
-        peer = self._topology.node(name)
-        delay = 0.05
-        while True:
-            if name not in self.links and name not in self._blocked:
-                with contextlib.suppress(OSError, TimeoutError):
-                    async with asyncio.timeout(HANDSHAKE_S):
-                        context = self._tls.dials if self._tls is not None else None
-                        _, link = await self.loop.create_connection(
-                            lambda: Link(self, name),
-                            sock=await connect(self.loop, peer.host, peer.peer_port),
-                            ssl=context,
-                            server_hostname=peer.host if context is not None else None,
-                        )
-                    await link.closed.wait()
-                    delay = 0.05 if link.name is not None else delay
-            await asyncio.sleep(delay * (0.75 + random.random() / 2))
-            delay = min(delay * 1.5, 1.0)
+    # -- pings
 
     async def _watch(self) -> None:
         """Pings every link so that idle ones stay alive, and closes those that are dead."""
@@ -325,7 +361,7 @@ class Peers:
                 self._ping(link)
 
     def _ping(self, link: Link) -> None:
-        if not link.parting:
+        if not link.is_leaving:
             if not link.out:
                 self._waiting.append(link)
                 self._dirty()

@@ -1,14 +1,14 @@
 """The cluster's estimate of Unix time, so that no single wall clock decides when keys expire.
 
-Wall clocks can be wrong, be set by hand, or jump when a virtual machine resumes, whereas `Clock` is monotonic. A node
-therefore keeps time with `Clock` and uses wall clocks only to correct it:
+Wall clocks can be wrong, be set by hand, or jump when a virtual machine resumes, whereas `Clock` (`CLOCK_BOOTTIME`) is
+monotonic. A node therefore keeps time with `Clock` and uses wall clocks only to correct it:
 
 - Nodes send each other their wall clock times. A node follows its own wall clock while that is within `NEAR_S` of the
-  median (the earlier one of two), and the median otherwise. One wrong clock out of three has no effect.
+  median (the lower median for an even count), and the median otherwise. One wrong clock out of three has no effect.
 - Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `SLEW_RATE`.
-- A jump of more than `NEAR_S` is accepted only after it has persisted for `BELIEVED_AFTER_S`. The jump after a machine
-  was paused is real, while one that is soon corrected was not. At startup, and when a node is heard for the first time,
-  there is no reliable baseline, so a jump is accepted immediately.
+- A jump of more than `NEAR_S` is accepted only after it has persisted for `JUMP_ACCEPTED_AFTER_S`. The jump after a
+  machine was paused is real, while one that is soon corrected was not. At startup, and when a peer first reports its
+  time, there is no reliable baseline, so a jump is accepted immediately.
 
 The estimate can go backwards. `respkv.shard.state.clock` ensures that a shard's time does not.
 """
@@ -26,7 +26,7 @@ log = structlog.get_logger()
 
 NEAR_S: Final = 1.0
 SLEW_RATE: Final = 0.01
-BELIEVED_AFTER_S: Final = 30.0
+JUMP_ACCEPTED_AFTER_S: Final = 30.0
 UPDATE_INTERVAL_S: Final = 0.02
 
 
@@ -54,7 +54,7 @@ class TimeOfDay:
             self._update(now)
         return int((now + self._offset_s) * 1000)
 
-    def heard(self, peer: str, unix_ms: int) -> None:
+    def on_peer_time(self, peer: str, unix_ms: int) -> None:
         """Records that the wall clock of node `peer` has just read `unix_ms`."""
         self._lacks_baseline = self._lacks_baseline or peer not in self._peer_offsets_s
         self._peer_offsets_s[peer] = unix_ms / 1000 - Clock.now()
@@ -87,12 +87,12 @@ class TimeOfDay:
         return median if differs else own
 
     def _track_jump(self, now: float, error_s: float) -> None:
-        """Tracks a jump. Once it has persisted, the smallest size that it had during that time is applied."""
+        """Tracks a wall clock jump of `error_s`. After `JUMP_ACCEPTED_AFTER_S`, applies the smallest size it had."""
         if self._jumped_at is None or (error_s > 0) is not (self._jump_s > 0):
             self._jumped_at, self._jump_s = now, error_s
-            log.warning("clock_jumped", seconds=round(error_s, 3), believed_in_s=BELIEVED_AFTER_S)
+            log.warning("clock_jumped", seconds=round(error_s, 3), believed_in_s=JUMP_ACCEPTED_AFTER_S)
         self._jump_s = min(self._jump_s, error_s, key=abs)
-        if now - self._jumped_at >= BELIEVED_AFTER_S:
+        if now - self._jumped_at >= JUMP_ACCEPTED_AFTER_S:
             self._jumped_at = None
             self._offset_s += self._jump_s
             log.warning("time_jumped", seconds=round(self._jump_s, 3))

@@ -1,8 +1,8 @@
 """The topology: the cluster's nodes, its shards and their replica placement, as an immutable value with an epoch.
 
-It is the only source of key ownership. `topology.slots[slot_of(key)]` is a key's shard, and
-`topology.shards[shard].replicas` are the nodes that hold it, starting with the preferred leader. The *current* leader
-is known to Raft, not to the topology.
+The *epoch* is its version number. The topology is the only source of key ownership. `topology.slots[slot_of(key)]` is a
+key's shard, and `topology.shards[shard].replicas` are the nodes that hold it, starting with the preferred leader. The
+*current* leader is known to Raft, not to the topology.
 
 `Topology.build` is deterministic: the same nodes (in any order), shard count and replica count give the same value on
 every machine, and the result for n shards extends the result for n - 1. Two nodes compare their topologies by
@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 
 import msgspec
 
+from respkv.address import HostPort
 from respkv.cluster import ring
 from respkv.cluster.slots import SLOTS
 from respkv.config import Config
@@ -32,9 +33,20 @@ class Node(msgspec.Struct, frozen=True):
     cluster_port: int
     peer_port: int
 
+    @property
+    def address(self) -> str:
+        """The address for clients that do not use the Redis Cluster protocol, as `host:port`."""
+        return str(HostPort(self.host, self.port))
+
 
 class Shard(msgspec.Struct, frozen=True):
-    """A shard: `id` is its index in `Topology.shards`, `replicas` are node ids, the first is the preferred leader."""
+    """A shard: a set of hash slots that one Raft group replicates.
+
+    Attributes:
+        id: its index in `Topology.shards`.
+        tokens: its positions on the consistent hashing ring, which determine its slots.
+        replicas: node ids, starting with the preferred leader.
+    """
 
     id: int
     tokens: tuple[int, ...]
@@ -42,7 +54,10 @@ class Shard(msgspec.Struct, frozen=True):
 
 
 class Topology(msgspec.Struct, frozen=True, dict=True):
-    """The cluster map. It compares and hashes by value, and computes its lookup tables on first use."""
+    """The nodes, and each shard's slots and replicas. `epoch` is 1 at first, and increases with every change of them.
+
+    It compares and hashes by value, and computes its lookup tables on first use.
+    """
 
     epoch: int
     cluster_id: str
@@ -51,18 +66,28 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
 
     @classmethod
     def build(
-        cls, nodes: Iterable[Node], shards: int, replicas: int, *, cluster_id: str = "", epoch: int = 1
+        cls,
+        nodes: Iterable[Node],
+        shards: int,
+        replicas: int,
+        *,
+        cluster_id: str = "",
+        epoch: int = 1,
+        zones: Mapping[str, str] | None = None,
     ) -> Topology:
-        """Returns the initial topology of a cluster.
+        """Returns the initial topology of a cluster. A node that has no entry in `zones` has its host as its zone.
 
-        Raises ValueError if node ids repeat or a count is out of range; `replicas` cannot exceed the number of nodes.
+        A zone is a failure domain. Raises ValueError if node ids repeat or a count is out of range; `replicas` cannot
+        exceed the number of nodes.
         """
-        ordered = tuple(sorted(nodes, key=lambda node: _natural(node.id)))
+        ordered = _in_order(nodes)
         if len({node.id for node in ordered}) != len(ordered):
             raise ValueError("node ids must differ")
         if not 1 <= replicas <= len(ordered):
             raise ValueError(f"{replicas} replicas need as many nodes, there are {len(ordered)}")
-        placement = _place_replicas(ordered, shards, replicas)
+        # If every node holds every shard, zones could only reorder the followers, which would change the fingerprint.
+        named = zones if zones and replicas < len(ordered) else {}
+        placement = _place_replicas(ordered, [named.get(node.id) or node.host for node in ordered], shards, replicas)
         tokens = ring.tokens(shards)
         return cls(epoch, cluster_id, ordered, tuple(Shard(i, tokens[i], placement[i]) for i in range(shards)))
 
@@ -71,7 +96,37 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         """Returns the initial topology of the cluster that `config` describes."""
         cluster = config.cluster
         nodes = [Node(n.id, n.host, n.port, n.cluster_port, n.peer_port) for n in cluster.nodes]
-        return cls.build(nodes, cluster.shards, cluster.replicas, cluster_id=cluster.id)
+        return cls.build(nodes, cluster.shards, cluster.replicas, cluster_id=cluster.id, zones=cluster.zones)
+
+    def check(self) -> None:
+        """Raises ValueError if a decoded topology is inconsistent."""
+        if self.epoch < 1 or not 1 <= len(self.shards) <= ring.SHARDS_MAX:
+            raise ValueError(f"epoch {self.epoch} or the number of shards, {len(self.shards)}, is out of range")
+        if len(self._nodes_by_id) != len(self.nodes):
+            raise ValueError("node ids must differ")
+        for node in self.nodes:
+            if not all(0 <= port < 1 << 16 for port in (node.port, node.cluster_port, node.peer_port)):
+                raise ValueError(f"a port of node {node.id!r} is out of range")
+        if [(shard.id, shard.tokens) for shard in self.shards] != list(enumerate(ring.tokens(len(self.shards)))):
+            raise ValueError("the shards have wrong numbers or slots")
+        self.check_placement([shard.replicas for shard in self.shards])
+
+    def check_placement(self, placement: Sequence[Sequence[str]]) -> None:
+        """Raises ValueError unless `placement` puts every shard on one or more distinct nodes of this topology."""
+        if len(placement) != len(self.shards):
+            raise ValueError(f"a placement has {len(placement)} shards instead of {len(self.shards)}")
+        for shard, replicas in enumerate(placement):
+            if not replicas or len(self._nodes_by_id.keys() & replicas) != len(replicas):
+                raise ValueError(f"the replicas of shard {shard} are not one or more distinct members")
+
+    def with_nodes(self, nodes: Iterable[Node]) -> Topology:
+        """Returns the next epoch's topology, which has these nodes."""
+        return Topology(self.epoch + 1, self.cluster_id, _in_order(nodes), self.shards)
+
+    def with_replicas(self, shard: int, replicas: tuple[str, ...]) -> Topology:
+        """Returns the next epoch's topology, in which `shard` has these replicas."""
+        shards = tuple(Shard(shard, each.tokens, replicas) if each.id == shard else each for each in self.shards)
+        return Topology(self.epoch + 1, self.cluster_id, self.nodes, shards)
 
     @cached_property
     def slots(self) -> tuple[int, ...]:
@@ -114,11 +169,14 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         """A hash of the whole topology, as 16 hexadecimal digits."""
         return hashlib.sha256(self.to_bytes()).hexdigest()[:16]
 
-    def shards_in(self, fingerprint: str) -> int | None:
-        """Returns the shard count of the topology with this fingerprint, or None if it differs in anything else."""
+    def shards_in(self, fingerprint: str, zones: Mapping[str, str] | None = None) -> int | None:
+        """Returns the shard count with which this topology would have the hash `fingerprint`, or None if there is none.
+
+        `zones` are the nodes' failure domains with which this topology was built.
+        """
         replicas = len(self.shards[0].replicas)
         for shards in range(1, ring.SHARDS_MAX + 1):
-            other = Topology.build(self.nodes, shards, replicas, cluster_id=self.cluster_id, epoch=self.epoch)
+            other = self.build(self.nodes, shards, replicas, cluster_id=self.cluster_id, epoch=self.epoch, zones=zones)
             if other.fingerprint == fingerprint:
                 return shards
         return None
@@ -138,15 +196,19 @@ def redis_id(cluster_id: str, node_id: str) -> str:
     return hashlib.sha1(f"{cluster_id}/{node_id}".encode(), usedforsecurity=False).hexdigest()
 
 
+def _in_order(nodes: Iterable[Node]) -> tuple[Node, ...]:
+    return tuple(sorted(nodes, key=lambda node: _natural(node.id)))
+
+
 def _natural(text: str) -> list[tuple[int, str]]:
     """Returns a sort key that puts n2 before n10."""
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"([0-9]+)", text)] + [(-2, text)]
 
 
-def _place_replicas(nodes: Sequence[Node], shards: int, replicas: int) -> list[tuple[str, ...]]:
-    """Returns the node ids of each shard's replicas.
+def _place_replicas(nodes: Sequence[Node], zones: Sequence[str], shards: int, replicas: int) -> list[tuple[str, ...]]:
+    """Returns the node ids of each shard's replicas. `zones[i]` is the zone of `nodes[i]`.
 
-    Shard i prefers node i modulo n as its leader. Each follower is chosen by three criteria in turn: it shares no host
+    Shard i prefers node i modulo n as its leader. Each follower is chosen by three criteria in turn: it shares no zone
     with the shard's other replicas, it holds the fewest replicas so far, and it is next in a rotation that shifts after
     every n shards.
     """
@@ -159,10 +221,15 @@ def _place_replicas(nodes: Sequence[Node], shards: int, replicas: int) -> list[t
             held = [replicas_held + 1 for replicas_held in held]
         chosen = [leader]
         while len(chosen) < replicas:
-            hosts = {nodes[i].host for i in chosen}
+            used = {zones[i] for i in chosen}
             rest = [i for i in range(count) if i not in chosen]
-            best = min(rest, key=lambda i: (nodes[i].host in hosts, held[i], (i - leader - shift) % count))
+            best = min(rest, key=lambda i: (zones[i] in used, held[i], (i - leader - shift) % count))
             chosen.append(best)
             held[best] += 1
         placed.append(tuple(nodes[i].id for i in chosen))
     return placed
+
+
+def precedes(node: str, other: str) -> bool:
+    """Returns whether the id `node` comes before `other` in the order of `Topology.nodes`."""
+    return _natural(node) < _natural(other)

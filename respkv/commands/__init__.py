@@ -1,6 +1,6 @@
 """The Redis commands that operate on one shard's data, and the table that describes every command of the server.
 
-Importing this package registers the data commands. The server's modules register their own.
+Importing this package registers the commands that read or write keys. The server's modules register their own.
 """
 
 from respkv.commands import blocking, functions, hyperloglogs, scripts

@@ -30,7 +30,7 @@ _CHANNELS: Final = {
 
 @cache
 def _fixed_key(spec: Spec) -> tuple[tuple[int, Access]] | None:
-    """Returns the constant result of `keys_and_access` if the command has one key at a fixed index, otherwise None."""
+    """Returns `((index, key spec flags),)` if the command has one key with a fixed index and flags, otherwise None."""
     if len(spec.key_specs) != 1 or spec.keys_of is not None or spec.name in _VARIABLE:
         return None
     [only] = spec.key_specs
@@ -40,7 +40,7 @@ def _fixed_key(spec: Spec) -> tuple[tuple[int, Access]] | None:
 def keys_and_access(spec: Spec, args: Sequence[bytes]) -> Sequence[tuple[int, Access]]:
     """Returns the index of each key in `args`, with the key spec flags that describe its access.
 
-    A key without a fixed position gets the flags of the last key spec.
+    A key that no key spec locates, such as the destination of SORT's STORE, gets the flags of the last key spec.
     """
     fixed = _fixed_key(spec)
     if fixed is not None:

@@ -1,4 +1,4 @@
-"""FUNCTION and FCALL. Every shard stores all function libraries, and `ctx.scripts` runs them."""
+"""FUNCTION and FCALL. Every shard stores all function libraries and runs them in its script runner, `ctx.scripts`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core import fanout
-from respkv.commands.core.args import integer_else
+from respkv.commands.core.args import integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.glob import matcher
 from respkv.commands.core.table import KeySpec, command, counted_keys, run_subcommand
@@ -28,7 +28,7 @@ def _keys(access: str) -> tuple[KeySpec, ...]:
 def _call(db: Db, args: list[bytes], ctx: Context, *, reads: bool) -> Reply:
     if args[1].lower() not in ctx.scripts.libraries.functions:
         raise errors.generic("Function not found")
-    count = integer_else(args[2], "Bad number of keys provided")
+    count = integer_or_error(args[2], "Bad number of keys provided")
     if count > len(args) - 3:
         raise errors.generic("Number of keys can't be greater than number of args")
     if count < 0:

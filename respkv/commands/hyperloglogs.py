@@ -15,7 +15,7 @@ from respkv.keyspace.hyperloglog import BYTES_MAX, DENSE_BYTES, EMPTY, HEADER_BY
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, Reply, Simple
 
-_PARTS_MAX: Final = 256  # writing more parts than this is slower than rewriting the value
+_PARTS_MAX: Final = 256  # updating more registers than this in place is slower than rewriting the value
 
 
 def _value(db: Db, key: bytes) -> bytes | None:
@@ -32,7 +32,10 @@ def _value(db: Db, key: bytes) -> bytes | None:
 
 
 def _write(db: Db, key: bytes, value: bytes | None, found: Dense | Sparse) -> None:
-    """Stores `found`, the updated `value`. If it is dense and has few changes, only the changed bytes are written."""
+    """Replaces the HyperLogLog `value` at `key` with its updated form, `found`.
+
+    If `value` was dense and few registers have changed, only their bytes are written.
+    """
     was_dense = value is not None and hyperloglog.is_dense(value)
     if was_dense and len(found.changed) < _PARTS_MAX:
         for at in found.changed:
@@ -92,7 +95,13 @@ def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _count(db: Db, key: bytes, value: bytes) -> int:
-    """Returns the estimate cached in `value`, or computes and caches a new one. Raises Corrupted."""
+    """Returns the cardinality cached in the HyperLogLog `value`, or computes and caches it.
+
+    Raises Corrupted if its registers are invalid.
+
+    Caching the cardinality is a write. If the command is being served as a read, this raises ReadNeedsLog instead, and
+    the command is executed again through the Raft log.
+    """
     count = hyperloglog.cached_estimate(value)
     if count is None:
         if db.batch is None:
@@ -177,7 +186,7 @@ def pfdebug(db: Db, args: list[bytes], ctx: Context) -> Reply:
     doc_flags="syscmd",
 )
 def pfselftest(call: object) -> Reply:
-    """Runs a self-test like Redis's, but with fewer elements, because it blocks the node."""
+    """Tests the HyperLogLog encodings and estimator, with fewer elements than Redis: it blocks the event loop."""
     registers = bytes(random.choices(range(64), k=hyperloglog.REGISTERS))
     if hyperloglog.registers_of(hyperloglog.pack(EMPTY[:HEADER_BYTES], registers)) != registers:
         raise errors.generic("TESTFAILED registers changed when packed and unpacked")

@@ -1,4 +1,4 @@
-"""EVAL and SCRIPT. `ctx.scripts` caches the scripts and runs them."""
+"""EVAL and SCRIPT. The shard's script runner, `ctx.scripts`, caches the scripts and runs them."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     tips="request_policy:all_shards response_policy:agg_logical_and",
 )
 def script_exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return [int(ctx.scripts.knows(sha)) for sha in args[2:]]
+    return [int(ctx.scripts.is_loaded(sha)) for sha in args[2:]]
 
 
 @command(

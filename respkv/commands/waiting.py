@@ -12,19 +12,23 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.args import double
 from respkv.commands.core.table import resolve, spec_keys
-from respkv.commands.streams.stream_ids import format_id
+from respkv.commands.streams.stream_ids import format_id, parse_id
 from respkv.commands.streams.streams import read_from, reading_of
+from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
+from respkv.keyspace.values import LIST, SORTED_SET, STREAM
 from respkv.reply import RespError
 
 _SECONDS_END: Final = (1 << 63) / 1000
 _TIMEOUT_FIRST: Final = frozenset(("blmpop", "bzmpop"))  # their timeout is the first argument, not the last
+_KEY_COUNT_AT: Final = {"lmpop": 1, "zmpop": 1, "blmpop": 2, "bzmpop": 2}  # the index of `numkeys`
 _MOVES: Final = frozenset(("blmove", "brpoplpush"))  # these wait for the source key only
 _READS: Final = frozenset(("xread", "xreadgroup"))  # these read all their keys, and wait only with BLOCK
+_POPPED_TYPES: Final = {"list": LIST, "sorted-set": SORTED_SET}
 
 
 class Wait(NamedTuple):
-    """A blocking condition: wait until any of `keys` has data, for at most `timeout_s` (0 means forever).
+    """What a blocking command waits for: data at any of `keys`, for at most `timeout_s` (0 means forever).
 
     With `needs_group`, the command stops waiting if its stream or consumer group is gone.
     """
@@ -48,6 +52,72 @@ def wait_of(args: Sequence[bytes]) -> Wait | None:
     if not keys:  # the key count is wrong, so the command fails immediately
         return None
     return Wait(keys[:1] if spec.name in _MOVES else keys, seconds(args[1 if spec.name in _TIMEOUT_FIRST else -1]))
+
+
+class Condition(NamedTuple):
+    """What a blocked command needs from one key.
+
+    If one command finds no data at the key, other commands with an equal condition would find none either.
+
+    Attributes:
+        type: the value type that the command reads.
+        after_id: for XREAD, the ID that an entry must exceed.
+        group: for XREADGROUP, the consumer group.
+        claim_ms: for XREADGROUP with CLAIM, the minimum idle time.
+    """
+
+    type: int
+    after_id: bytes = b""
+    group: bytes | None = None
+    claim_ms: int | None = None
+
+    def may_hold(self, db: Db, key: bytes) -> bool:
+        """Whether `key` may now have data for the blocked command. This check is much cheaper than executing it.
+
+        XREADGROUP is also retried if its stream or group is gone, because it must then fail.
+        """
+        if db.type_of(key) != self.type:
+            return self.group is not None
+        if self.type != STREAM or self.claim_ms is not None:
+            return True
+        stream = db.collection(StreamValue, key)
+        assert stream is not None
+        if self.group is None:
+            return stream.last_id > self.after_id
+        group = stream.group(self.group)
+        return group is None or stream.last_id > group.last_id
+
+    def holds(self, db: Db, key: bytes) -> bool:
+        """Whether the command would get an element, a new stream entry or an error from `key`."""
+        found = db.type_of(key)
+        if found != self.type:
+            return bool(found) or self.group is not None
+        stream = db.collection(StreamValue, key) if found == STREAM else None
+        if stream is None:
+            return True
+        last_read = self.after_id
+        if self.group is not None:
+            group = stream.group(self.group)
+            if group is None:
+                return True
+            last_read = group.last_id
+        last = next(stream.entries_backwards(), None)
+        return last is not None and last.id > last_read
+
+
+def conditions_of(args: Sequence[bytes], wait: Wait) -> dict[bytes, Condition]:
+    """Returns the condition for each key that a blocked command waits for.
+
+    XREAD's `$` and `+` must already be replaced with explicit IDs (`resolve_stream_ids`).
+    """
+    spec = resolve(args)
+    if spec.name not in _READS:
+        return dict.fromkeys(wait.keys, Condition(_POPPED_TYPES[spec.group]))
+    reading = reading_of(args)
+    if wait.needs_group:
+        return dict.fromkeys(wait.keys, Condition(STREAM, group=reading.group, claim_ms=reading.claim_ms))
+    starts = sorted(zip(map(parse_id, reading.ids), reading.keys, strict=True), reverse=True)
+    return {key: Condition(STREAM, after_id) for after_id, key in starts}  # a repeated key keeps its lowest ID
 
 
 def resolve_stream_ids(db: Db, args: list[bytes]) -> list[bytes]:
@@ -78,17 +148,36 @@ def group_deleted_error(has_stream: bool) -> RespError:
 
 
 def for_key(args: Sequence[bytes], key: bytes) -> list[bytes]:
-    """Rewrites a blocking pop so that it names only `key`. Moves and stream reads are returned unchanged."""
+    """Rewrites a blocking pop so that it names only `key`. BLMOVE, BRPOPLPUSH, XREAD and XREADGROUP are unchanged."""
     name = resolve(args).name
-    if name in _MOVES or name in _READS:
-        return list(args)
-    if name in _TIMEOUT_FIRST:
-        return [*args[:2], b"1", key, *args[3 + int(args[2]) :]]
-    return [args[0], key, args[-1]]
+    return list(args) if name in _MOVES or name in _READS else with_keys(args, [key])
+
+
+def with_keys(args: Sequence[bytes], keys: Sequence[bytes]) -> list[bytes]:
+    """Rewrites a pop from the first non-empty key, such as BLPOP or ZMPOP, so that it names only `keys`."""
+    count_at = _KEY_COUNT_AT.get(resolve(args).name)
+    if count_at is None:
+        return [args[0], *keys, args[-1]]
+    return [*args[:count_at], b"%d" % len(keys), *keys, *args[count_at + 1 + int(args[count_at]) :]]
+
+
+def with_streams(args: Sequence[bytes], streams: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
+    """Rewrites a valid XREAD or XREADGROUP so that it reads only `streams`, which are (key, ID) pairs."""
+    options = args[: -2 * len(reading_of(args).keys)]
+    return [*options, *(key for key, _ in streams), *(entry_id for _, entry_id in streams)]
+
+
+def would_return(db: Db, args: Sequence[bytes]) -> bool:
+    """Whether a blocking command would return data or an error instead of waiting. Changes nothing."""
+    wait = wait_of(args)
+    return wait is None or any(each.holds(db, key) for key, each in conditions_of(args, wait).items())
 
 
 def undo_pop_command(args: Sequence[bytes], reply: object) -> list[bytes] | None:
-    """Returns the command that restores what was popped for a disconnected client, or None if nothing was popped."""
+    """Returns the command that undoes a blocking pop whose client disconnected before it received `reply`.
+
+    Returns None if nothing was popped, or if the command moves an element or reads a stream.
+    """
     name = resolve(args).name
     if name in _MOVES or name in _READS or isinstance(reply, RespError) or not isinstance(reply, list):
         return None

@@ -5,13 +5,15 @@ In order of precedence, a value comes from a flag (`--port 7001`), the environme
 prefix `cluster-` (`RESPKV_CLUSTER_SHARDS`, `--cluster-shards`). An unknown key or an invalid value raises
 `ConfigError`, whose message is one line that names the option. Relative paths in a file are relative to its directory.
 
+The file may also be a `redis.conf`: `redis_conf` reads its syntax and `redis_directives` translates its settings.
+
 `tree` declares the options, `values` parses their values, `load` merges the sources, and `live` holds the configuration
 of a running server, which CONFIG SET can change.
 """
 
 from respkv.config.live import Live, Parameter, parameters
 from respkv.config.load import ConfigError, load
-from respkv.config.tree import Cluster, ClusterNode, Config, Option, Remark, options
+from respkv.config.tree import Cluster, ClusterNode, Config, ConfigWarning, Option, options
 
 __all__ = [
     "Cluster",
@@ -21,7 +23,7 @@ __all__ = [
     "Live",
     "Option",
     "Parameter",
-    "Remark",
+    "ConfigWarning",
     "load",
     "options",
     "parameters",

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 
 def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> dict[str, str]:
-    """Returns the text of each warning by the option that it concerns."""
+    """Returns warnings by option name for a cluster of `nodes` nodes that keeps `replicas` replicas of each shard."""
     found = {}
     if nodes > 1 and replicas == 1:
         found["cluster.replicas"] = (
             f"the cluster has {nodes} nodes but keeps one replica of each shard, so losing a node loses its keys: "
-            "create a cluster with cluster.replicas = 3 and move the data with respkv export and import"
+            "add replicas with respkv shard replicas 3"
         )
     if nodes > 1 and has_example_secret:
         found["cluster.secret"] = (

@@ -20,8 +20,9 @@ _LINK: Final = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|
 
 
 def variables(environ: Mapping[str, str], known: Collection[str]) -> tuple[dict[str, str], list[str]]:
-    """Returns the variables that set a `known` option, and the unknown names, each with a
-    suggestion if one is close.
+    """Returns the `RESPKV_` variables whose names are in `known`, with their values, and a list of the other names.
+
+    An unknown name is followed by a suggestion if a known one is similar.
     """
     found, unknown = {}, []
     names = [name.removeprefix(ENVIRONMENT_PREFIX) for name in known]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address
 from typing import Final
 
+from respkv.address import is_loopback
 from respkv.config.tree import Config
 
 EXAMPLE_SECRET: Final = "change me: openssl rand -hex 32"  # noqa: S105 - it is public
@@ -20,17 +20,10 @@ def is_example_secret(secret: str) -> bool:
     return secret == EXAMPLE_SECRET
 
 
-def may_found(config: Config) -> bool:
-    """Whether a new cluster may be founded with `config`: with the example secret, only on loopback addresses."""
+def may_bootstrap(config: Config) -> bool:
+    """Whether `config` may bootstrap a new cluster. With the example secret, a multi-node one must be on loopback."""
     cluster = config.cluster
     if len(cluster.nodes) == 1 or not is_example_secret(cluster.secret):
         return True
     addresses = [address.removeprefix("-") for address in config.bind_addresses]
-    return all(map(_is_loopback, (*addresses, *(node.host for node in cluster.nodes))))
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
+    return all(map(is_loopback, (*addresses, *(node.host for node in cluster.nodes))))

@@ -33,7 +33,7 @@ class Limit:
 class OutputLimits:
     """The output limit of each client class.
 
-    `pubsub` covers subscribers and monitors. `slave` is only reported, because no client has that class.
+    `pubsub` covers subscribers and monitors. `slave` only appears in CONFIG GET: no client has that class.
     """
 
     normal: Limit = Limit()

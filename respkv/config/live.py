@@ -22,7 +22,8 @@ _LOGLEVELS: Final = {"debug": "debug", "info": "notice", "warning": "warning", "
 class Parameter:
     """One parameter of CONFIG GET.
 
-    CONFIG SET may change it if it is `live`. `parse` converts text to a value or raises ValueError.
+    CONFIG SET may change it if it is `live`; otherwise it is *fixed*. `parse` converts text to a value or raises
+    ValueError.
     """
 
     value: str = dataclasses.field(repr=False)  # may be a password
@@ -32,7 +33,7 @@ class Parameter:
     immutable: bool = False  # Redis also rejects every CONFIG SET of it
 
     def accepts(self, text: str) -> bool:
-        """Whether CONFIG SET accepts `text`. A fixed parameter accepts its current value unless it is immutable."""
+        """Whether CONFIG SET accepts `text`. A fixed parameter accepts only its current value, unless `immutable`."""
         return self.live or (text == self.value and not self.immutable)
 
 
@@ -43,7 +44,8 @@ def _log_level(value: object) -> str:
 def parameters(config: Config, remembered: Mapping[str, str] | None = None) -> dict[str, Parameter]:
     """Returns every parameter of CONFIG GET by name, which excludes the `[cluster]` table.
 
-    `remembered` holds the values that CONFIG SET has given to parameters without effect.
+    `remembered` holds the values that CONFIG SET has given to Redis parameters that respkv accepts only for
+    compatibility.
     """
     found = {name: Parameter(value, live=False, immutable=name in IMMUTABLE) for name, value in FIXED.items()}
     for name, (default, parse) in WITHOUT_EFFECT.items():
@@ -82,7 +84,7 @@ class Live:
         return parameters(self.config, self._remembered)
 
     def number(self, name: str) -> int:
-        """Returns the current value of a numeric parameter in `respkv.config.redis.WITHOUT_EFFECT`."""
+        """Returns the current value of a numeric Redis parameter that is not a respkv option, such as `hz`."""
         return int(self._remembered.get(name, WITHOUT_EFFECT[name][0]))
 
     def guard(self, check: Callable[[Config], None]) -> None:
@@ -119,7 +121,10 @@ class Live:
         self.adapt(config)
 
     def adapt(self, config: Config) -> None:
-        """Installs `config` without running the guards, for example after adjusting it to a system limit."""
+        """Installs `config` and notifies the watchers, without the checks registered by `guard`.
+
+        The server uses it for its own changes, such as lowering `maxclients` to fit the limit on open files.
+        """
         self.config = config
         for watcher in self._watchers:
             watcher(config)

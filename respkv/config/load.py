@@ -1,25 +1,39 @@
-"""Merges flags, environment, file and defaults into one validated `Config`."""
+"""Merges flags, environment, file and defaults into one validated `Config`.
+
+A parameter named `written` is an option as the user wrote it (flag, variable, or file and key), for error messages. A
+*directive* is a setting in Redis's syntax, such as a line of a `redis.conf`.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from respkv.address import connect_host
+from respkv.config import redis_directives, secret_file
 from respkv.config.environment import variables
-from respkv.config.toml import read_toml
-from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, Option, Remark, options
+from respkv.config.redis_conf import Directive, RedisConfError, is_redis_conf, read_directives
+from respkv.config.toml import parse_toml
+from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, ConfigWarning, Option, options
 from respkv.config.typed import did_you_mean, resolve_path, unquote
-from respkv.config.values import HOST, NODE_ID, PORT, PORT_OR_ZERO, Parser, directory, lines, path, shown
+from respkv.config.values import HOST, NODE_ID, PORT, PORT_OR_ZERO, ZONE, Parser, directory, lines, path, shown
 
 CLUSTER_PORT_OFFSET: Final = 1_000
 PEER_PORT_OFFSET: Final = 10_000
-_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (never bound here)
+
 NODES: Final = "cluster.nodes"
-_NODE_KEYS: Final = {"id": NODE_ID, "host": HOST, "port": PORT, "cluster-port": PORT_OR_ZERO, "peer-port": PORT_OR_ZERO}
+_NODE_KEYS: Final = {
+    "id": NODE_ID,
+    "host": HOST,
+    "port": PORT,
+    "cluster-port": PORT_OR_ZERO,
+    "peer-port": PORT_OR_ZERO,
+    "zone": ZONE,
+}
 _NODE_TEXT: Final = re.compile(r"([^=]+)=(\[[^]]+\]|[^:]+):([0-9]+)")
 
 
@@ -38,22 +52,126 @@ def load(
     """Loads the configuration from all sources. Raises ConfigError.
 
     `flags` maps flag names without leading dashes to text: `{"cluster-port": "8001"}`. `environ` defaults to the
-    process's environment. Warnings about values that are valid but probably unintended are in `Config.remarks`.
+    process's environment. Warnings about values that are valid but probably unintended are in `Config.warnings`.
     """
-    remarks: list[Remark] = []
-    values: dict[str, Any] = {}
+    warnings: list[ConfigWarning] = []
+    values = _from_environment(os.environ if environ is None else environ, warnings) | _from_flags(
+        flags or {}, warnings
+    )
     if file is not None:
-        values.update(_from_file(file, remarks))
-    values.update(_from_environment(os.environ if environ is None else environ, remarks))
-    values.update(_from_flags(flags or {}, remarks))
-    return dataclasses.replace(_resolve(values), file=file, remarks=tuple(remarks))
+        values = _from_file(file, values, warnings) | values
+    return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings))
 
 
-def _from_file(file: Path, remarks: list[Remark]) -> dict[str, Any]:
+def _from_file(file: Path, overrides: Mapping[str, Any], warnings: list[ConfigWarning]) -> dict[str, Any]:
+    """Returns the values in a TOML file or a `redis.conf`. `overrides` are those from the environment and flags."""
     try:
-        tables = read_toml(file)
+        data = file.read_bytes()
     except OSError as error:
         raise ConfigError(str(file), (error.strerror or str(error)).lower()) from None
+    if not is_redis_conf(file, data):
+        return _from_toml(file, data, warnings)
+    try:
+        directives = read_directives(file, data)
+    except RedisConfError as error:
+        raise ConfigError(error.location, str(error)) from None
+    return _from_redis_conf(file, directives, overrides, warnings)
+
+
+def _from_redis_conf(
+    file: Path, directives: list[Directive], overrides: Mapping[str, Any], warnings: list[ConfigWarning]
+) -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    sources: dict[str, str] = {}
+    ignored: list[str] = []
+    for directive in directives:
+        written = f"{directive.location}: {directive.name}"
+        setting = _setting_of(written, directive, warnings)
+        if setting is None:
+            ignored.append(directive.name)
+            continue
+        name, text = setting
+        values[name], sources[name] = _redis_value(written, name, text, values.get(name)), written
+    _list_ignored(str(file), ignored, warnings)
+    for name, value in values.items():
+        if isinstance(value, Path) and name != "dir":  # Redis runs in `dir`
+            values[name] = overrides.get("dir", values.get("dir", Path())) / value
+        if overrides.get(name, values[name]) != values[name]:
+            warnings.append(ConfigWarning(sources[name], "is overridden by a flag or an environment variable"))
+    merged = values | dict(overrides)
+    if merged.get("port") == 0:
+        values |= _tls_only_ports(sources["port"], merged)
+    if values.get("maxmemory"):
+        warnings.append(
+            ConfigWarning(sources["maxmemory"], "does not count values, which are on disk; see max-data-bytes")
+        )
+    if "cluster-port" not in overrides:
+        warnings.append(
+            ConfigWarning(str(file), f"unlike Redis, respkv also serves clients on port + {CLUSTER_PORT_OFFSET}")
+        )
+    return values
+
+
+def _setting_of(written: str, directive: Directive, warnings: list[ConfigWarning]) -> tuple[str, str] | None:
+    """Returns the option that a directive sets and its value as text, or None if it has no effect."""
+    name, names = directive.name, _flag_names()
+    if name not in names and name not in redis_directives.redis_only():
+        known = [*names, *redis_directives.redis_only()]
+        raise ConfigError(written, "unknown directive" + did_you_mean(name, known))
+    text = _parse(written, lambda args: redis_directives.joined(name, args), directive.args)
+    if name not in names:
+        return _translated(written, name, text, warnings)
+    if name == "cluster-port" and text != "0":
+        raise ConfigError(written, "is Redis's cluster bus, but a client port in respkv; remove it or use the flag")
+    if name == "log-format" and text.lower() in ("legacy", "logfmt"):  # Valkey's text formats
+        text = "console"
+    return names[name], text
+
+
+def _translated(written: str, name: str, text: str, warnings: list[ConfigWarning]) -> tuple[str, str] | None:
+    """Returns the option and value that a Redis-only directive sets, or None if it has no effect.
+
+    Appends to `warnings` if an operator might rely on the ignored directive.
+    """
+    setting: tuple[str, str] | None = _parse(written, lambda value: redis_directives.translate(name, value), text)
+    if notice := redis_directives.notice(name, text):
+        warnings.append(ConfigWarning(written, notice))
+    return setting
+
+
+def _redis_value(written: str, name: str, text: str, previous: Any) -> Any:
+    """Parses a value literally, as Redis does. Some directives add to the `previous` value instead of replacing it."""
+    if name == NODES:
+        return _nodes_from_text(written, text)
+    parse = options()[name].parse
+    if parse is lines:
+        return (*(previous or ()), *_parse(written, lines, [text]))
+    if name == "client-output-buffer-limit" and previous is not None:
+        text = f"{previous} {text}"
+    return _parse(written, PORT_OR_ZERO if name == "port" else parse, text)
+
+
+def _tls_only_ports(written: str, values: Mapping[str, Any]) -> dict[str, int]:
+    """Returns the port options that implement Redis's `port 0`: both client ports accept only TLS connections."""
+    port = values.get("tls-port")
+    if not port:
+        raise ConfigError(written, "respkv always listens on TCP; set tls-port, or a port with bind and requirepass")
+    if NODES in values:
+        raise ConfigError(written, "cannot be 0 with cluster-nodes; set tls-port and tls-cluster-port to its ports")
+    cluster_port = values.get("cluster-port") or port + CLUSTER_PORT_OFFSET
+    if values.get("tls-cluster-port", cluster_port) != cluster_port:
+        raise ConfigError(written, f"0 requires tls-cluster-port to be unset or equal cluster-port ({cluster_port})")
+    return {"port": port, "tls-cluster-port": cluster_port}
+
+
+def _list_ignored(source: str, names: Iterable[str], warnings: list[ConfigWarning]) -> None:
+    if listed := ", ".join(dict.fromkeys(names)):
+        warnings.append(ConfigWarning(source, f"these Redis settings have no effect: {listed}"))
+
+
+def _from_toml(file: Path, data: bytes, warnings: list[ConfigWarning]) -> dict[str, Any]:
+    try:
+        tables = parse_toml(data)
     except ValueError as error:
         raise ConfigError(str(file), str(error)) from None
     cluster = tables.pop("cluster", {})
@@ -68,42 +186,52 @@ def _from_file(file: Path, remarks: list[Remark]) -> dict[str, Any]:
             continue
         if name not in options():
             raise ConfigError(written, "unknown option" + did_you_mean(name, [*options(), NODES]))
-        values[name] = _value(written, options()[name], value, remarks, file.parent)
+        values[name] = _value(written, options()[name], value, warnings, file.parent)
     return values
 
 
-def _from_environment(environ: Mapping[str, str], remarks: list[Remark]) -> dict[str, Any]:
+def _from_environment(environ: Mapping[str, str], warnings: list[ConfigWarning]) -> dict[str, Any]:
     names = {option.variable: name for name, option in options().items()}
     names[ENVIRONMENT_PREFIX + "CLUSTER_NODES"] = NODES
     given, unknown = variables(environ, names)
     if unknown:
-        remarks.append(Remark("environment", f"unknown variables are ignored: {', '.join(unknown)}"))
+        warnings.append(ConfigWarning("environment", f"unknown variables are ignored: {', '.join(unknown)}"))
     values = {}
     for variable, text in given.items():
         name = names[variable]
         if unquote(text) or (name != NODES and options()[name].secret):
-            values[name] = _from_text(variable, name, text, remarks)
+            values[name] = _from_text(variable, name, text, warnings)
     return values
 
 
-def _from_flags(flags: Mapping[str, str], remarks: list[Remark]) -> dict[str, Any]:
-    names = {option.flag[2:]: name for name, option in options().items()}
-    names["cluster-nodes"] = NODES
-    values = {}
+def _flag_names() -> dict[str, str]:
+    """Maps each flag without its leading dashes to the option's name: `cluster-shards` to `cluster.shards`."""
+    return {option.flag[2:]: name for name, option in options().items()} | {"cluster-nodes": NODES}
+
+
+def _from_flags(flags: Mapping[str, str], warnings: list[ConfigWarning]) -> dict[str, Any]:
+    names = _flag_names()
+    values, ignored = {}, []
     for flag, text in flags.items():
-        if flag not in names:
-            raise ConfigError(f"--{flag}", "unknown option" + did_you_mean(flag, names, "--"))
-        values[names[flag]] = _from_text(f"--{flag}", names[flag], text, remarks)
+        written = f"--{flag}"
+        if flag not in names and flag not in redis_directives.redis_only():
+            raise ConfigError(written, "unknown option" + did_you_mean(flag, names, "--"))
+        setting = (names[flag], text) if flag in names else _translated(written, flag, text, warnings)
+        if setting is None:
+            ignored.append(written)
+        else:
+            values[setting[0]] = _from_text(written, *setting, warnings)
+    _list_ignored("flags", ignored, warnings)
     return values
 
 
-def _from_text(written: str, name: str, text: str, remarks: list[Remark]) -> Any:
+def _from_text(written: str, name: str, text: str, warnings: list[ConfigWarning]) -> Any:
     if name == NODES:
         return _nodes_from_text(written, unquote(text))
-    return _value(written, options()[name], text, remarks)
+    return _value(written, options()[name], text, warnings)
 
 
-def _value(written: str, option: Option, value: object, remarks: list[Remark], folder: Path = Path()) -> Any:
+def _value(written: str, option: Option, value: object, warnings: list[ConfigWarning], folder: Path = Path()) -> Any:
     """Parses a value of `option`. Unlike CONFIG SET, it tolerates surrounding whitespace and quotes.
 
     Paths are relative to `folder`.
@@ -113,15 +241,15 @@ def _value(written: str, option: Option, value: object, remarks: list[Remark], f
     plain = unquote(value)
     if option.secret:
         if plain != value or any(character.isspace() and character != " " for character in value):
-            remarks.append(
-                Remark(written, "its surrounding whitespace or quotes, or unusual spaces, are part of the value")
+            warnings.append(
+                ConfigWarning(written, "its surrounding whitespace or quotes, or unusual spaces, are part of the value")
             )
         return _parse(written, option.parse, value)
     if option.parse not in (path, directory):
         return _parse(written, option.parse, plain)
-    resolved, remark = _parse(written, lambda text: resolve_path(text, folder), value)
-    if remark:
-        remarks.append(Remark(written, remark))
+    resolved, warning = _parse(written, lambda text: resolve_path(text, folder), value)
+    if warning:
+        warnings.append(ConfigWarning(written, warning))
     found = _parse(written, option.parse, resolved)
     return None if found is None else folder / found
 
@@ -146,9 +274,9 @@ def _nodes_from_tables(written: str, tables: object) -> tuple[ClusterNode, ...]:
             if key not in table:
                 raise ConfigError(f"{location}: {key}", "is required")
         table = {key: unquote(value) if isinstance(value, str) else value for key, value in table.items()}
+        table = {"cluster-port": 0, "peer-port": 0} | table
         found = {
-            key.replace("-", "_"): _parse(f"{location}: {key}", parse, table.get(key, 0))
-            for key, parse in _NODE_KEYS.items()
+            key.replace("-", "_"): _parse(f"{location}: {key}", _NODE_KEYS[key], value) for key, value in table.items()
         }
         nodes.append(_with_ports(location, ClusterNode(**found)))
     return tuple(nodes)
@@ -168,7 +296,7 @@ def _nodes_from_text(written: str, nodes: str) -> tuple[ClusterNode, ...]:
 
 
 def _with_ports(written: str, node: ClusterNode) -> ClusterNode:
-    """Returns the node with each port that is 0 derived from its client port."""
+    """Returns `node` with an unset (0) cluster or peer port replaced by its client port plus the default offset."""
     cluster_port = node.cluster_port or node.port + CLUSTER_PORT_OFFSET
     peer_port = node.peer_port or node.port + PEER_PORT_OFFSET
     for name, port in (("cluster-port", cluster_port), ("peer-port", peer_port)):
@@ -188,25 +316,43 @@ def _resolve(values: dict[str, Any]) -> Config:
     known = options()
     own = {known[name].field: value for name, value in values.items() if "." not in name}
     cluster = {known[name].field: value for name, value in values.items() if "." in name}
+    cluster |= _secrets_from_file(cluster)
     node_id = own.get("node", Config.node)
-    if nodes:
-        _check_nodes(nodes)
-        mine = next((node for node in nodes if node.id == node_id), None)
-        if mine is None:
-            listed = ", ".join(node.id for node in nodes)
-            raise ConfigError("node", f"{node_id!r} is not among cluster.nodes ({listed})")
+    _check_nodes(nodes)
+    mine = next((node for node in nodes if node.id == node_id), None)
+    own["is_listed"] = mine is not None and len(nodes) > 1
+    if mine is not None:
         own.setdefault("bind", mine.host)
+        own.setdefault("zone", mine.zone)
+    elif nodes and not own.get("join"):
+        listed = ", ".join(node.id for node in nodes)
+        raise ConfigError("node", f"{node_id!r} is not among cluster.nodes ({listed}); to add it, set join")
     else:
-        address = Config(bind=own.get("bind", Config.bind)).bind_addresses[0].removeprefix("-")
-        host = _LOOPBACK.get(address, address)
+        if own.get("host"):
+            own.setdefault("bind", own["host"])
+        address = Config(bind=own.get("bind", Config.bind)).bind_addresses[0]
+        host = own.get("host") or connect_host(address)
         ports = (own.get("port", Config.port), own.get("cluster_port", 0), own.get("peer_port", 0))
         mine = _with_ports("port", ClusterNode(node_id, host, *ports))
-        nodes = (mine,)
+        nodes = (*nodes, mine)
     for field in ("port", "cluster_port", "peer_port"):
         own[field] = own.get(field) or getattr(mine, field)
     config = Config(**own, cluster=Cluster(**cluster, nodes=nodes, shards_open="shards" not in cluster))
     _check(config)
     return config
+
+
+def _secrets_from_file(cluster: dict[str, Any]) -> dict[str, str]:
+    """Returns the fields of `Cluster` that `cluster.secret-file` supplies, if that is set."""
+    if cluster.get("secret_file") is None:
+        return {}
+    if cluster.get("secret") or cluster.get("alternate_secret"):
+        raise ConfigError(secret_file.OPTION, "cannot be combined with cluster.secret or cluster.alternate-secret")
+    try:
+        secret, alternate = secret_file.read_secrets(cluster["secret_file"])
+    except ValueError as error:
+        raise ConfigError(secret_file.OPTION, str(error)) from None
+    return {"secret": secret, "alternate_secret": alternate}
 
 
 def _check_nodes(nodes: tuple[ClusterNode, ...]) -> None:
@@ -229,7 +375,7 @@ def _check(config: Config) -> None:
             "cluster.replicas",
             f"{cluster.replicas} replicas need at least {cluster.replicas} nodes, not {len(cluster.nodes)}",
         )
-    if len(cluster.nodes) > 1 and not cluster.secret:
+    if (len(cluster.nodes) > 1 or config.join) and not cluster.secret:
         raise ConfigError("cluster.secret", "must be set to the same value on every node of a multi-node cluster")
     if config.heartbeat_ms * 2 > config.election_timeout_ms:
         raise ConfigError(
@@ -237,7 +383,7 @@ def _check(config: Config) -> None:
             f"must be at most half of election-timeout-ms ({config.election_timeout_ms}), not {config.heartbeat_ms}",
         )
     ports: dict[int, str] = {}
-    for name in ("port", "cluster-port", "peer-port", "metrics-port", "tls-port", "tls-cluster-port"):
+    for name in ("port", "cluster-port", "peer-port", "metrics-port", "sentinel-port", "tls-port", "tls-cluster-port"):
         port = getattr(config, name.replace("-", "_"))
         other = ports.setdefault(port, name)
         if port and other != name and name != f"tls-{other}":

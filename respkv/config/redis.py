@@ -45,7 +45,7 @@ IMMUTABLE: Final = frozenset({
     "server_cpulist", "set-proc-title", "slaveof", "socket-mark-id", "supervised", "syslog-enabled", "tcp-backlog",
     "unixsocket", "unixsocketperm",
 })  # fmt: skip
-"""The parameters that Redis also refuses to set, even to their current value."""
+"""The parameters that CONFIG SET rejects even with their current value, as in Redis."""
 
 ALIASES: Final = {
     "cluster-slave-no-failover": "cluster-replica-no-failover",

@@ -1,4 +1,4 @@
-"""CONFIG REWRITE: writes the changes made by CONFIG SET to the TOML file, preserving comments and layout."""
+"""CONFIG REWRITE: writes the changes made by CONFIG SET to the configuration file, preserving comments and layout."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ import tomlkit
 
 from respkv.config.load import ConfigError
 from respkv.config.redis import as_text
-from respkv.config.toml import read_text
+from respkv.config.redis_conf import is_redis_conf, quoted
+from respkv.config.redis_directives import LOG_LEVELS, MULTI_WORD, canonical
+from respkv.config.textfile import to_utf8
+from respkv.config.toml import decoded
 from respkv.config.tree import Config, options
 
 
@@ -21,14 +24,39 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
     """
     if config.file is None:
         raise ConfigError("config", "The server is running without a config file")
+    data = config.file.read_bytes()
+    values = {
+        name: getattr(config, option.field)
+        for name, option in options().items()
+        if option.field in changed and "." not in name
+    }
+    if is_redis_conf(config.file, data):
+        return config.file, _redis_conf(data, values)
     try:
-        document = tomlkit.parse(read_text(config.file))
+        document = tomlkit.parse(decoded(data))
     except (ValueError, tomlkit.exceptions.TOMLKitError) as error:
         raise ConfigError(str(config.file), f"not valid TOML: {error}") from None
-    for name, option in options().items():
-        if option.field in changed and "." not in name:
-            document[name] = _toml(name, getattr(config, option.field))
+    for name, value in values.items():
+        document[name] = _toml(name, value)
     return config.file, tomlkit.dumps(document).encode()
+
+
+def _redis_conf(data: bytes, values: dict[str, Any]) -> bytes:
+    """Removes the lines that set `values` and appends new ones, which also override included files."""
+    kept = []
+    for line in to_utf8(data).splitlines(keepends=True):
+        name = b"".join(line.split()[:1]).strip(b"\"'").decode(errors="replace").lower()
+        if canonical(name) not in values:
+            kept.append(line if line.endswith((b"\n", b"\r")) else line + b"\n")
+    return b"".join([*kept, *(_directive(name, value) for name, value in values.items())])
+
+
+def _directive(name: str, value: Any) -> bytes:
+    text = as_text(value.absolute() if isinstance(value, Path) else value)
+    if name == "log-level":
+        name, text = "loglevel", {ours: theirs for theirs, ours in LOG_LEVELS.items()}[text]
+    args = text.split(" ") if name in MULTI_WORD else [text]
+    return b" ".join([name.encode(), *map(quoted, args)]) + b"\n"
 
 
 def _toml(name: str, value: Any) -> Any:

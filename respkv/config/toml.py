@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import tomllib
 import unicodedata
-from pathlib import Path
 from typing import Any, Final
 
 from respkv.config.textfile import to_utf8
@@ -14,9 +13,9 @@ from respkv.config.textfile import to_utf8
 _CONFUSABLE_CATEGORIES: Final = {"Pi", "Pf", "Ps", "Zs", "Cf"}
 
 
-def read_text(file: Path) -> str:
-    """Reads a UTF-8 or UTF-16 file and normalizes its line endings to `\\n`. Raises OSError and ValueError."""
-    data = to_utf8(file.read_bytes()).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+def decoded(data: bytes) -> str:
+    """Decodes UTF-8 or UTF-16 and normalizes the line endings to `\\n`. Raises ValueError."""
+    data = to_utf8(data).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         return data.decode()
     except UnicodeDecodeError as error:
@@ -24,9 +23,9 @@ def read_text(file: Path) -> str:
         raise ValueError(f"line {line} is not UTF-8: save the file in that encoding") from None
 
 
-def read_toml(file: Path) -> dict[str, Any]:
-    """Parses a TOML file. Raises OSError, and ValueError with the reason."""
-    text = read_text(file)
+def parse_toml(data: bytes) -> dict[str, Any]:
+    """Parses the content of a TOML file. Raises ValueError with the reason."""
+    text = decoded(data)
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

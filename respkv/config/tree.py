@@ -1,4 +1,8 @@
-"""Declares every option, with its name, default, parser and description, in a tree of frozen dataclasses."""
+"""Declares every option, with its name, default, parser and description, in a tree of frozen dataclasses.
+
+A node has two client ports: in the *standalone view* it acts as one Redis server with all keys, and in the *cluster
+view* as a Redis Cluster master.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ from respkv.config.values import (
     PORT_OR_ZERO,
     UINT_MAX,
     ULONG_MAX,
+    ZONE,
     Parser,
     Share,
     addresses,
@@ -30,6 +35,7 @@ from respkv.config.values import (
     integer,
     lines,
     memory,
+    optional_host,
     path,
     percentiles,
     permissions,
@@ -61,7 +67,7 @@ def option(
 
 
 @dataclass(frozen=True)
-class Remark:
+class ConfigWarning:
     """A warning about a configuration value that is valid but probably unintended."""
 
     option: str  # the name as the user wrote it
@@ -80,6 +86,7 @@ class ClusterNode:
     port: int
     cluster_port: int
     peer_port: int
+    zone: str = ""
 
 
 @dataclass(frozen=True)
@@ -90,11 +97,22 @@ class Cluster:
     secret: str = option(
         "", "secret", secret_line, "Shared secret that authenticates nodes to each other.", secret=True
     )
+    alternate_secret: str = option(
+        "", "alternate-secret", secret_line, "A second accepted secret, for use during a rotation.", secret=True
+    )
+    secret_file: Path | None = option(
+        None, "secret-file", path, "File with the secret and, on a second line, the alternate; reloaded on change."
+    )
     shards: int = option(1, "shards", integer(1, SHARDS_MAX), "Number of shards of a new cluster.")
     replicas: int = option(1, "replicas", integer(1, 15), "Replicas per shard; 3 tolerate the loss of one node.")
     nodes: tuple[ClusterNode, ...] = ()
     # `shards` was not set, so existing data decides.
     shards_open: bool = dataclasses.field(default=False, compare=False)
+
+    @property
+    def zones(self) -> dict[str, str]:
+        """The zone (failure domain) of each node that has one, by node id. A new cluster places replicas by them."""
+        return {node.id: node.zone for node in self.nodes if node.zone}
 
 
 @dataclass(frozen=True)
@@ -111,6 +129,13 @@ class Config:
     peer_port: int = option(
         0, "peer-port", PORT_OR_ZERO, "Port for traffic between nodes; 0 means port + 10000.", own=True
     )
+    join: str = option("", "join", text(), "Members through which an empty node joins: HOST:PORT,...", own=True)
+    host: str = option(
+        "", "host", optional_host, "Address at which other nodes reach a node that cluster.nodes omits.", own=True
+    )
+    zone: str = option("", "zone", ZONE, "This node's failure domain, such as a rack; empty means its host.", own=True)
+    # This node has an entry in the `cluster.nodes` that the operator wrote.
+    is_listed: bool = False
 
     announce_ip: str = option(
         "", "cluster-announce-ip", text(), "Address of the cluster view announced to clients.", live=True
@@ -189,6 +214,13 @@ class Config:
         "Memory limit for keys, above which writes are rejected or keys evicted; 0 means no limit.",
         live=True,
     )
+    max_data_bytes: int = option(
+        0,
+        "max-data-bytes",
+        size(0, 1 << 60),
+        "Limit for stored keys and values, enforced by maxmemory-policy; 0 means no limit.",
+        live=True,
+    )
     maxmemory_clients: Share = option(
         Share(0),
         "maxmemory-clients",
@@ -197,7 +229,11 @@ class Config:
         live=True,
     )
     maxmemory_policy: str = option(
-        "noeviction", "maxmemory-policy", choice(*POLICIES), "Eviction policy when maxmemory is reached.", live=True
+        "noeviction",
+        "maxmemory-policy",
+        choice(*POLICIES),
+        "Eviction policy at maxmemory or max-data-bytes.",
+        live=True,
     )
     maxmemory_samples: int = option(
         5, "maxmemory-samples", integer(1, INT_MAX), "Keys sampled per eviction.", live=True
@@ -311,6 +347,20 @@ class Config:
         size(0, 1 << 40),
         "Raft log retained, in memory and on disk, for lagging followers.",
     )
+    snapshot_bytes_per_second: int = option(
+        32 << 20,
+        "snapshot-bytes-per-second",
+        size(0, 1 << 40),
+        "Rate at which a node sends snapshots to new or lagging replicas; 0 means no limit.",
+        live=True,
+    )
+    verify_interval_s: int = option(
+        86_400,
+        "verify-interval-s",
+        integer(0, 366 * 86_400),
+        "Seconds between background comparisons of a shard's replicas; 0 disables them.",
+        live=True,
+    )
     read_cache_bytes: int = option(
         96 << 20, "read-cache-bytes", size(0, 1 << 40), "Cache size for recently read or written values; 0 disables it."
     )
@@ -386,15 +436,31 @@ class Config:
     metrics_port: int = option(
         0, "metrics-port", PORT_OR_ZERO, "Port of the Prometheus endpoint; 0 disables it.", own=True
     )
+    sentinel_port: int = option(
+        0, "sentinel-port", PORT_OR_ZERO, "Port for Redis Sentinel clients; 0 disables it.", own=True
+    )
+    sentinel_master_name: str = option(
+        "mymaster", "sentinel-master-name", NODE_ID, "Master name that Sentinel clients ask for."
+    )
+    sentinel_username: str = option("default", "sentinel-username", NODE_ID, "User name for sentinel-port.")
+    sentinel_password: str = option(
+        "", "sentinel-password", secret, "Password for sentinel-port; empty means none.", secret=True
+    )
 
     cluster: Cluster = Cluster()
     file: Path | None = dataclasses.field(default=None, compare=False)  # the file that was loaded
-    remarks: tuple[Remark, ...] = dataclasses.field(default=(), compare=False)  # logged once logging is set up
+    warnings: tuple[ConfigWarning, ...] = dataclasses.field(default=(), compare=False)  # logged once logging is set up
 
     @property
     def bind_addresses(self) -> tuple[str, ...]:
-        """The addresses in `bind`, with wildcards expanded. An address with the prefix `-` may be unavailable."""
+        """The addresses in `bind`, with wildcards expanded. One with the prefix `-` is skipped if unavailable."""
         return tuple(_WILDCARDS.get(word, word) for word in self.bind.split())
+
+    @property
+    def has_no_host(self) -> bool:
+        """Whether this node lacks an address to advertise: a wildcard `bind`, no `host`, no `cluster.nodes` entry."""
+        is_wildcard = self.bind_addresses[0].removeprefix("-") in _WILDCARDS.values()
+        return is_wildcard and not self.host and not self.is_listed
 
     @property
     def self_node(self) -> ClusterNode:

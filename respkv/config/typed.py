@@ -57,9 +57,9 @@ def _is_in_use(path: Path) -> bool:
 def did_you_mean(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Returns a suffix such as `, did you mean port?` if a known name is similar, otherwise ""."""
     names = {_normalized(each): each for each in known}
-    wanted = _normalized(name)
-    exact = [each for each in names if each == wanted or each.endswith(f"-{wanted}")]
-    close = min(exact, key=len, default=None) or next(iter(difflib.get_close_matches(wanted, names, n=1)), None)
+    normalized = _normalized(name)
+    exact = [each for each in names if each == normalized or each.endswith(f"-{normalized}")]
+    close = min(exact, key=len, default=None) or next(iter(difflib.get_close_matches(normalized, names, n=1)), None)
     return f", did you mean {prefix}{names[close]}?" if close else ""
 
 

@@ -57,7 +57,7 @@ def size(low: int, high: int) -> Parser:
 
 
 def memory(low: int, high: int) -> Parser:
-    """Returns a size parser that, like Redis, reads a value without digits as 0."""
+    """Returns a size parser that, like Redis, reads a value without digits, such as "" or `mb`, as 0."""
     parse = size(low, high)
     return lambda value: parse(f"0{value}" if isinstance(value, str) else value)
 
@@ -168,7 +168,7 @@ def text(pattern: re.Pattern[str] | None = None, what: str = "a string", *, empt
 
 
 def lines(value: object) -> tuple[str, ...]:
-    """Parses a TOML list of strings, or text with one item per line. The error omits them, as they may be secret."""
+    """Parses a TOML list of strings, or text with one item per line. The error omits the value, which may be secret."""
     found = value.splitlines() if isinstance(value, str) else value
     if not isinstance(found, list) or not all(isinstance(line, str) and "\0" not in line for line in found):
         raise ValueError("must be a list of quoted strings")
@@ -208,7 +208,7 @@ def directory(value: object) -> Path:
 def addresses(value: object) -> str:
     """Parses IP addresses or host names separated by spaces, like Redis's `bind`.
 
-    `*` means every IPv4 address and `::*` every IPv6 address. An address with the prefix `-` may be unavailable.
+    `*` means every IPv4 address and `::*` every IPv6 address. The prefix `-` marks an address as optional.
     """
     words = value.split() if isinstance(value, str) else []
     if not words or not all(_ADDRESS.fullmatch(word) for word in words):
@@ -260,4 +260,10 @@ PORT: Final = integer(1, 65535)
 PORT_OR_ZERO: Final = integer(0, 65535)
 NODE_ID: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'", empty=False)
 CLUSTER_ID: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'")
+ZONE: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'")
 HOST: Final = text(_HOST, "a host name or address", empty=False)
+
+
+def optional_host(value: object) -> str:
+    """Parses a host name or address that may be empty."""
+    return "" if value == "" else str(HOST(value))

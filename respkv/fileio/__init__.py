@@ -1,1 +1,1 @@
-"""File access: durable writes, checksums, and readers for binary and text files."""
+"""File access: durable writes, checksums, buffered reads and the results of offline checks."""

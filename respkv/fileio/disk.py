@@ -1,10 +1,10 @@
-"""The system calls of the journal and the storage engine, behind one replaceable interface.
+"""The system calls of the journal (the Raft log) and the storage engine, behind one replaceable interface.
 
 Every call that modifies the disk goes through a `Disk`, so that tests can inject errors, partial writes and the loss of
 unsynced data. Errors are `OSError`s that name the file. The only read here is `read`, which fetches records from data
 files; other reads use ordinary file calls.
 
-The umask decides who may read the data and whether the group may write it. Other users never may write: new files have
+The umask decides who may read the data and whether the group may write it. Other users can never write: new files have
 at most mode 0644, and new directories 0775.
 
 `replace_file` builds on these calls to write small files atomically and durably.
@@ -192,3 +192,8 @@ def _set_permissions(fd: int, path: Path, mode: int) -> None:
             os.fchown(fd, owner, group)
     same_group = os.fstat(fd).st_gid == old.st_gid
     os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
+
+
+def is_last(fd: int) -> bool:
+    """Whether `fd` is the last reference to its file: the file is unlinked and is not open anywhere else."""
+    return not (os.fstat(fd).st_nlink or platform.is_open_elsewhere(fd))

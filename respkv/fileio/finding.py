@@ -1,4 +1,4 @@
-"""The result type of offline checks, shared by the journal and the data files."""
+"""The result type of `respkv check`, shared by the checks of the journal (the Raft log) and the data files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Finding(NamedTuple):
 
     - `damage`: corruption; bytes that were durable are missing or wrong.
     - `torn`: a write was in progress when the process ended; the next start truncates it.
-    - `hint`: a hint file is unusable and will be rebuilt.
+    - `hint`: a Bitcask hint file (the key index of a data file) is unusable and will be rebuilt.
     - `leftover`: a file that the next start removes.
     """
 

@@ -20,7 +20,7 @@ class Contents:
     """A view of the first `size` bytes of the file `path`, open as `fd`. It supports slicing, `len` and `find`.
 
     It reads ahead by `ahead_bytes` for sequential scans; 0 disables that. Buffered bytes are not read again, so create
-    a new view if the file may have changed. It is not thread-safe. Raises `damaged(path, offset, reason)` for bytes
+    a new view if the file may have changed. It is not thread-safe. Raises `make_error(path, offset, reason)` for bytes
     that cannot be read.
     """
 
@@ -31,7 +31,7 @@ class Contents:
         path: Path,
         fd: int,
         size: int,
-        damaged: Callable[[Path, int, str], Exception],
+        make_error: Callable[[Path, int, str], Exception],
         *,
         ahead_bytes: int = AHEAD_BYTES,
         read: Read = os.pread,
@@ -39,7 +39,7 @@ class Contents:
         self._path = path
         self._fd = fd
         self._size = size
-        self._make_error = damaged
+        self._make_error = make_error
         self._ahead_bytes = ahead_bytes
         self._read = read
         self._ahead = b""

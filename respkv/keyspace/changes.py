@@ -1,4 +1,7 @@
-"""The changes of a write transaction, from its start until its log entry is applied."""
+"""The changes of a write transaction, from its start until its log entry is applied.
+
+A *write transaction* collects the writes of all commands in one Raft log entry; it is unrelated to MULTI.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,23 @@ class Changes:
     raws: set[bytes] = field(default_factory=set)  # strings modified in place: see `respkv.keyspace.strings`
     watch_versions: dict[bytes, tuple[int, float]] = field(default_factory=dict)  # see `respkv.shard.state.watches`
     after: list[Callable[[], None]] = field(default_factory=list)  # called when the entry is applied
+    retained: dict[bytes | None, int] = field(default_factory=dict)  # see `retain`
+    retained_bytes: int = 0  # the part of `batch.put_bytes` that `retain` has added
 
     @property
     def value_bytes(self) -> int:
-        """An upper bound for the size of the written values."""
-        return self.batch.put_bytes + self.large_bytes
+        """An upper bound for the total bytes of the values that the transaction has written."""
+        return self.batch.put_bytes - self.retained_bytes + self.large_bytes
+
+    def retain(self, key: bytes | None, size: int) -> None:
+        """Counts memory that is held until the transaction ends, and that is not a record yet.
+
+        The `size` bytes are new items of the collection `key` or, if `key` is None, Pub/Sub messages that are published
+        after the commit.
+        """
+        self.retained[key] = self.retained.get(key, 0) + size
+        self.retained_bytes += size
+        self.batch.put_bytes += size
 
     @property
     def are_full(self) -> bool:
@@ -38,7 +53,9 @@ class Changes:
         batch = self.batch
         if batch.put_bytes < WRITTEN_BYTES_MAX:
             return False
-        batch.put_bytes = sum(map(_value_bytes, batch.changes.values()))  # recount without overwritten values
+        # Recount without overwritten values.
+        self.retained_bytes = sum(size for key, size in self.retained.items() if key is None or batch.has(key))
+        batch.put_bytes = sum(map(_value_bytes, batch.changes.values())) + self.retained_bytes
         return batch.put_bytes >= WRITTEN_BYTES_MAX
 
     @property
@@ -50,7 +67,8 @@ class Changes:
 
 
 def _value_bytes(state: State) -> int:
-    """The memory that a change holds. A chunked value is not counted, because the caller owns its buffers."""
+    """The bytes of memory that one key's pending change holds. A large string given in chunks (`LargeRecord`) counts as
+    0, because the code that supplied the chunks owns them."""
     if isinstance(state, bytes):
         return len(state)
     if isinstance(state, Patch):

@@ -1,4 +1,8 @@
-"""`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets and streams."""
+"""`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets and streams.
+
+A collection is stored as one or more *pages*; its *root* page is stored under its key. A *write transaction* collects
+the writes of all commands in one Raft log entry.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +14,13 @@ from respkv.keyspace.collections import timers
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.kinds import VALUES
-from respkv.keyspace.collections.pages import Page
+from respkv.keyspace.collections.pages import Fields, Items, Page
 from respkv.keyspace.collections.values import C, Collection
-from respkv.keyspace.values import PARTED
+from respkv.keyspace.values import HASH, TREE_FLAG
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.keyspace.write_txn import WriteTxn
-from respkv.storage.batch import Batch, is_expiry
+from respkv.reply_limit import size_of
+from respkv.storage.batch import State, is_expiry
 from respkv.storage.engine import Engine
 from respkv.storage.record import Record
 
@@ -28,45 +33,51 @@ class CollectionOps(WriteTxn):
         self.encodings = Encodings()
 
     def collection(self, kind: type[C], key: bytes, *, whole: bool = True) -> C | None:
-        """The collection stored under `key`; None if the key is absent.
+        """The collection of class `kind` stored under `key`; None if the key is absent.
 
         Pass `whole=False` if the command accesses only the hash fields that it names: expired fields are then not
         removed first.
 
         Raises:
             RespError: WRONGTYPE, the key holds another type.
-            ReadNeedsLog: only a write transaction can answer this read (`respkv.keyspace.values`).
+            ReadNeedsLog: the read must be repeated in a write transaction, for example to remove expired fields.
             Damaged: the collection is corrupt.
         """
-        root = self._root(key, whole=whole)
+        root = self._root(key, whole)
         if root is None:
             return None
-        if root.type & ~PARTED != kind.type:
+        if root.type & ~TREE_FLAG != kind.type:
             raise errors.wrong_type()
         return kind(self, key, root)
 
     def changing(self, kind: type[C], key: bytes, *, whole: bool = True) -> C:
         """Like `collection`, but returns an empty collection for an absent key. The first insert creates the key."""
-        found = self.collection(kind, key, whole=whole)
-        return kind(self, key, kind.page_of(key, ())) if found is None else found
+        root = self._root(key, whole)
+        if root is None:
+            root = kind.page_of(key, ())
+        elif root.type & ~TREE_FLAG != kind.type:
+            raise errors.wrong_type()
+        return kind(self, key, root)
 
     def any_collection(self, key: bytes, *, whole: bool = True) -> Collection | None:
         """Like `collection`, for a collection of any type. Returns None for a string."""
         record_type = self.type_of(key)
         if record_type not in VALUES:
             return None
-        root = self._root(key, whole=whole)
+        root = self._root(key, whole)
         return None if root is None else VALUES[record_type](self, key, root)
 
-    def _root(self, key: bytes, *, whole: bool = True) -> Page | None:
+    def _root(self, key: bytes, whole: bool) -> Page | None:
         """The root page of a collection of any type. Raises RespError (WRONGTYPE) for a string."""
-        batch = self._batch
+        batch = self.batch
         if batch is None:
             root = None if 0 < (self.engine.expiry(key) or 0) <= self.now_ms else self.pages.applied(key)
+        elif (state := batch.changes.get(key)) is None or is_expiry(state):
+            if not self.exists(key):
+                return None
+            root = self.pages.applied(key)
         else:
-            root = self._changed_root(batch, key)
-            if root is None and self.exists(key) and ((state := batch.changes.get(key)) is None or is_expiry(state)):
-                root = self.pages.applied(key)
+            root = self._changed_root(key, state)
         if root is None:
             if self.exists(key):
                 raise errors.wrong_type()
@@ -75,24 +86,30 @@ class CollectionOps(WriteTxn):
             return timers.without_expired(self, key, root)
         return root
 
-    def _changed_root(self, batch: Batch, key: bytes) -> Page | None:
-        """The root page of a live collection that the open write transaction has created or changed."""
+    def _changed_root(self, key: bytes, state: State) -> Page | None:
+        """The root page of `key`, whose pending change in the open write transaction is `state`; None unless that
+        change stores an unexpired collection."""
         root = self.pages.changed.get(key)
-        if root is None:
-            return None
-        state = batch.changes.get(key)
-        if not isinstance(state, Record) or state.type != root.type or 0 < state.expire_ms <= self.now_ms:
+        if root is None or type(state) is not Record or state.type != root.type or 0 < state.expire_ms <= self.now_ms:
             return None
         return root
 
     def set_collection(self, kind: type[Collection], key: bytes, items: Any, expire_at_ms: int = NO_EXPIRY) -> None:
-        """Replaces `key` with a collection of `items` (`Collection.page_of`). Without items the key is deleted, unless
-        it is a stream."""
+        """Replaces `key` with a collection of type `kind` that holds `items`: a list's elements, a set's members, a
+        dict of hash values or scores, or a stream's content. Without items the key is deleted, unless it is a
+        stream."""
         page = kind.page_of(key, items)
         if len(page) or kind.may_be_empty:
             self._put_root(key, page, expire_at_ms)
+            self.retain(key, _item_bytes(page) if isinstance(page, Fields | Items) else size_of(items))
         else:
             self.delete(key)
+
+    def retain(self, key: bytes | None, size: int) -> None:
+        """Counts `size` bytes against the size limit of the open write transaction. They are new items of the
+        collection `key` or, if `key` is None, Pub/Sub messages to publish after the commit."""
+        if self._changes is not None:
+            self._changes.retain(key, size)
 
     def expire_fields(self, key: bytes, expiries: Iterable[tuple[bytes, int]]) -> None:
         """Sets the expiry times of existing fields of a hash."""
@@ -102,8 +119,8 @@ class CollectionOps(WriteTxn):
 
     def open_collection(self, key: bytes, root: Page) -> None:
         """Registers `root` as the value of `key` in the open write transaction, before `root` is changed."""
-        batch = self._batch
-        if batch is None or self._changed_root(batch, key) is not root:
+        state = None if self.batch is None else self.batch.changes.get(key)
+        if state is None or self._changed_root(key, state) is not root:
             self._put_root(key, root, self.expire_at_ms(key))
             return
         self._begin_write(key)
@@ -113,5 +130,14 @@ class CollectionOps(WriteTxn):
     def _put_root(self, key: bytes, root: Page, expire_ms: int) -> None:
         if self.observer is not None:
             self.observer.writing(self, key, puts=True)
-        self._begin_write(key).batch.changes[key] = Record(root.type, expire_ms, b"")  # `Pages.finish` adds the value
+        changes = self._begin_write(key)
+        changes.batch.changes[key] = Record(root.type, expire_ms, b"")  # `Pages.finish` adds the value
+        if changes.retained:
+            changes.retained.pop(key, None)
         self.pages.open(key, root)
+
+
+def _item_bytes(page: Fields | Items) -> int:
+    """The total length of a page's items, including the values of a hash."""
+    size = sum(map(len, page.data))
+    return size + sum(map(len, page.data.values())) if isinstance(page, Fields) and page.type == HASH else size

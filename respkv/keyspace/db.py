@@ -11,6 +11,9 @@
 | `Db`            | databases, and operations that depend on the type of their key   |
 
 The keys of database 0 are stored unchanged, so `Db` itself serves as database 0. `Database` serves the others.
+
+A key is *live* if it is stored and has not expired. A *write transaction* collects the writes of all commands in one
+Raft log entry; it is unrelated to MULTI.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
+from respkv import errors
+from respkv.keyspace.changes import WRITTEN_BYTES_MAX
 from respkv.keyspace.collection_ops import CollectionOps
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
@@ -25,6 +30,7 @@ from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.values import C, Collection
 from respkv.keyspace.events import Observer
 from respkv.keyspace.keys import Keys
+from respkv.keyspace.sampling import CachedSample
 from respkv.keyspace.sizes import memory_usage
 from respkv.keyspace.string_ops import StringOps
 from respkv.keyspace.suspension import Suspender
@@ -42,19 +48,21 @@ from respkv.storage.record import Record
 __all__ = ["NO_EXPIRY", "Database", "Db"]
 
 REWRITTEN_BYTES_MAX: Final = 128
-"""A cached string up to this length is rewritten when its expiry changes. A delta would be almost as large, and every
-read would have to follow it."""
+"""A cached string up to this length is rewritten when its expiry changes. A delta record with only the new expiry would
+be almost as large, and every read would have to follow it."""
+_KEY_LENGTHS_SAMPLED: Final = 200
 
 
 class Db(StringOps, CollectionOps):
     """The keyspace of one shard. It is single-threaded and owned by the shard's state machine."""
 
     number: Final = 0
-    """The database whose keys the methods take."""
+    """The number of the database that this object serves."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
         self.keys = Keys(self, 0)
+        self.key_lengths = CachedSample(_KEY_LENGTHS_SAMPLED)  # of all databases, for memory estimates
         self._databases: dict[int, Db] = {0: self}
 
     def reader(self) -> Db:
@@ -65,13 +73,13 @@ class Db(StringOps, CollectionOps):
         return reader
 
     def database(self, number: int) -> Db:
-        """The view that commands get of database `number` of this shard."""
+        """The object through which commands access database `number` of this shard."""
         if number not in self._databases:
             self._databases[number] = cast("Db", Database(self, number))
         return self._databases[number]
 
     def stored(self, key: bytes) -> bytes:
-        """The key under which the shard stores `key` of this database."""
+        """The storage engine's key for the client's `key`: unchanged in database 0, and prefixed in the others."""
         return key
 
     # --- operations on keys of any type
@@ -88,14 +96,20 @@ class Db(StringOps, CollectionOps):
         else:
             root = self.pages.renamed(value.root, target)
             self._put_root(target, root, self.expire_at_ms(source))
+            self.retain(target, self._begin_write().retained.pop(source, 0))
         self.delete(source)
 
     def copy(self, source: bytes, target: bytes, there: Db | None = None) -> None:
-        """Copies the value and expiry of the live key `source` to `target`, in the database `there` if one is given."""
+        """Copies the value and expiry of the live key `source` to `target`, in the database `there` if one is given.
+
+        Raises RespError if it is a collection that does not fit into one log entry.
+        """
         if there is not None:
             target = there.stored(target)
         value = self.any_collection(source, whole=False)
         if value is not None:
+            if value.is_larger_than(WRITTEN_BYTES_MAX):
+                raise errors.batch_too_large(WRITTEN_BYTES_MAX)
             self.set_collection(type(value), target, value.content(), self.expire_at_ms(source))
             if isinstance(value, HashValue):
                 self.expire_fields(target, value.expiries())
@@ -141,7 +155,8 @@ class Db(StringOps, CollectionOps):
         return held[1] if isinstance(held, tuple) else held
 
     def memory_usage(self, key: bytes, samples: int) -> int:
-        """The bytes that MEMORY USAGE reports for `key` (`respkv.keyspace.sizes`); 0 if it is absent."""
+        """The bytes that MEMORY USAGE with this SAMPLES count reports for `key`: the disk space of its records plus the
+        memory of its index entries; 0 if it is absent."""
         return memory_usage(self, key, self.any_collection(key), samples) if self.exists(key) else 0
 
 

@@ -1,9 +1,11 @@
-"""Digests of a shard and of single values, computed in slices so that the event loop is not blocked.
+"""Digests of a shard and of single values, computed in short *slices* of work so that the event loop is not blocked.
 
-A shard's digest is the XOR, over all live keys, of the SHA-1 of `key length, key, type, expiry, value`. A collection's
-value is represented by a digest of its items: in order for lists and streams, and the XOR over all field-value pairs
-for the other types. Replicas that have applied the same index therefore have the same digest, whatever the layout of
-their files.
+A shard's digest is the XOR, over all unexpired keys, of the SHA-1 of `key length, key, type, expiry, value`. A
+collection's value is represented by a digest of its items: in order for lists and streams, and the XOR over all
+field-value pairs for the other types. Replicas that have applied the same index therefore have the same digest,
+whatever the layout of their files.
+
+A *write transaction* is open while the commands of a Raft log entry are executed.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.values import PARTED, STRING
+from respkv.keyspace.values import STRING, TREE_FLAG
 
 _HEAD: Final = struct.Struct("<IBq")  # key length, type, expiry in ms
 _LENGTH: Final = struct.Struct("<I")
@@ -28,8 +30,8 @@ _ITEMS: Final = 500  # items of a collection per slice
 
 
 class Digest(NamedTuple):
-    """A 20-byte digest of `keys` keys. If `first_applied` and `last_applied` differ, entries were applied while it was
-    computed."""
+    """A shard's 20-byte digest, `value`, and the number of `keys` that it covers. `first_applied` and `last_applied`
+    are the applied Raft index at the start and the end; if they differ, entries were applied during the computation."""
 
     value: bytes
     keys: int
@@ -38,8 +40,11 @@ class Digest(NamedTuple):
 
 
 def digest(db: Db) -> Generator[None, None, Digest]:
-    """Computes the digest of a shard, yielding about every 1.5 ms. Must not be called in a write transaction. Raises
-    `Damaged`."""
+    """Computes the digest of all unexpired keys of a shard.
+
+    This generator yields about every 1.5 ms, so that the event loop can run, and then returns the digest. It must not
+    be called while the commands of a log entry are being executed. Raises `Damaged` if a record is corrupt.
+    """
     now_ms, first_applied = db.now_ms, db.engine.applied
     applied = Applied(db.engine)
     total, count, cost = 0, 0, 0
@@ -47,7 +52,7 @@ def digest(db: Db) -> Generator[None, None, Digest]:
         record = db.engine.get(key)
         if record is None or 0 < record.expire_ms <= now_ms:
             continue
-        record_type, value, cost_bytes = record.type & ~PARTED, record.value, _COST_BYTES
+        record_type, value, cost_bytes = record.type & ~TREE_FLAG, record.value, _COST_BYTES
         if record_type != STRING:
             value, cost_bytes = (yield from digest_of_items(applied, key)), _ITEM_BYTES
         hashed = sha1(_HEAD.pack(len(key), record_type, record.expire_ms) + key, usedforsecurity=False)
@@ -67,14 +72,15 @@ def digest_of_value(db: Db, key: bytes) -> Generator[None, None, bytes]:
     record = db.engine.get(key) if db.exists(key) else None
     if record is None:
         return bytes(_DIGEST_BYTES)
-    record_type, value = record.type & ~PARTED, record.value
+    record_type, value = record.type & ~TREE_FLAG, record.value
     if record_type != STRING:
         value = yield from digest_of_items(Applied(db.engine), key)
     return sha1(bytes((record_type, record.expire_ms > 0)) + value, usedforsecurity=False).digest()
 
 
 def digest_of_items(applied: Applied, key: bytes) -> Generator[None, None, bytes]:
-    """Computes the digest of the items of the collection under `key`. Yields between slices."""
+    """Computes the digest of the items of the collection under `key`, including the expiries of hash fields. `applied`
+    reads collections as of the last applied Raft entry. Yields between slices."""
     in_order, total = sha1(usedforsecurity=False), 0
     for number, items in enumerate(applied.slices(key, _ITEMS)):
         if number:

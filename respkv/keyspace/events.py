@@ -1,6 +1,7 @@
 """Records what commands do to keys, for keyspace notifications and client-side caching.
 
-Event classes and names are those of Redis's `notify-keyspace-events`.
+Event classes and names are those of Redis's `notify-keyspace-events`. A *write transaction* collects the writes of all
+commands in one Raft log entry. A *tag* is a byte string that identifies a client, for CLIENT TRACKING's NOLOOP.
 """
 
 from __future__ import annotations
@@ -39,17 +40,17 @@ class Observer:
     `Db.observer` is set only while a client needs these events.
 
     Attributes:
-        wanted: the mask of event classes to collect.
+        event_mask: the mask of event classes to collect.
         events: the collected events, in order.
         writers: each written key, with the tag of the client that wrote it; empty if that is unknown or ambiguous.
         flushed: whether a database was flushed.
         writer: the tag of the client whose command is being executed, or empty.
     """
 
-    __slots__ = ("events", "flushed", "wanted", "writer", "writers")
+    __slots__ = ("event_mask", "events", "flushed", "writer", "writers")
 
     def __init__(self) -> None:
-        self.wanted = 0
+        self.event_mask = 0
         self.clear()
 
     def committed(self, term: int) -> None:
@@ -57,7 +58,7 @@ class Observer:
         raise NotImplementedError
 
     def missed(self, events: list[Event]) -> None:
-        """Publishes the key-miss events of a read that was served without an entry."""
+        """Publishes the key-miss events of a read that was served without a log entry."""
         raise NotImplementedError
 
     def clear(self) -> None:
@@ -72,12 +73,12 @@ class Observer:
         self.clear()
         return observed
 
-    def give(self, observed: Observed) -> None:
+    def restore(self, observed: Observed) -> None:
         """Restores effects that `take` has returned."""
         self.events, self.writers, self.flushed = observed
 
     def event(self, kind: int, name: bytes, key: bytes) -> None:
-        if self.wanted & kind:
+        if self.event_mask & kind:
             self.events.append((kind, name, key))
 
     def writing(self, db: ObservedKeys, key: bytes, *, puts: bool) -> None:
@@ -86,7 +87,7 @@ class Observer:
         writer = self.writer
         if self.writers.setdefault(key, writer) != writer:
             self.writers[key] = b""
-        if self.wanted & (EXPIRED | NEW):
+        if self.event_mask & (EXPIRED | NEW):
             live = db.exists(key)
             if not live and db.has_record(key):
                 self.event(EXPIRED, b"expired", key)
@@ -94,8 +95,9 @@ class Observer:
                 self.event(NEW, b"new", key)
 
     def before_encoded_puts(self, db: ObservedKeys, keys: Iterable[bytes]) -> None:
-        """Called before pre-encoded SETs of `keys`, which bypass the command function, are executed."""
-        if not self.wanted:
+        """Records the effects of option-less SETs of `keys` that are written directly as records, bypassing the SET
+        command function. Call it before they are written."""
+        if not self.event_mask:
             self.writers.update(dict.fromkeys(keys, b""))
             return
         seen: set[bytes] = set()
@@ -106,7 +108,8 @@ class Observer:
             self.event(STRING, b"set", key)
 
     def before_apply(self, keys: Iterable[bytes], *, flushed: bool) -> None:
-        """Called when an entry that was executed on another node writes `keys`."""
+        """Records the effects of a log entry whose execution was not observed, usually because another node executed
+        it. The entry is about to be applied: it writes `keys` and, if `flushed`, flushes a database."""
         self.flushed = self.flushed or flushed
         self.writers.update(dict.fromkeys(keys, b""))
 

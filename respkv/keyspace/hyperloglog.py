@@ -82,7 +82,7 @@ def murmur64(data: bytes) -> int:
 
 
 def hash_element(element: bytes) -> tuple[int, int]:
-    """Hashes an element to a register number and the minimum value of that register."""
+    """Hashes an element to `(register, least)`: adding the element raises that register to at least `least`."""
     found = murmur64(element)
     rest = found >> 14 | 1 << _HASH_BITS
     return found & REGISTERS - 1, (rest & -rest).bit_length()
@@ -135,8 +135,10 @@ class Sparse:
         self.data[_LAST] |= _STALE
 
     def set_at_least(self, register: int, least: int) -> bool:
-        """Increases a register to `least` if it is lower. Returns False if that needs the dense encoding. Raises
-        Corrupted."""
+        """Increases a register to `least` if it is lower. Returns False if that needs the dense encoding.
+
+        Raises Corrupted if the encoding is invalid.
+        """
         ends = self.ends
         last = bisect_right(ends, register)
         if last == len(ends):
@@ -202,7 +204,7 @@ def _encoded(start: int, runs: Iterable[tuple[int, int]]) -> tuple[bytearray, li
 
 
 def _sparse_registers(value: bytes) -> bytes:
-    """Decodes the registers of a sparse value. Raises Corrupted."""
+    """Decodes the registers of a sparse value. Raises Corrupted if the encoding is invalid."""
     parts, missing = [], REGISTERS
     for at, part in enumerate(_LONG_ZEROS.split(value[HEADER_BYTES:])):
         registers = bytes(_long_zeros(part)) if at % 2 else b"".join(map(_RUNS.__getitem__, part))
@@ -231,8 +233,10 @@ def is_dense(value: bytes) -> bool:
 
 
 def updated(value: bytes, updates: Iterable[tuple[int, int]], sparse_bytes_max: int) -> Dense | Sparse:
-    """Returns `value` with each `(register, least)` update applied, converted to dense if necessary. Raises
-    Corrupted."""
+    """Returns `value` with each `(register, least)` update applied, converted to dense if necessary.
+
+    Raises Corrupted if the encoding is invalid.
+    """
     found = Dense(value) if is_dense(value) else Sparse(value, sparse_bytes_max)
     for register, least in updates:
         if found.set_at_least(register, least) is False:
@@ -259,7 +263,7 @@ def _bitwise_or(one: bytes, other: bytes) -> bytes:
 
 
 def registers_of(value: bytes) -> bytes:
-    """Decodes a dense or sparse value to one byte per register. Raises Corrupted."""
+    """Decodes a dense or sparse value to one byte per register. Raises Corrupted if the encoding is invalid."""
     if not is_dense(value):
         return _sparse_registers(value)
     low, middle, high = (value[HEADER_BYTES + at :: 3] for at in range(3))
@@ -272,7 +276,7 @@ def registers_of(value: bytes) -> bytes:
 
 
 def dense(value: bytes) -> bytes:
-    """Converts a value to the dense encoding. Raises Corrupted."""
+    """Converts a value to the dense encoding. Raises Corrupted if the encoding is invalid."""
     return value if is_dense(value) else pack(value[:HEADER_BYTES], registers_of(value))
 
 
@@ -300,7 +304,7 @@ def _bytewise_max(one: int, other: int) -> int:
 
 
 def merged(value: bytes, others: Sequence[bytes], sparse_bytes_max: int) -> Dense | Sparse:
-    """The union of `value` and `others`, as PFMERGE stores it. Raises Corrupted."""
+    """The union of `value` and `others`, as PFMERGE stores it. Raises Corrupted if the encoding is invalid."""
     values = [value, *others]
     registers = union(map(registers_of, values))
     if any(map(is_dense, values)):
@@ -346,7 +350,7 @@ def _tau(x: float) -> float:
 
 
 def estimate(registers: bytes) -> int:
-    """Estimates the number of distinct elements. Raises Corrupted."""
+    """Estimates the number of distinct elements. Raises Corrupted if the encoding is invalid."""
     counts = []
     for value in range(_HASH_BITS + 2):
         others = registers.translate(None, bytes((value,))) if value in registers else registers

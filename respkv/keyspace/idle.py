@@ -4,7 +4,7 @@ The storage engine estimates when each key was last written (`Engine.written_ms`
 never too long.
 
 TOUCH and RESTORE IDLETIME are recorded per key, for up to `_NOTES_MAX` keys. Unlike in Redis, other reads do not reset
-the idle time, and replicas may disagree.
+this estimate, and replicas may disagree. An LRU policy tracks reads separately (`respkv.keyspace.usage`).
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ _MARK_EVERY_MS: Final = 1000
 
 
 class IdleTimes:
-    """The last-use times of one shard's keys, in milliseconds of shard time."""
+    """The last-use times of one shard's keys, in milliseconds on the clock that timestamps its Raft entries."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._notes: dict[bytes, tuple[int, int]] = {}  # key -> time of use, time of recording
 
     def observe(self) -> None:
-        """Lets the engine record the current time. Call this about once a second."""
+        """Makes the storage engine record its current file offset with the timestamp of the last applied Raft entry. It
+        estimates write times from these samples. Call this about once a second."""
         self._engine.mark_time()
 
     def note(self, key: bytes, used_ms: int, now_ms: int) -> None:

@@ -1,21 +1,35 @@
-"""`Keys`: counts, lists and samples the keys of one database of a shard, including an open transaction's changes."""
+"""`Keys`: counts, lists and samples the keys of one database of a shard, including an open transaction's changes.
+
+The storage engine lists keys by *bucket*: one slot in database 0, and 16 slots in any other database. A *stored* key
+includes its database's prefix, and a *live* key has not expired. A key's *rank*, the top bits of its hash, orders it
+within its bucket for SCAN. The *open transaction* holds the writes of the Raft log entry that is being executed.
+"""
 
 from __future__ import annotations
 
 import random
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
-from itertools import chain, islice
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from heapq import merge
+from itertools import islice
+from operator import itemgetter
 from typing import Final
 
 from respkv.cluster.slots import SLOTS, slot_of
-from respkv.keyspace.system import DATABASES_MAX, RESERVED, TIMERS_BUCKET, buckets_of, prefix_of
+from respkv.keyspace.cursor import RANK_SHIFT, RANKS, Cursor
+from respkv.keyspace.sampling import CachedSample
+from respkv.keyspace.system import buckets_of, prefix_of
 from respkv.keyspace.view import ReadView
+from respkv.storage.engine import hash_of
 
 _RANDOM_TRIES_MAX: Final = 100
-_EXPIRIES_SAMPLED: Final = 5000
-_KEYS_COUNTED = 50_000
-_BUCKETS_PER_CHECK: Final = 16
+_EXPIRIES_SAMPLED: Final = 1000
+_KEYS_PER_CHECK: Final = 2000
+_BUCKET_COST: Final = 125  # in keys
+SCAN_PART_KEYS: Final = 512
+"""The approximate minimum number of keys in a SCAN reply that covers part of a large bucket. Each such reply examines a
+few thousand keys, however few it returns."""
 
 
 class Keys:
@@ -23,42 +37,98 @@ class Keys:
 
     def __init__(self, db: ReadView, number: int) -> None:
         self._db = db
+        self._number = number
         self._buckets = buckets_of(number)
         self._prefix = prefix_of(number)
+        self._expiries = CachedSample(_EXPIRIES_SAMPLED)
         self._slots_per_bucket = SLOTS // len(self._buckets)
 
     def __len__(self) -> int:
         db = self._db
         source = db.engine if db.batch is None else db.batch
-        return source.key_count(self._buckets) - len(self._expired())
+        return source.key_count(self._buckets) - self._count_expired(self._buckets)
+
+    def estimate_count(self) -> int:
+        """Counts the live keys as of the last applied entry, in bounded time. The result is an estimate while many
+        expired keys await removal."""
+        db = self._db
+        stored = db.engine.key_count(self._buckets)
+        return stored - db.deadlines.estimate_due(self._buckets, db.now_ms) if stored else 0
 
     def __iter__(self) -> Iterator[bytes]:
-        for _, keys in self._by_bucket(0):
+        for _, keys in self._live(self._buckets):
             yield from self._without_prefix(keys)
 
-    def in_slot(self, slot: int) -> list[bytes]:
+    def in_slot(self, slot: int) -> Iterator[bytes]:
         at = slot // self._slots_per_bucket
-        keys = next((keys for number, keys in self._by_bucket(at) if number == at), ())
-        return [key for key in self._without_prefix(keys) if self._slots_per_bucket == 1 or slot_of(key) == slot]
+        for _, stored in self._live(self._buckets[at : at + 1]):
+            keys = self._without_prefix(stored)
+            yield from keys if self._slots_per_bucket == 1 else [key for key in keys if slot_of(key) == slot]
+
+    def count_in_slot(self, slot: int) -> int:
+        if self._slots_per_bucket > 1 or self._db.batch is not None:
+            return sum(1 for _ in self.in_slot(slot))
+        bucket = self._buckets[slot]
+        return self._db.engine.bucket_size(bucket) - self._count_expired(range(bucket, bucket + 1))
 
     def by_slot(self) -> Counter[int]:
         """The number of keys in each slot."""
-        if self._slots_per_bucket == 1:
-            return Counter({number: len(keys) for number, keys in self._by_bucket(0)})
-        return Counter(map(slot_of, self))
+        db = self._db
+        if self._slots_per_bucket > 1 or db.batch is not None:
+            return Counter(map(slot_of, self))
+        counts = Counter(dict(enumerate(map(db.engine.bucket_size, self._buckets))))
+        for keys in db.deadlines.due_in(self._buckets, db.now_ms):
+            counts.subtract(map(slot_of, keys))
+        return +counts
 
-    def scan(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
-        """Returns the next cursor (0 at the end) and the keys of whole slots, from slot `cursor` on, until there are at
-        least `count`.
+    def scan(self, cursor: int, count: int, may_split: Callable[[], bool] = lambda: True) -> tuple[int, list[bytes]]:
+        """Returns the next cursor (0 at the end) and about `count` keys from `cursor` on (`respkv.keyspace.cursor`).
 
         A key that exists from the first to the last call is returned exactly once, whichever replicas serve the calls.
+        Buckets are returned whole, unless they are large and `may_split` allows a cursor inside one.
         """
+        start = Cursor.decode(cursor)
+        if start.rank and start.database != self._number:
+            return 0, []
+        first = -(-start.slot // self._slots_per_bucket)
         found: list[bytes] = []
-        for number, keys in self._by_bucket(-(-cursor // self._slots_per_bucket)):
-            found += keys
-            if len(found) >= count:
-                return (number + 1) * self._slots_per_bucket % SLOTS, self._without_prefix(found)
-        return 0, self._without_prefix(found)
+        last, part_keys = -1, max(count, SCAN_PART_KEYS)
+        for number, keys in self._parts(self._buckets[first:]):
+            if number != last:
+                if len(found) >= count:
+                    break
+                rank, size = start.rank if number == first else 0, self._db.engine.bucket_size(self._buckets[number])
+                is_split = size > part_keys and may_split()
+                if rank or is_split:
+                    end, rest = self._scan_bucket(number, rank, part_keys if is_split else size)
+                    return end.encode(), self._without_prefix(found + rest)
+            found += self._unexpired(keys)
+            last = number
+        following = self._start_of(last + 1).encode() if len(found) >= count else 0
+        return following, self._without_prefix(found)
+
+    def _start_of(self, number: int) -> Cursor:
+        return Cursor(number * self._slots_per_bucket)
+
+    def _scan_bucket(self, number: int, first_rank: int, count: int) -> tuple[Cursor, list[bytes]]:
+        """Returns the next cursor and about `count` live stored keys of bucket `number`, from `first_rank` on."""
+        buckets, first_hash = self._buckets[number : number + 1], first_rank << RANK_SHIFT
+        candidates: list[bytes] = []
+        hashes: list[int] = []
+        end_rank = RANKS
+        for _, keys in self._applied(buckets, first_hash):
+            self._db.suspender.check()
+            candidates += keys
+            hashes += map(hash_of, keys)
+            if len(hashes) > count and (end_rank := _end_rank(hashes, first_rank, count)) < RANKS:
+                break
+        end_hash = end_rank << RANK_SHIFT
+        found = [key for key, hashed in zip(candidates, hashes, strict=True) if first_hash <= hashed < end_hash]
+        if (batch := self._db.batch) is not None:
+            found = [key for key in found if key not in batch.changes]
+            found += [key for key in self._written(buckets)[buckets.start] if first_hash <= hash_of(key) < end_hash]
+        end = Cursor(self._start_of(number).slot, end_rank, self._number)
+        return end if end_rank < RANKS else self._start_of(number + 1), list(self._unexpired(found))
 
     def random(self, rng: random.Random) -> bytes | None:
         """A uniformly random key; None if the database is empty."""
@@ -81,76 +151,87 @@ class Keys:
         return rng.choice(left) if left else None
 
     def expiry_figures(self) -> tuple[int, int]:
-        """For INFO keyspace: the number of keys with an expiry, and the average time to live of a sample in ms.
-
-        The count is exact if this database, or all others together, have at most `_KEYS_COUNTED` keys in the shard.
-        Otherwise it is extrapolated from that many keys.
-        """
+        """For INFO keyspace: the number of keys with an expiry, and the average time to live of a sample in ms."""
         engine, now_ms = self._db.engine, self._db.now_ms
-        if not engine.expiring_count:
+        count = engine.expiring_count_in(self._buckets)
+        if not count:
             return 0, 0
-        own = [self._buckets]
-        others = [buckets for buckets in map(buckets_of, range(DATABASES_MAX)) if buckets != self._buckets]
-        if sum(map(engine.key_count, others)) < engine.key_count(self._buckets):
-            count = engine.expiring_count - engine.bucket_size(TIMERS_BUCKET) - self._count_expiring(others)
-        else:
-            count = self._count_expiring(own)
-        sample = self._own(islice(engine.expiring(), _EXPIRIES_SAMPLED)) or islice(
-            self._expiring(own), _EXPIRIES_SAMPLED
-        )
-        left_ms = [ttl_ms for ttl_ms in ((engine.expiry(key) or 0) - now_ms for key in sample) if ttl_ms > 0]
-        return max(0, count), sum(left_ms) // max(1, len(left_ms))
+        deadlines = [at_ms for at_ms in self._expiries.get(count, now_ms, self._sample_expiries) if at_ms > now_ms]
+        return count, sum(deadlines) // len(deadlines) - now_ms if deadlines else 0
 
-    def _expiring(self, databases: list[range]) -> Iterator[bytes]:
-        """The keys with an expiry among the first `_KEYS_COUNTED` keys in the given ranges of buckets."""
+    def _sample_expiries(self, size: int) -> list[int]:
         engine = self._db.engine
-        scanned = (keys for buckets in databases for _, keys in engine.scan(buckets))
-        return engine.expiring(islice(chain.from_iterable(scanned), _KEYS_COUNTED))
-
-    def _count_expiring(self, databases: list[range]) -> int:
-        total = sum(map(self._db.engine.key_count, databases))
-        return len(list(self._expiring(databases))) * max(total, _KEYS_COUNTED) // _KEYS_COUNTED
-
-    def _own(self, stored: Iterable[bytes]) -> list[bytes]:
-        """Selects the stored keys that belong to this database."""
-        prefix = self._prefix
-        if prefix:
-            return [key for key in stored if key.startswith(prefix)]
-        return [key for key in stored if not key.startswith(RESERVED)]
+        return [engine.expiry(key) or 0 for key in islice(engine.expiring(self._buckets), size)]
 
     def _without_prefix(self, stored: Iterable[bytes]) -> list[bytes]:
         """Strips the database prefix from stored keys."""
         start = len(self._prefix)
         return [key[start:] for key in stored] if start else list(stored)
 
-    def _expired(self) -> set[bytes]:
-        """The stored keys that have expired but still have a record."""
-        db = self._db
-        due = self._own(db.deadlines.due_keys(db.now_ms))
-        if due and db.batch is not None:
-            expire_of, now_ms = db.batch.expire_of, db.now_ms
-            return {key for key in due if 0 < expire_of(key) <= now_ms}
-        return set(due)
+    def _count_expired(self, buckets: range) -> int:
+        """The number of keys in `buckets` that have expired but still have a record."""
+        db, count = self._db, 0
+        for keys in db.deadlines.due_in(buckets, db.now_ms):
+            db.suspender.check()
+            count += len(keys) if db.batch is None else sum(0 < db.batch.expire_of(key) <= db.now_ms for key in keys)
+        return count
 
-    def _by_bucket(self, first: int) -> Iterator[tuple[int, Collection[bytes]]]:
-        """Yields the relative number and the live stored keys of each bucket that holds records, from `first` on."""
-        expired = self._expired()
-        check = self._db.suspender.check
-        for number, keys in self._records(self._buckets[first:]):
-            if number % _BUCKETS_PER_CHECK == 0:
-                check()
-            yield number - self._buckets.start, ([key for key in keys if key not in expired] if expired else keys)
+    def _live(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
+        """Like `_parts`, without expired keys."""
+        for number, keys in self._parts(buckets):
+            yield number, self._unexpired(keys)
+
+    def _parts(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
+        """Yields (bucket index within the database, stored keys) for each non-empty bucket in `buckets`, including
+        expired keys. A large bucket is yielded in several parts, between which the command may be suspended."""
+        db, unchecked = self._db, _KEYS_PER_CHECK
+        for number, keys in self._records(buckets):
+            if unchecked >= _KEYS_PER_CHECK:
+                db.suspender.check()
+                unchecked = 0
+            unchecked += len(keys) + _BUCKET_COST
+            yield number - self._buckets.start, keys
+
+    def _unexpired(self, keys: Collection[bytes]) -> Collection[bytes]:
+        db = self._db
+        if not db.engine.expiring_count:
+            return keys
+        expiry, now_ms = db.engine.expiry if db.batch is None else db.batch.expire_of, db.now_ms
+        return [key for key in keys if not 0 < (expiry(key) or 0) <= now_ms]
 
     def _records(self, numbers: range) -> Iterator[tuple[int, Collection[bytes]]]:
-        engine, batch, start = self._db.engine, self._db.batch, self._buckets.start
-        changed = {} if batch is None else batch.changed_in(numbers)
-        is_cleared = batch is not None and batch.is_cleared(start)
-        if not changed and not is_cleared:
-            yield from engine.scan(numbers)
-            return
-        for number in numbers:
-            keys = changed.get(number)
-            if keys is None and not is_cleared:
-                keys = engine.keys_in(number)
-            if keys:
-                yield number, keys
+        """Yields (bucket, stored keys) for the buckets `numbers`, including the changes of the open transaction."""
+        applied, batch = self._applied(numbers), self._db.batch
+        if batch is None:
+            return applied
+        unchanged = ((number, [key for key in keys if key not in batch.changes]) for number, keys in applied)
+        return iter(merge(unchanged, sorted(self._written(numbers).items()), key=itemgetter(0)))
+
+    def _applied(self, numbers: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
+        """Yields (bucket, stored keys) as of the last applied entry, or nothing if the open transaction has flushed the
+        database."""
+        batch = self._db.batch
+        if batch is None or not batch.is_cleared(self._buckets.start):
+            yield from self._db.engine.scan(numbers, first_hash)
+
+    def _written(self, numbers: range) -> defaultdict[int, list[bytes]]:
+        """The keys in the buckets `numbers` that the open transaction has written and not deleted, by bucket."""
+        engine, batch = self._db.engine, self._db.batch
+        assert batch is not None
+        written: defaultdict[int, list[bytes]] = defaultdict(list)
+        for key in filter(batch.has, batch.changes):
+            if (number := engine.bucket_of(key)) in numbers:
+                written[number].append(key)
+        return written
+
+
+def _end_rank(hashes: list[int], first_rank: int, count: int) -> int:
+    """The exclusive end of a range of ranks that starts at `first_rank` and covers about `count` of the key hashes
+    `hashes`; `RANKS` if the range covers all the remaining ones.
+
+    The result is above `first_rank`, so that a scan advances even if many keys have the same rank.
+    """
+    ordered = sorted(hashes)
+    first, following = (bisect_left(ordered, rank << RANK_SHIFT) for rank in (first_rank, first_rank + 1))
+    position = max(first + count, following)
+    return ordered[position] >> RANK_SHIFT if position < len(ordered) else RANKS

@@ -12,9 +12,9 @@ from respkv.storage.record import OVERHEAD_BYTES
 
 
 def memory_usage(db: ReadView, key: bytes, collection: Collection | None, samples: int) -> int:
-    """The size of the live key `key` in bytes. `collection` is its value, or None for a string.
+    """The size of the unexpired key `key` in bytes. `collection` is its value, or None for a string.
 
-    The size of a large collection is extrapolated from about `samples` pages; 0 means all pages.
+    The size of a large collection is extrapolated from about `samples` leaf pages of its B+ tree; 0 means all pages.
     """
     if collection is None:
         return db.engine.key_index_bytes(key) + OVERHEAD_BYTES + len(key) + (db.string_length(key) or 0)
@@ -32,7 +32,8 @@ def memory_usage(db: ReadView, key: bytes, collection: Collection | None, sample
 
 
 def _sample_leaves(collection: Collection, root: Root, order: int, samples: int) -> Iterator[tuple[Node, int]]:
-    """Yields about `samples` evenly spaced leaf pages, each as its parent node and its index there."""
+    """Yields about `samples` evenly spaced leaf pages of the collection's B+ tree number `order`, each as its parent
+    node and its index in that node."""
     count = root.tops[order].items  # for a stream: entries, or the rows of its groups
     position, step = 0, count // samples if samples else 0
     while position < count:

@@ -1,4 +1,7 @@
-"""`StringOps`: writes to strings. A partial update of a large string is written as a delta (`respkv.storage.delta`)."""
+"""`StringOps`: writes to strings.
+
+A partial update of a large string is written as a *delta*: a record of only the changed bytes (`respkv.storage.delta`).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from respkv.storage.engine import LARGE_BYTES, Engine
 
 
 class StringOps(WriteTxn):
-    """Adds string writes to `WriteTxn`."""
+    """Adds string writes to `WriteTxn`, which collects the writes of one Raft log entry."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
@@ -22,7 +25,8 @@ class StringOps(WriteTxn):
         """Whether a partial update of a large string, or a change of expiry, may be written as a delta."""
 
     def read_string(self, key: bytes) -> bytes | None:
-        """Like `string`, for a write command that returns the old value: the lookup counts as a hit or a miss."""
+        """Reads a string for a write command that returns the old value. The lookup counts as a keyspace hit or
+        miss."""
         value, changes = self.string(key), self._begin_write()
         if value is None:
             changes.misses += 1
@@ -32,14 +36,15 @@ class StringOps(WriteTxn):
         return value
 
     def is_raw(self, key: bytes) -> bool:
-        """Whether a string is known to have been modified in place, for OBJECT ENCODING (`RawStrings`)."""
+        """Whether a string is known to have been modified in place, so that OBJECT ENCODING reports `raw`."""
         changes = self._changes
         if changes is not None and (state := changes.batch.changes.get(key)) is not None and not is_expiry(state):
             return key in changes.raws
         return key in self._raws
 
     def set_string(self, key: bytes, value: bytes, expire_at_ms: int = NO_EXPIRY, *, raw: bool = False) -> None:
-        """Sets `key` to a string, or deletes it if `expire_at_ms` has passed. `raw` marks a modification in place."""
+        """Sets `key` to a string, or deletes it if `expire_at_ms` has passed. `raw` marks a modification in place, as
+        by APPEND, so that OBJECT ENCODING reports `raw`."""
         if self.observer is not None:
             self.observer.writing(self, key, puts=True)
         changes = self._begin_write(key)
@@ -61,7 +66,8 @@ class StringOps(WriteTxn):
             changes.batch.put_strings(keys, values)
 
     def put_encoded(self, keys: list[bytes], sizes: list[int], records: bytes) -> None:
-        """Executes plain SETs that `respkv.storage.encode_puts` has already encoded as records."""
+        """Executes option-less SETs of `keys` that `respkv.storage.encode_puts` has already encoded. `records` is the
+        concatenated records, and `sizes` the length of each."""
         if self.observer is not None:
             self.observer.before_encoded_puts(self, keys)
         changes = self._begin_write()
@@ -74,7 +80,7 @@ class StringOps(WriteTxn):
                 changes.watch_versions.pop(key, None)
 
     def put_long(self, key: bytes, value: list[memoryview]) -> None:
-        """Executes a plain SET whose value is given in chunks."""
+        """Executes an option-less SET whose large value is given in chunks, which avoids copying it."""
         if self.observer is not None:
             self.observer.before_encoded_puts(self, [key])
         changes = self._begin_write(key)
@@ -113,16 +119,17 @@ class StringOps(WriteTxn):
         return patch.length
 
     def _patch(self, key: bytes, found: Found | None) -> Patch | None:
-        """The `Patch` that collects the changes to a large string; None if `key` has to be rewritten in full. `found`
-        is the result of `_find`."""
+        """The `Patch` that collects the changed bytes of a large string for its delta; None if `key` has to be
+        rewritten in full. `found` is the result of looking `key` up: its value, its metadata, an existing patch, or
+        None."""
         if isinstance(found, bytes) and len(found) < LARGE_BYTES:
             return None
         if isinstance(found, Patch):
             self._begin_write(key)
             return found
-        if found is None or not self.patches or self._batch is None:
+        if found is None or not self.patches or self.batch is None:
             return None
-        state = self._batch.changes.get(key)
+        state = self.batch.changes.get(key)
         if not (state is None or is_expiry(state)) or (not isinstance(found, bytes) and found.type != STRING):
             return None
         if (len(found) if isinstance(found, bytes) else length_of(found)) < LARGE_BYTES:

@@ -1,7 +1,7 @@
 """In-memory state that a replica keeps about strings that were modified in place.
 
-Each item is validated against the key's `Engine.value_stamp`. Any other write to the key invalidates it, except a
-change of expiry, and so does a merge.
+The state of a key is valid only for one *version* of its stored value (`Engine.value_version`). Any later write to the
+key invalidates that state, except a change of expiry, and so does a Bitcask merge that moves the value.
 """
 
 from __future__ import annotations
@@ -27,16 +27,17 @@ class LargeStringCache:
         """Removes and returns the cached value of `key`; None if it is not cached or is out of date."""
         if key not in self._strings:
             return None
-        stamp, string = self._strings.pop(key)
+        version, string = self._strings.pop(key)
         self._bytes -= len(string)
-        return string if stamp == self._engine.value_stamp(key) else None
+        return string if version == self._engine.value_version(key) else None
 
     def hold(self, key: bytes, string: bytearray) -> None:
-        """Caches `string`, which must be the applied value of `key`, and evicts the oldest strings if necessary."""
+        """Caches `string`, which must be the value of `key` as of the last applied Raft entry, and evicts the oldest
+        strings if necessary."""
         if len(string) > HELD_BYTES_MAX:
             return
         self.take(key)
-        self._strings[key] = self._engine.value_stamp(key), string
+        self._strings[key] = self._engine.value_version(key), string
         self._bytes += len(string)
         while self._bytes > HELD_BYTES_MAX:
             self.take(next(iter(self._strings)))
@@ -48,16 +49,16 @@ class RawStrings:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._entries: dict[bytes, Container[int]] = {}  # key -> the stamps of the entry that stored it
+        self._entries: dict[bytes, Container[int]] = {}  # key -> the versions of the entry that stored it
 
     def note(self, keys: Iterable[bytes]) -> None:
-        """Records that the entry just applied has stored raw strings under `keys`."""
+        """Records that the log entry just applied has stored `raw` strings under `keys`."""
         entries = self._entries
-        entries.update(dict.fromkeys(keys, self._engine.appended_stamps()))
+        entries.update(dict.fromkeys(keys, self._engine.appended_versions()))
         if len(entries) > _RAW_MAX:
             for old in list(entries)[: -_RAW_MAX // 2]:  # in bulk, because finding a dict's oldest key is slow
                 del entries[old]
 
     def __contains__(self, key: bytes) -> bool:
-        stamp = self._engine.value_stamp(key) if key in self._entries else None
-        return stamp is not None and stamp in self._entries[key]
+        version = self._engine.value_version(key) if key in self._entries else None
+        return version is not None and version in self._entries[key]

@@ -1,8 +1,8 @@
 """Suspends slow commands periodically, so that the event loop can serve other clients.
 
-Code that may be slow calls `Suspender.check` for each chunk of its work. The commands of a log entry are executed in a
-greenlet: there, `check` suspends the execution until a later loop iteration. A read outside an entry cannot be
-suspended, because the state would change meanwhile. It is aborted with `ReadTooSlow` and has to be repeated in an
+Code that may be slow calls `Suspender.check` for each chunk of its work. An *execution* runs the commands of one Raft
+log entry in a greenlet: there, `check` suspends it until a later event loop iteration. A read outside an entry cannot
+be suspended, because the state would change meanwhile. It is aborted with `ReadTooSlow` and has to be repeated in an
 entry.
 """
 
@@ -14,7 +14,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, TypeVar
 
-from greenlet import greenlet
+from greenlet import getcurrent, greenlet
 
 from respkv.keyspace.values import ReadNeedsLog
 
@@ -28,15 +28,21 @@ _START_AT_FIRST_CHECK: Final = float("-inf")
 T = TypeVar("T")
 U = TypeVar("U")
 Check = Callable[[], None]
-"""The type of `Suspender.check`."""
+"""A callback, usually `Suspender.check`, that slow code calls periodically so that it can be suspended."""
 
 
 class ReadTooSlow(ReadNeedsLog):
-    """A read outside a log entry has exceeded `READ_S`."""
+    """A read outside a log entry has exceeded its time limit of `READ_S` seconds."""
 
 
 class Abandoned(BaseException):
     """Raised inside a suspended execution to abort it."""
+
+
+def _execute_forever() -> None:
+    """The body of a `Suspender`'s greenlet: executes each function that it is sent, and sends back True when idle."""
+    while True:
+        getcurrent().parent.switch(True)()
 
 
 class Suspender:
@@ -45,8 +51,11 @@ class Suspender:
 
     def __init__(self, now: Callable[[], float] = lambda: 0.0) -> None:
         self.now = now
+        self.is_waiting = False
+        """Whether the execution is suspended in `wait`, and not because its time slice is over."""
         self._deadline = _NEVER
         self._run: greenlet | None = None  # the execution in progress
+        self._idle: greenlet | None = None  # reused, because a new greenlet costs an mmap, a munmap and a page fault
 
     def check(self) -> None:
         """Suspends the execution if its time slice is over. In a read that is out of time, raises `ReadTooSlow`."""
@@ -57,6 +66,23 @@ class Suspender:
             self._deadline = now + READ_S
         elif now >= self._deadline:
             self._suspend()
+
+    def before_slow_step(self) -> None:
+        """Suspends the execution now, before a slow step that cannot be suspended. In a read, raises `ReadTooSlow`.
+
+        The leader can then ask the followers to extend their election timeouts before the step blocks the event loop.
+        """
+        if self._deadline != _NEVER:
+            self._suspend()
+
+    def wait(self) -> None:
+        """Suspends the execution while it waits for a condition, such as another shard's response. It may be resumed
+        before the condition holds, so call this in a loop."""
+        self.is_waiting = True
+        try:
+            self._suspend()
+        finally:
+            self.is_waiting = False
 
     def _suspend(self) -> None:
         if self._run is None:
@@ -75,18 +101,26 @@ class Suspender:
 
     def begin(self, run: Callable[[], None]) -> bool:
         """Starts executing `run` and returns whether it has finished. If not, call `resume` to continue it."""
-        self._run = greenlet(run)
-        return self.resume()
+        self._run, self._idle = self._idle, None
+        if self._run is None:
+            self._run = greenlet(_execute_forever)
+            self._run.switch()
+        return self._switch(run)
 
     def resume(self) -> bool:
         """Continues the suspended execution and returns whether it has finished."""
+        return self._switch(None)
+
+    def _switch(self, run: Callable[[], None] | None) -> bool:
+        """Gives the greenlet one time slice, and returns whether its execution has finished."""
         assert self._run is not None
         self._deadline = self.now() + SLICE_S
         try:
-            self._run.switch()
+            if self._run.switch(run):
+                self._run, self._idle = None, self._run
         finally:
             self._deadline = _NEVER
-            if self._run.dead:
+            if self._run is not None and self._run.dead:
                 self._run = None
         return self._run is None
 

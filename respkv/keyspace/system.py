@@ -1,7 +1,8 @@
 """The key layout of a shard: how client keys and internal records map to stored keys and to the engine's buckets.
 
-The keys of database 0 are stored unchanged, with one bucket per slot. Every other stored key either starts with
-`RESERVED` or is longer than `KEY_BYTES_MAX`. Clients may not use such keys.
+A *bucket* is a numbered set of keys that the storage engine can count and scan on its own. The keys of database 0 are
+stored unchanged, with one bucket per slot. Every other stored key either starts with `RESERVED` or is longer than
+`KEY_BYTES_MAX`. Clients may not use such keys.
 
 | buckets                 | stored key                                  | contents                         |
 | ----------------------- | ------------------------------------------- | -------------------------------- |
@@ -11,11 +12,13 @@ The keys of database 0 are stored unchanged, with one bucket per slot. Every oth
 | 16384                   | `RESERVED`, 17, SHA-1                       | script sources                   |
 | 16386                   | `RESERVED`, 18, the stored key of a hash    | field-expiry timers              |
 | 16384                   | `RESERVED`, 19, library name                | function libraries               |
+| 16384                   | `RESERVED`, 20                              | a prepared cross-shard write     |
+| 16384                   | `RESERVED`, 20, a shard's number            | cross-shard commit decisions     |
 | 1024 per other database | `RESERVED`, database number, client's key   | 16 slots per bucket              |
 
 Buckets 16384 to 16386 are *hidden*: their keys are neither counted nor listed. The pages of a large collection are also
-called its *parts* (`respkv.keyspace.collections.tree`). A timer has no value, only an expiry, which is at or before the
-first expiry of a field of its hash.
+called its *parts* (`respkv.keyspace.collections.tree`). A *timer* triggers the removal of a hash's expired fields: it
+has no value, only an expiry at or before the earliest field expiry.
 
 A *system record* holds cluster-wide state, such as the ACL users. It survives FLUSHALL and is updated by
 compare-and-set on its version:
@@ -54,11 +57,13 @@ _PARTS: Final = RESERVED + b"\x10"
 _SCRIPTS: Final = RESERVED + b"\x11"
 _TIMERS: Final = RESERVED + b"\x12"
 _LIBRARIES: Final = RESERVED + b"\x13"
+INTENT_KEY: Final = RESERVED + b"\x14"
 FAMILY_BYTES: Final = 8
 _FIRST: Final = bytes(4)
 _VERSION_BYTES: Final = 8
 
 USERS: Final = b"users"
+CLUSTER_MAP: Final = b"cluster-map"
 
 
 class SystemRecord(NamedTuple):
@@ -84,7 +89,7 @@ def check_keys(keys: Iterable[bytes]) -> None:
     for key in keys:
         if len(key) > KEY_BYTES_MAX:
             raise errors.key_too_long(KEY_BYTES_MAX)
-        if key.startswith(RESERVED):
+        if key < UNRESERVED and key.startswith(RESERVED):
             raise errors.reserved_key(RESERVED)
 
 
@@ -100,7 +105,7 @@ def part_of(key: bytes) -> tuple[bytes, int]:
 
 
 def is_name(key: bytes) -> bool:
-    """Whether this is the stored key of part 0, which holds the key of its collection."""
+    """Whether `key`, the stored key of a page, is that of page 0, whose value is the key of its collection."""
     return key.endswith(_FIRST)
 
 
@@ -110,6 +115,11 @@ def script_key(sha: bytes) -> bytes:
 
 def library_key(name: bytes) -> bytes:
     return _LIBRARIES + name
+
+
+def decision_key(shard: int) -> bytes:
+    """The stored key under which shard 0 records the last cross-shard commit in which `shard` took part."""
+    return INTENT_KEY + b"%d" % shard
 
 
 def timer_key(key: bytes) -> bytes:
@@ -145,7 +155,7 @@ def buckets_of(database: int) -> range:
 
 _FIRST_BUCKETS: Final = {prefix_of(database): buckets_of(database).start for database in range(1, DATABASES_MAX)}
 _HIDDEN_BUCKETS: Final = {_PARTS: PARTS_BUCKET, _SCRIPTS: RECORDS_BUCKET, _TIMERS: TIMERS_BUCKET,
-                         _LIBRARIES: RECORDS_BUCKET}  # fmt: skip
+                         _LIBRARIES: RECORDS_BUCKET, INTENT_KEY: RECORDS_BUCKET}  # fmt: skip
 
 
 def bucket_of(key: bytes) -> int:

@@ -1,10 +1,11 @@
 """Tracks how recently or how often keys are used. The data is kept only while `maxmemory-policy` needs it.
 
-`Recency` records reads; write times come from `respkv.keyspace.idle`. `Frequency` counts reads and writes like Redis's
-LFU: a logarithmic 8-bit counter that is decremented for every `lfu-decay-time` minutes without use.
+`Recency` records reads; write times are estimated by the storage engine (`respkv.keyspace.idle`). `Frequency` counts
+reads and writes like Redis's LFU: a logarithmic 8-bit counter that is decremented for every `lfu-decay-time` minutes
+without use.
 
-Both keep two generations of up to `GENERATION_MAX` keys, and treat other keys as unused. Only a shard's leader tracks
-usage, and a new leader starts with no data.
+Both keep two *generations* of up to `GENERATION_MAX` keys: when the newer one is full, it replaces the older one. Keys
+in neither count as unused. Only a shard's leader tracks usage, and a new leader starts with no data.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Usage:
 
     def __init__(self) -> None:
         self.now_ms = 0
-        """The current time in milliseconds. The owner updates it periodically."""
+        """The current time in milliseconds. The code that creates this object updates it periodically."""
         self._new: dict[bytes, int] = {}
         self._old: dict[bytes, int] = {}
 
@@ -36,16 +37,16 @@ class Usage:
         return bool(self._new or self._old)
 
     def note(self, key: bytes) -> None:
-        """Records a use of `key` at `now_ms`."""
+        """Records a use of `key` at the current time, `self.now_ms`."""
         raise NotImplementedError
 
     def note_all(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             self.note(key)
 
-    def noting(self, get: Callable[[int, bytes], Any]) -> Callable[[int, bytes], Any]:
-        """Wraps `get(slot, key)` so that it records each use. A result of False is not recorded, because the caller
-        then takes the slow path, which records it."""
+    def recording_uses(self, get: Callable[[int, bytes], Any]) -> Callable[[int, bytes], Any]:
+        """Wraps `get(slot, key)`, the direct lookup for GET, so that it records each use. A result of False is not
+        recorded: the caller then executes GET as an ordinary command, which records the use."""
 
         def noted(slot: int, key: bytes) -> Any:
             value = get(slot, key)

@@ -10,7 +10,7 @@ SET: Final = 3
 SORTED_SET: Final = 4
 HASH: Final = 5
 STREAM: Final = 6
-PARTED: Final = 32
+TREE_FLAG: Final = 32
 """A flag in the type of a large collection, which is stored as a tree of records."""
 KEY_BYTES_MAX: Final = 65_536
 """The longest key that a client may use."""
@@ -21,14 +21,21 @@ TYPE_NAMES: Final[dict[int, str]] = {
 
 
 class ReadNeedsLog(Exception):
-    """The applied state cannot answer a read, so the read has to go through the log.
+    """A read cannot be served from the applied state, and has to go through the Raft log.
 
-    There are three causes. A key or field has expired at a time that no entry has reached yet, and could reappear under
-    a new leader whose clock is behind. Or a collection has changes in memory that are not applied yet. Or the read has
-    a result that must be stored.
+    One cause is a key or field whose expiry has passed but is later than the timestamp of the last applied entry: it
+    could reappear under a new leader whose clock is behind. Another is a read that must write, for example to remove
+    expired hash fields or to store PFCOUNT's estimate. Subclasses name further causes.
+    """
+
+
+class ChangeInFlight(ReadNeedsLog):
+    """The cached copy of a collection contains the changes of a Raft entry that is not applied yet.
+
+    Instead of going through the log, the read may be repeated once that entry is applied.
     """
 
 
 def type_name(type_byte: int) -> str:
     """The name that TYPE reports, or `"unknown"` for a type that this version does not know."""
-    return TYPE_NAMES.get(type_byte & ~PARTED, "unknown")
+    return TYPE_NAMES.get(type_byte & ~TREE_FLAG, "unknown")

@@ -14,16 +14,19 @@ import random
 from typing import Final
 
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, buckets_of, timed_key
+from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, TIMERS_BUCKET, buckets_of, timed_key
 from respkv.keyspace.usage import Frequency, Recency
 
+EMPTY_BYTES: Final = 1000
+"""The usage that is counted for an empty keyspace, so that a smaller `maxmemory` is always exceeded."""
 KEY_BYTES: Final = 120
 """The memory overhead of a key, excluding its name."""
 EXPIRY_BYTES: Final = 200
 """The memory overhead of an expiry."""
 PART_BYTES: Final = 200
-"""The index memory of one page of a large collection."""
-_SAMPLE: Final = 200
+"""The memory that the key index needs for one *page* (B+ tree node) of a large collection. Each page is stored under an
+internal key of its own."""
+_TIMERS_SAMPLED_MAX: Final = 10_000
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
@@ -31,39 +34,42 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
     count = len(db.engine)
     if not count:
         return 0
-    sample = random_keys(db, _SAMPLE, rng)
-    names = count * sum(map(len, sample)) // max(1, len(sample))
+    now_ms = max(db.now_ms, db.engine.clock_ms)
+    lengths = db.key_lengths.get(count, now_ms, lambda size: list(map(len, random_keys(db, size, rng))))
+    names = count * sum(lengths) // max(1, len(lengths))
     parts = db.engine.bucket_size(PARTS_BUCKET)
     return count * KEY_BYTES + names + db.engine.expiring_count * EXPIRY_BYTES + parts * PART_BYTES
 
 
-def random_keys(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
-    """About `wanted` random keys, or all keys if there are fewer. Each database contributes in proportion to its size.
-    Expired keys are included."""
+def random_keys(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:
+    """About `sample_size` random keys, or all keys if there are fewer.
+
+    Each database contributes in proportion to its size. Expired keys are included.
+    """
     engine = db.engine
-    if len(engine) <= wanted:
+    if len(engine) <= sample_size:
         return list(engine)
     found: list[bytes] = []
     for buckets in map(buckets_of, range(DATABASES_MAX)):
         if count := engine.key_count(buckets):
-            found += engine.sample(buckets, -(-wanted * count // len(engine)), rng)
+            found += engine.sample(buckets, -(-sample_size * count // len(engine)), rng)
     return found
 
 
-def victims(db: Db, policy: str, wanted: int, samples: int, rng: random.Random) -> list[bytes]:
-    """Up to `wanted` keys that `policy` evicts first.
+def victims(db: Db, policy: str, count: int, samples: int, rng: random.Random) -> list[bytes]:
+    """Up to `count` keys that `policy` evicts first.
 
-    Redis takes the best of `samples` candidates for each key. Taking the best `wanted` of `wanted * (samples + 1) / 2`
+    Redis takes the best of `samples` candidates for each key. Taking the best `count` of `count * (samples + 1) / 2`
     candidates is as good on average, and cheaper.
     """
     volatile, _, criterion = policy.partition("-")
-    pool = wanted if criterion == "random" else max(samples, wanted * (samples + 1) // 2)
+    pool = count if criterion == "random" else max(samples, count * (samples + 1) // 2)
     choose = random_volatile if volatile == "volatile" else random_keys
     candidates = list(dict.fromkeys(choose(db, pool, rng)))
-    if criterion == "random" or len(candidates) <= wanted:
-        return candidates[:wanted]
+    if criterion == "random" or len(candidates) <= count:
+        return candidates[:count]
     scores = _scores(db, candidates, criterion)
-    return [candidates[at] for at in sorted(range(len(candidates)), key=scores.__getitem__)[:wanted]]
+    return [candidates[at] for at in sorted(range(len(candidates)), key=scores.__getitem__)[:count]]
 
 
 def _scores(db: Db, keys: list[bytes], criterion: str) -> list[int]:
@@ -79,18 +85,27 @@ def _scores(db: Db, keys: list[bytes], criterion: str) -> list[int]:
     return written
 
 
-def enough(db: Db, keys: list[bytes], wanted_bytes: int) -> list[bytes]:
-    """The shortest prefix of `keys` whose eviction frees `wanted_bytes`, or all of `keys`."""
-    expiry = db.engine.expiry
+def enough(db: Db, keys: list[bytes], memory_bytes: int, data_bytes: int = 0) -> list[bytes]:
+    """The shortest prefix of `keys` whose eviction frees `memory_bytes` of memory and `data_bytes` of stored data, or
+    all of `keys`. Of a large collection, only the record stored under its key counts, not those that hold its items.
+    Raises `Damaged` if a data file cannot be read."""
+    engine = db.engine
     for count, key in enumerate(keys, 1):
-        wanted_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if expiry(key) else 0)
-        if wanted_bytes <= 0:
+        memory_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if engine.expiry(key) else 0)
+        if data_bytes > 0:
+            data_bytes -= engine.stored_bytes(key)
+        if memory_bytes <= 0 and data_bytes <= 0:
             return keys[:count]
     return keys
 
 
-def random_volatile(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
-    """Up to `wanted` random client keys that have an expiry."""
+def random_volatile(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:
+    """Up to `sample_size` random client keys that have an expiry."""
     engine = db.engine
-    found = engine.expiring() if engine.expiring_count <= wanted else engine.deadlines.sample(wanted, rng)
-    return [key for key in found if timed_key(key) is None]
+    timers = engine.bucket_size(TIMERS_BUCKET)
+    if engine.expiring_count <= timers:
+        return []
+    # The internal keys that time hash field expiries are sampled too, so the sample is enlarged by their share.
+    enlarged = -(-sample_size * engine.expiring_count // (engine.expiring_count - timers))
+    found = engine.deadlines.sample(min(enlarged, sample_size + _TIMERS_SAMPLED_MAX), rng)
+    return [key for key in found if timed_key(key) is None][:sample_size]

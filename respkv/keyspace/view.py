@@ -1,7 +1,11 @@
 """`ReadView`: reads the keys of one shard as of a given time.
 
-A key whose expiry is at or before `now_ms`, the only clock here, is absent for every reader. Its record is removed
-later, by a log entry. Methods take stored keys (`respkv.keyspace.system`).
+The caller sets that time in `now_ms`; this module reads no clock. A key whose expiry is at or before `now_ms` is absent
+for every reader. Its record is removed later, by a log entry. Any other existing key is *live*. Methods take stored
+keys, which include the database prefix (`respkv.keyspace.system`).
+
+A *write transaction* collects the writes of all commands in one Raft log entry. A *system record* holds cluster-wide
+state, such as the ACL users.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from respkv.keyspace.system import (
     unpack,
 )
 from respkv.keyspace.usage import Frequency, Recency, Usage
-from respkv.keyspace.values import PARTED, STRING, ReadNeedsLog
+from respkv.keyspace.values import STRING, TREE_FLAG, ReadNeedsLog
 from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch, Patch, is_expiry
@@ -29,13 +33,17 @@ from respkv.storage.engine import Engine, ExpiryIndex, Measure
 from respkv.storage.record import LargeRecord, Record
 
 NO_EXPIRY: Final = 0
+SLOW_LOAD_BYTES: Final = 64 << 20
+"""Loading a string of this size may block the event loop for longer than the election timeout."""
 
 Found = bytes | Record | Patch | Measure
-"""The contents of a live key, without loading a large value. `bytes` stands for a string without expiry."""
+"""The contents of a live key, without loading a large value: `bytes` for a string without expiry, a `Patch` for a large
+string's pending partial updates, a `Measure` (type, expiry and length) for a large value, or else a `Record`."""
 
 
 def length_of(found: Record | Patch | Measure) -> int:
-    """The length of a string value, whether or not it is loaded."""
+    """The length of a string, given its record, its pending partial update (`Patch`) or only its metadata
+    (`Measure`)."""
     if isinstance(found, Record):
         return len(found.value)
     return found.length if isinstance(found, Patch) else found.value_bytes
@@ -59,30 +67,26 @@ class ReadView:
         self._strings = LargeStringCache(engine)
         self._find_applied = engine.find
         self._cached = engine.cache.get_cached
-        self._batch: Batch | None = None
+        self.batch: Batch | None = None
+        """The changes of the open write transaction; None if there is none."""
         self._source: Engine | Batch = engine
 
     @property
-    def batch(self) -> Batch | None:
-        """The changes of the open write transaction; None if there is none."""
-        return self._batch
-
-    @property
     def deadlines(self) -> ExpiryIndex:
-        """The applied keys that have an expiry, ordered by time."""
+        """The index of the keys that have an expiry, as of the last applied entry."""
         return self.engine.deadlines
 
     # --- keys of any type
 
     def _find(self, key: bytes) -> Found | None:
         """The contents of a live key, without loading a large value; None if the key is absent."""
-        batch = self._batch
+        batch = self.batch
         state = None if batch is None else batch.changes.get(key)
         found: Found | None
         if state is None or is_expiry(state):
             if batch is not None and batch.cleared and batch.is_cleared(self.engine.bucket_of(key)):
                 return None
-            found = self._find_applied(key)
+            found = self._find_applied(key, self._before_measuring)
             if state is not None and found is not None:
                 found = _with_expiry(found, self.expire_at_ms(key))
             if found is None or isinstance(found, bytes):
@@ -93,56 +97,62 @@ class ReadView:
             found = Record(STRING, NO_EXPIRY, state.value) if isinstance(state, LargeRecord) else state
         return None if not found.type or 0 < found.expire_ms <= self.now_ms else found
 
+    def _before_measuring(self, key: bytes) -> None:
+        if self.engine.stored_bytes(key) >= SLOW_LOAD_BYTES:
+            self.suspender.before_slow_step()
+
     def lookup(self, key: bytes) -> Record | None:
         """The record of a live key; None if it is absent."""
         found = self._find(key)
         if found is None or isinstance(found, Record):
             return found
-        return Record(STRING, NO_EXPIRY, found) if isinstance(found, bytes) else self._source.get(key)
+        return Record(STRING, NO_EXPIRY, found) if isinstance(found, bytes) else self._load(key, found)
 
     def exists(self, key: bytes) -> bool:
         """Whether `key` is stored and has not expired."""
-        batch = self._batch
+        batch = self.batch
         if batch is not None and (batch.cleared or key in batch.changes):
-            return batch.has(key) and not 0 < batch.expire_of(key) <= self.now_ms
+            return batch.is_live(key, self.now_ms)
         return isinstance(self._cached(key), bytes) or self.engine.is_live(key, self.now_ms)
 
     def has_record(self, key: bytes) -> bool:
         """Whether `key` has a record, expired or not."""
-        return key in self.engine if self._batch is None else self._batch.has(key)
+        return key in self.engine if self.batch is None else self.batch.has(key)
 
     def type_of(self, key: bytes) -> int:
         """The type of a live key (`respkv.keyspace.values`); 0 if it is absent."""
-        if self._batch is None and isinstance(self._cached(key), bytes):
+        if self.batch is None and isinstance(self._cached(key), bytes):
             return STRING
         if not self.exists(key):
             return 0
-        state = None if self._batch is None else self._batch.changes.get(key)
+        state = None if self.batch is None else self.batch.changes.get(key)
         if state is None or is_expiry(state):
-            return self.engine.type_of(key) & ~PARTED
-        return state.type & ~PARTED if isinstance(state, Record) else STRING
+            return self.engine.type_of(key) & ~TREE_FLAG
+        return state.type & ~TREE_FLAG if isinstance(state, Record) else STRING
 
     def fingerprint(self, key: bytes) -> bytes:
         """A checksum of the key's contents, the same on every replica; empty if it is absent."""
         return self._source.fingerprint(key) if self.exists(key) else b""
 
     def expire_at_ms(self, key: bytes) -> int:
-        """When `key` expires, in milliseconds of shard time; `NO_EXPIRY` if it has no expiry or is absent."""
+        """When `key` expires, in milliseconds on the clock of `now_ms`; `NO_EXPIRY` if it has no expiry or is
+        absent."""
         at_ms = self._expire_of(key)
         return at_ms if at_ms > self.now_ms else NO_EXPIRY
 
     def _expire_of(self, key: bytes) -> int:
-        return (self.engine.expiry(key) or 0) if self._batch is None else self._batch.expire_of(key)
+        return (self.engine.expiry(key) or 0) if self.batch is None else self.batch.expire_of(key)
 
     def check_expiry_applied(self, key: bytes) -> None:
-        """Raises `ReadNeedsLog` if a read would find `key` expired, but no applied entry has reached its expiry
-        time."""
-        if self._batch is None and self.engine.clock_ms < (self.engine.expiry(key) or 0) <= self.now_ms:
+        """Raises `ReadNeedsLog` if a read would find `key` expired, but its expiry is later than the timestamp of the
+        last applied entry. Such a read must go through the log, or the key could reappear under a leader whose clock is
+        behind."""
+        if self.batch is None and self.engine.clock_ms < (self.engine.expiry(key) or 0) <= self.now_ms:
             raise ReadNeedsLog
 
     def idle_ms(self, key: bytes) -> int:
         """An estimate of how long a live key has been unused (`respkv.keyspace.idle`)."""
-        if self._batch is not None and (key in self._batch.changes or key not in self.engine):
+        if self.batch is not None and (key in self.batch.changes or key not in self.engine):
             return 0
         used_ms = self.idle.used_ms(key)
         if isinstance(self.usage, Recency):
@@ -175,15 +185,22 @@ class ReadView:
         """Returns the complete record of a key that `_find` has found. Raises RespError (WRONGTYPE)."""
         if found.type != STRING:
             raise errors.wrong_type()
-        whole = found if isinstance(found, Record) else self._source.get(key)
+        return found if isinstance(found, Record) else self._load(key, found)
+
+    def _load(self, key: bytes, found: Patch | Measure) -> Record:
+        """Loads a large value of which `_find` returned only metadata or pending changes. From `SLOW_LOAD_BYTES` on,
+        the command first yields to the event loop."""
+        if length_of(found) >= SLOW_LOAD_BYTES:
+            self.suspender.before_slow_step()
+        whole = self._source.get(key)
         assert whole is not None
         return whole
 
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of string keys; None for those that are absent or hold another type. Raises RespError when those
-        that have to be loaded exceed the reply size limit."""
+        """The values of string keys; None for those that are absent or hold another type. Raises RespError when the
+        values exceed the reply size limit. Outside a write transaction, values in the read cache are not counted."""
         one, meter = self._string_or_none, Meter()
-        if self._batch is not None:
+        if self.batch is not None:
             return meter.collect(map(one, keys))
         found = zip(keys, map(self.engine.cache.get_cached, keys), strict=True)
         return [value if isinstance(value, bytes) else meter.add(one(key)) for key, value in found]
@@ -216,8 +233,8 @@ class ReadView:
         if found.type != STRING:
             raise errors.wrong_type()
         if isinstance(found, Patch):
-            assert self._batch is not None
-            return bytes(self._batch.whole(key, found)[start:end])
+            assert self.batch is not None
+            return bytes(self.batch.whole(key, found)[start:end])
         string = self._strings.take(key)
         if string is None:
             string = bytearray(self.string(key) or b"")
@@ -227,7 +244,7 @@ class ReadView:
     # --- system records
 
     def system_record(self, name: bytes) -> SystemRecord:
-        """The system record with this name; `NONE` if it was never written."""
+        """The system record with this name; `NONE` (version 0, no content) if it was never written."""
         record = self._source.get(system_key(name))
         return NONE if record is None else unpack(record.value)
 
@@ -237,5 +254,5 @@ class ReadView:
         return None if record is None else record.value
 
     def system_keys(self, prefix: bytes) -> list[bytes]:
-        """The internal keys in the bucket of system records that start with `prefix`."""
+        """The keys of the system records, scripts and function libraries that start with `prefix`."""
         return [key for key in self._source.keys_in(RECORDS_BUCKET) if key.startswith(prefix)]

@@ -54,12 +54,12 @@ class WriteTxn(ReadView):
             raise RuntimeError("a write transaction is already open")
         self.pages.begin()
         self._changes = Changes(Batch(self.engine))
-        self._batch = self._source = self._changes.batch
+        self.batch = self._source = self._changes.batch
 
     def end(self) -> Changes:
         """Closes the write transaction and returns its changes. Reads see the applied state again.
 
-        Encoding large collections may suspend execution. If this method raises, the caller must call
+        Encoding large collections may yield to the event loop. If this method raises, the caller must call
         `discard_transaction`.
         """
         changes = self._begin_write()
@@ -68,22 +68,24 @@ class WriteTxn(ReadView):
         return changes
 
     def discard_transaction(self) -> None:
-        """Discards the in-memory changes of the open or the last write transaction. Call this if the transaction gets
-        no entry, or if its entry will be applied from the log like another leader's. Never suspends."""
+        """Discards the in-memory changes of the open or the last write transaction. Call this if no log entry is
+        proposed for the transaction, or if its entry will be applied from the log, as on a follower. Never yields to
+        the event loop."""
         self._leave_transaction()
         self.pages.forget()
 
     def _leave_transaction(self) -> None:
-        self._changes, self._batch, self._source = None, None, self.engine
+        self._changes, self.batch, self._source = None, None, self.engine
 
     def append(self, index: int, term: int, now_ms: int, columns: Columns, changes: Changes | None = None) -> None:
-        """Applies the records of entry `index`. `changes` is the result of `end` if the entry was executed here."""
+        """Applies `columns`, the encoded records of Raft entry `index`, whose timestamp is `now_ms`. `changes` is the
+        result of `end` if this replica executed the entry."""
         self.engine.append(index, term, now_ms, columns, {} if changes is None else changes.batch.changes)
         self.applied(columns, changes)
 
     def applied(self, columns: Columns, changes: Changes | None) -> None:
-        """Updates in-memory state after the engine has applied `columns`. `changes` is the result of `end` if the entry
-        was executed here."""
+        """Updates in-memory state after the engine has applied `columns`, the encoded records of an entry. `changes` is
+        the result of `end` if the entry was executed here."""
         fields = columns.fields
         if fields and fields[0] == CLEAR_FIELD:
             self.idle.clear()
@@ -92,7 +94,7 @@ class WriteTxn(ReadView):
         if changes is None:
             self.pages.forget()
             return
-        self.pages.settle()
+        self.pages.refresh_roots()
         for key in changes.patched:
             state = changes.batch.changes.get(key)
             if isinstance(state, Patch) and state.value is not None:
@@ -118,7 +120,8 @@ class WriteTxn(ReadView):
 
     @property
     def watch_versions(self) -> dict[bytes, tuple[int, float]]:
-        """The `Changes.watch_versions` of the open write transaction."""
+        """The versions that WATCH has issued for keys that the open write transaction had already written. EXEC aborts
+        if a watched key no longer has its version, so a further write to a key removes it from this dict."""
         return self._begin_write().watch_versions
 
     @property
@@ -127,14 +130,17 @@ class WriteTxn(ReadView):
         return self._changes is not None and self._changes.are_full
 
     def has_written(self, key: bytes) -> bool:
-        """Whether the open write transaction has written `key`. Removing an expired key does not count."""
-        batch = self._batch
+        """Whether the open write transaction has written `key`. Removing an expired key does not count. Once a flush
+        has discarded earlier writes of the transaction, this is true for every key."""
+        batch = self.batch
         if batch is None:
             return False
         return batch.forgot or batch.changes.get(key, EXPIRED) is not EXPIRED
 
     def _begin_write(self, key: bytes | None = None, *, keeps_value: bool = False) -> Changes:
-        """Returns the open transaction's changes, after doing the bookkeeping for a write to `key` if one is given."""
+        """Returns the open transaction's changes. If `key` is given, first signals it as ready to any clients blocked
+        on it, removes it from `watch_versions` and, unless `keeps_value`, stops reporting its OBJECT ENCODING as
+        `raw`."""
         changes = self._changes
         if changes is None:
             raise RuntimeError("a write outside a write transaction")
@@ -148,12 +154,13 @@ class WriteTxn(ReadView):
         return changes
 
     def _mark_ready(self, keys: Iterable[bytes]) -> None:
-        """Adds those of `keys` on which clients are blocked to `ready`."""
+        """Adds those of `keys` on which clients are blocked to `ready`, the keys whose blocked commands are to be
+        retried."""
         if self.awaited:
             self.ready.update(dict.fromkeys(self.awaited.keys() & keys))
 
     def notify(self, kind: int, event: bytes, key: bytes) -> None:
-        """Reports a keyspace event of class `kind` to the observer (`respkv.keyspace.events`)."""
+        """Records a keyspace notification, if any client needs it. `kind` is its `notify-keyspace-events` class."""
         if self.observer is not None:
             self.observer.event(kind, event, key)
 
@@ -166,11 +173,11 @@ class WriteTxn(ReadView):
         self._begin_write(key).batch.put(key, record.value, record.type, record.expire_ms)
 
     def set_idle(self, key: bytes, idle_ms: int) -> None:
-        """Sets the idle time of a live key on this replica only."""
+        """Sets the idle time of an existing key on this replica only."""
         self.when_applied(partial(self.idle.note, key, self.now_ms - idle_ms, self.now_ms))
 
     def set_frequency(self, key: bytes, count: int) -> None:
-        """Sets the LFU counter of a live key on this replica only, if the eviction policy is LFU."""
+        """Sets the LFU counter of an existing key on this replica only, if the eviction policy is LFU."""
         usage = self.usage
         if isinstance(usage, Frequency):
             self.when_applied(lambda: usage.set_count(key, count))
@@ -179,7 +186,7 @@ class WriteTxn(ReadView):
         self._begin_write().batch.put(system_key(name), pack(record), TYPE)
 
     def delete(self, key: bytes) -> bool:
-        """Removes `key`. Returns whether it was live."""
+        """Removes `key`. Returns whether it existed and had not expired."""
         batch = self._begin_write(key).batch
         if not batch.has(key):
             return False
@@ -204,7 +211,8 @@ class WriteTxn(ReadView):
         return True
 
     def _cancel_timer(self, key: bytes) -> None:
-        """Deletes the field-expiry timer of `key`, if it has one (`respkv.keyspace.collections.timers`)."""
+        """Deletes the internal record that triggers the expiry of the hash fields of `key`, if there is one
+        (`respkv.keyspace.collections.timers`)."""
         if self.engine.bucket_size(TIMERS_BUCKET):
             self.written.delete(timer_key(key), TIMERS_BUCKET)
 
@@ -220,7 +228,7 @@ class WriteTxn(ReadView):
         batch.clear(prefix_of(number) or b"0")
 
     def flush_all(self) -> None:
-        """Removes all keys of all databases. System records are kept."""
+        """Removes all keys of all databases. System records, such as the ACL users, are kept."""
         if self.observer is not None:
             self.observer.flushing()
         self.ready.update(dict.fromkeys(self.awaited))

@@ -67,9 +67,11 @@ async def open_each(
     *,
     first: bool = False,
 ) -> list[Opened]:
-    """Calls `open_at` for each address and returns the results. With `first`, it stops at the first success.
+    """Binds each address by calling `open_at`, and returns the results. With `first`, it stops at the first success.
+    `option` names the configuration option of `port`, for error messages.
 
-    An address with the prefix `-` is skipped if it is unavailable. Raises ConfigError, also if no address is available.
+    An address with the prefix `-` is skipped if it is unavailable. Raises ConfigError if any other bind fails, or if no
+    address is available.
     """
     found = []
     for address in addresses:
@@ -114,7 +116,10 @@ def _cannot_bind(option: str, address: str, port: int, error: OSError) -> Config
 
 
 async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> socket.socket:
-    """Opens a long-lived connection whose ephemeral port remains available to listeners. Raises OSError."""
+    """Opens an outgoing connection with SO_REUSEADDR, so that a listener can still bind its local port.
+
+    Raises OSError.
+    """
     refused = OSError(errno.EADDRNOTAVAIL, f"{host}: no address")
     for family, kind, protocol, _, address in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         with contextlib.ExitStack() as stack:
@@ -156,7 +161,7 @@ async def _share(
     backlog: int,
     context: ssl.SSLContext | None,
 ) -> list[asyncio.Server]:
-    """Creates `count` additional loop handles for each socket of `servers`."""
+    """Creates `count` more asyncio servers for each socket of `servers`, each on a duplicate of its descriptor."""
     handshake_s = HANDSHAKE_S if context is not None else None
     found = []
     for own in {sock.getsockname(): sock for server in servers for sock in server.sockets}.values():

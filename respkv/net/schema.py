@@ -6,7 +6,7 @@ component that receives messages therefore declares a type per message kind and 
 `BadMessage` only closes the link that delivered the message and logs one line.
 
 A message type specifies field types, lengths and ranges; it does not check that the content is true. Validation costs
-about a microsecond per message, of which a loop iteration has a few, and less than 0.1 us per entry in a message.
+about 1 us per message, plus less than 0.1 us per entry in it; an event loop iteration handles a few messages.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from msgspec.structs import astuple
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 """An index, term or count. The bound is far above any real value and well within the journal's fields."""
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
-"""A reading of a node's clock; never infinite or NaN."""
+"""A timestamp in seconds from a node's clock; never infinite or NaN."""
 
 _BYTES: Final = (bytes,)
+_T = TypeVar("_T")
 
 
 class BadMessage(ValueError):
@@ -32,13 +33,14 @@ class BadMessage(ValueError):
 class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """The base of messages that travel as the array `[kind, shard, field...]`. The tag of each subclass is its kind.
 
-    Nodes of an earlier version close the link on an unknown kind or an extra field, so released encodings are frozen.
+    Nodes of an earlier version close the link on an unknown kind or an extra field, so the encoding of a released
+    message must never change.
     """
 
     shard: Count
 
     def wire(self) -> tuple[Any, ...]:
-        """Returns the message in the form that peer links send."""
+        """Returns the message as the tuple `(kind, shard, field...)`, which is encoded and sent to the peer."""
         return (self.__struct_config__.tag, *astuple(self))
 
 
@@ -54,3 +56,11 @@ def parse_message(wire: Sequence[Any], shapes: Mapping[int, type[_M]]) -> _M:
         return msgspec.convert(wire, shape, builtin_types=_BYTES)
     except (msgspec.ValidationError, RecursionError) as error:
         raise BadMessage(f"{shape.__name__}: {error}") from None
+
+
+def decode_field(data: Any, payload_type: type[_T]) -> _T:
+    """Decodes a message field that holds a MessagePack payload. Raises BadMessage."""
+    try:
+        return msgspec.msgpack.decode(data, type=payload_type)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise BadMessage(f"not a {payload_type.__name__}: {error}") from None

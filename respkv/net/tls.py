@@ -7,8 +7,9 @@
 | `tls-auth-clients`                    | whether clients need a certificate: `yes`, `no` or `optional`   |
 | `tls-protocols`, `tls-ciphers`        | the allowed protocol versions and ciphers                       |
 
-Nodes always use mutual TLS with a common CA. Host names are not verified, because the cluster secret establishes
-membership. A certificate that serves as both client and server certificate needs both extended key usages, or none.
+With `tls-cluster`, links between nodes use mutual TLS with a common CA. Host names are not verified, because the
+cluster secret establishes membership. A certificate that serves as both client and server certificate needs both
+extended key usages, or none.
 """
 
 from __future__ import annotations
@@ -55,7 +56,9 @@ def for_peers(config: Config, *, dials: bool) -> ssl.SSLContext:
 
 
 def for_tools(config: Config) -> ssl.SSLContext | None:
-    """Returns the client context that tools need for the node's `port`, or None if that port does not use TLS.
+    """Returns the context with which local tools, such as the health check, connect to the node's `port`.
+
+    Returns None if that port does not use TLS.
 
     Raises ConfigError.
     """
@@ -93,8 +96,8 @@ def check(config: Config) -> None:
 
 def _context(protocol: int, config: Config) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
-    wanted = sorted(_VERSIONS[word.lower()] for word in config.tls_protocols.split())
-    context.minimum_version, context.maximum_version = wanted[0], wanted[-1]
+    versions = sorted(_VERSIONS[word.lower()] for word in config.tls_protocols.split())
+    context.minimum_version, context.maximum_version = versions[0], versions[-1]
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
     if config.tls_ciphers:
         _load("tls-ciphers", config.tls_ciphers, lambda: context.set_ciphers(config.tls_ciphers))

@@ -2,6 +2,9 @@
 
 A claim travels as the third field of `PING`, which earlier versions ignore. Both ends of a link evaluate the same pair
 of claims with the functions here, so they reach the same verdict.
+
+A directory's *manifest* is the file that records its cluster and node. Each start of a node is a *run*, with a number
+and a random token that its manifest and its peers record. A *fork* is a pair of directories whose histories differ.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from respkv.raft.log import ShardLog
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """An outline of the applied entries that a log still holds, which shows a fork that no manifest has recorded.
+    """A summary of the applied entries that a Raft log still holds, to detect forks that the manifests miss.
 
     Attributes:
         bounds: index and term of the first and the last entry of each term.
@@ -42,7 +45,10 @@ class Applied(msgspec.Struct, frozen=True):
         return outline
 
     def contradicts(self, other: Applied) -> bool:
-        """Within one history an index has one entry, and the term never falls as the index rises."""
+        """Whether the two summaries cannot come from one history.
+
+        Within one history an index has one entry, and the term never falls as the index rises.
+        """
         terms = [term for _, term in sorted(self.bounds + other.bounds, key=lambda bound: (bound[0], -bound[1]))]
         differs = any(other.checksums.get(index, crc) != crc for index, crc in self.checksums.items())
         return differs or terms != sorted(terms)
@@ -61,10 +67,13 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     """A node's description of its directory, addressed to one peer.
 
     Attributes:
-        cluster, directory, runs, restored_from: the manifest's fields of the same names.
-        incarnation: the id of the journal (`respkv.raft.identity`), which earlier versions exchange too.
+        cluster, directory: the random ids of the cluster and of this directory.
+        runs: the tokens of the directory's recent runs, by number.
+        restored_from: if the cluster was restored by copying one directory to all nodes, the `contents` of that copy.
+        incarnation: the random id of the Raft journal (`respkv.raft.identity`), which earlier versions exchange too.
         contents: a digest of the directory id and the ends of the logs; equal for copies of one directory.
-        applied: for each shard, an outline of its applied entries.
+        applied: for each shard, a summary of its applied entries.
+        last_indexes: by shard, the last Raft log index of each replica that has lost no data.
         is_empty: no log has an entry.
         is_replacement: the directory started empty or was restored, and the peer has not recorded it yet.
         your_run, your_incarnation: what the sender last recorded of the peer's directory.
@@ -78,6 +87,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     restored_from: str
     contents: str
     applied: dict[int, Applied]
+    last_indexes: dict[int, int] = {}
     is_empty: bool
     is_replacement: bool
     your_run: Run | None
@@ -88,7 +98,11 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in {State.MEMBER, State.JOINING}
 
     def includes(self, run: Run) -> bool:
-        """Whether `run` is a start of this directory. Runs that all peers have moved past are not kept."""
+        """Whether `run` is one of the runs of the directory that this claim describes.
+
+        A run is discarded once every peer has recorded a later one, so a run that is older than all of `runs` counts
+        too.
+        """
         is_forgotten = run.number < min(self.runs, default=0)
         return run.directory == self.directory and (is_forgotten or self.runs.get(run.number) == run.token)
 
@@ -106,10 +120,13 @@ def fork(one: Claim, other: Claim) -> str | None:
 
 
 def outdated(claim: Claim, witness: Claim) -> str | None:
-    """Returns the evidence in `witness` that the directory of `claim` is not its node's current one, or None."""
+    """Returns why `witness`, a peer's claim, shows the directory of `claim` to be stale or replaced, or None."""
     run = witness.your_run
     if run is not None and run.directory == claim.directory:
-        return None if claim.includes(run) else "is an old copy: the node has run since the copy was made"
+        if not claim.includes(run):
+            return "is an old copy: the node has run since the copy was made"
+        lacking = [shard for shard, index in run.acknowledged.items() if claim.last_indexes.get(shard, index) < index]
+        return f"is an old copy: it lacks entries of shard {min(lacking)} that the node had synced" if lacking else None
     if claim.is_replacement:
         return None
     # An earlier version records only the journal's id, from which the id of an adopted directory is taken.

@@ -1,28 +1,41 @@
 """The core of a node: its replicas, its server, and the routing of peer messages, link events and ticks to them.
 
-The core opens no socket, starts no thread and sets no timer. It receives its clock, disk and network in an
+The core opens no socket, starts no thread and sets no timer. It receives its event loop time, disk and network in an
 `Environment`, and its caller drives it with `tick` and `maintain`. `respkv.node.node` runs it in a real process, and
 the deterministic simulation in `tests/sim` runs the same code.
+
+The *journal* holds the Raft logs of all the node's shards. *Vetting* checks that a peer's data directory has the same
+history as this node's before their link carries traffic.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.cluster.handlers import HandlerRegistry
+from respkv.cluster.map import ClusterMap
+from respkv.cluster.map_store import MapStore
 from respkv.cluster.peers import Peers
 from respkv.cluster.timeofday import TimeOfDay
-from respkv.cluster.topology import Shard, Topology
+from respkv.cluster.topology import Topology
 from respkv.config import Config
-from respkv.config.example import may_found
+from respkv.config.example import may_bootstrap
 from respkv.config.live import Live
 from respkv.fileio.disk import Disk, make_directory
 from respkv.net.schema import BadMessage
-from respkv.node import manifest
+from respkv.node import manifest, standalone, startup
+from respkv.node.gossip import MapGossip
+from respkv.node.idle_journal import IdleJournal
 from respkv.node.journal_sync import JournalSync, SyncDone, Syncer
+from respkv.node.majority_log import MajorityLog
+from respkv.node.prepared_log import PreparedLog
+from respkv.node.replica_set import ReplicaSet
 from respkv.node.scheduler import Scheduler
 from respkv.node.vetting import Vetting
 from respkv.raft import validation as raft_messages
@@ -32,17 +45,24 @@ from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.messages import INTRODUCE
 from respkv.server.auth import users
-from respkv.server.events import peer_messages
+from respkv.server.events import flushes, peer_messages
 from respkv.server.host import acks, endpoints
+from respkv.server.host.process import NodeControl
 from respkv.server.limits import eviction
 from respkv.server.limits.disk_space import DiskSpaceMonitor
+from respkv.server.membership import reports
+from respkv.server.membership.changes import Changes
+from respkv.server.sentinel import selection
 from respkv.server.server import Server
-from respkv.shard.handle import ShardHandle
+from respkv.server.verification import messages as verification_messages
+from respkv.server.verification.verifier import Verifier
+from respkv.shard.cross_shard import messages as cross_shard_messages
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import open_journal
 from respkv.shard.replica.replica import Replica
+from respkv.shard.replica.snapshots import RateLimit
 from respkv.system.threads import Worker
 
 TICK_S: Final = 0.025
@@ -61,11 +81,11 @@ class Environment:
         worker: runs blocking jobs off the event loop.
         make_syncer: creates the executor of the journal's fdatasync calls.
         make_peers: creates the links to the other nodes. They must report to the core's `deliver`, `link_up`,
-            `link_down`, `other_topology` and `time_of_day`, and call `scheduler.schedule` when they have output.
+            `link_down`, `on_topology_mismatch` and `time_of_day`, and call `scheduler.schedule` when they have output.
         make_replica: creates a replica; takes the arguments of `Replica`.
         fatal: stops the node immediately.
         stop: requests a graceful shutdown.
-        restart: requests a graceful shutdown and a new start, after the node has learned the cluster's shard count.
+        restart: requests a graceful shutdown and a new start, to adopt a shard count or map learned from a peer.
     """
 
     now: Callable[[], float]
@@ -87,15 +107,27 @@ class DataDirectory:
     manifest: manifest.Manifest
     journal: Journal
     identity: Identity
+    maps: MapStore
 
     @classmethod
-    def open(cls, config: Config, topology: Topology, disk: Disk) -> DataDirectory:
-        """Opens `config.dir`, creating it if necessary. Raises StartError, OSError and the errors of `Journal.open`."""
-        found = manifest.inspect(config.dir, topology, config.node)
+    def open(cls, config: Config, configured: Topology, disk: Disk, joined: ClusterMap | None = None) -> DataDirectory:
+        """Opens `config.dir`, creating it if necessary.
+
+        Raises StartError if the node cannot start with that directory, OSError if I/O fails, and the errors of
+        `Journal.open`.
+
+        `configured` is the topology that `config` describes. `joined` is the cluster map that this node has just
+        received by joining a cluster, if any.
+        """
+        stored = startup.load_map(config.dir, configured, joined)
+        topology = stored.map.topology
+        found = manifest.inspect(config.dir, stored.map, config.node)
         make_directory(config.dir, disk)
-        journal = open_journal(config, topology.shards_of(config.node), disk)
+        journal = open_journal(config, topology.shards_of(config.node), disk, has_changed=stored.map.has_changed)
         try:
-            return cls(found, journal, Identity(config.dir / "journal", disk))
+            mark = partial(shard_count.mark, config.dir, len(topology.shards), disk)
+            maps = MapStore(config.dir, stored, configured, disk, mark, config.node)
+            return cls(found, journal, Identity(config.dir / "journal", disk), maps)
         except BaseException:
             journal.close()
             raise
@@ -108,14 +140,15 @@ class NodeCore:
     ConfigError or OSError if the node cannot start.
 
     Attributes:
-        replicas: this node's replicas by shard number.
-        handles: one for every shard of the cluster, in order, whether or not it has a replica here.
+        replicas: this node's replicas by shard number; `replica_set` updates it in place.
+        handles: the entry point for each shard's commands, in shard order, whether or not it has a replica here.
     """
 
-    def __init__(self, live: Live, topology: Topology, directory: DataDirectory, environment: Environment) -> None:
+    def __init__(self, live: Live, directory: DataDirectory, environment: Environment) -> None:
         self.live = live
         self.config = config = live.config
-        self.topology = topology
+        self.maps = directory.maps
+        topology = self.topology
         self.journal = directory.journal
         self.journal.on_failure = environment.fatal
         self.pace = BatchPacer(Clock.now)
@@ -125,43 +158,51 @@ class NodeCore:
         self._shard_count = shard_count.ShardCountGuess(config, topology, environment.disk)
         self._is_restarting = False
         self._ticks = 0
+        self._majority_log = MajorityLog(config.node)
+        self._prepared_log = PreparedLog()
         self.peers = environment.make_peers(self)
-        self.replicas = {
-            shard.id: self._make_replica(shard, directory.identity) for shard in topology.shards_of(config.node)
-        }
+        self.replica_set = self._make_replica_set(directory.identity)
         environment.disk.sync_dir(config.dir)  # makes the journal's and the replicas' directory entries durable
-        self.handles = [self._handle(shard) for shard in topology.shards]
-        self._headroom = DiskSpaceMonitor(
-            live, environment.disk, [replica.handle for replica in self.replicas.values()]
-        )
-        groups = {shard: replica.group for shard, replica in self.replicas.items()}
+        self.replicas, self.handles = self.replica_set.replicas, self.replica_set.handles
+        self._headroom = DiskSpaceMonitor(live, environment.disk, self.handles)
+        groups = self.replica_set.groups
         self.journal_sync = JournalSync(live, self.journal, groups, environment.make_syncer)
+        self._idle_journal = IdleJournal(self.journal, environment.worker.submit, self._persist, environment.now)
         self.vetting = Vetting(
             config.dir,
             directory.manifest,
-            topology,
+            self.maps.current,
             config.node,
             identity=directory.identity,
+            journal=self.journal,
             groups=groups,
             links=self.peers,
             disk=environment.disk,
-            may_found=may_found(config),
+            may_bootstrap=may_bootstrap(config),
         )
-        self.peers.gate = _FatalGate(self.vetting, environment.fatal)
+        self.peers.gate = self._gossip = self._make_gossip()
+        self.maps.watch(self.peers.use)
+        self.maps.watch(self._shard_count.use)
         self.server = self._make_server()
         self._handlers = self._register_handlers()
         self.scheduler.attach(self.server, self.peers, self.journal, self.journal_sync.syncer.end_iteration)
+        self._follow_membership()
         self.server.shared_users.start()
+
+    @property
+    def topology(self) -> Topology:
+        """The topology of the current cluster map."""
+        return self.maps.current.topology
 
     # -- assembly
 
-    def _make_replica(self, shard: Shard, identity: Identity) -> Replica:
+    def _make_replica_set(self, identity: Identity) -> ReplicaSet:
         environment = self._environment
-        return environment.make_replica(
-            shard,
-            self.config.node,
-            self.config,
-            self.journal,
+        make_replica = partial(
+            environment.make_replica,
+            node=self.config.node,
+            config=self.config,
+            journal=self.journal,
             send=self.peers.send,
             wake=self.scheduler.wake,
             worker=environment.worker,
@@ -171,32 +212,58 @@ class NodeCore:
             identity=identity,
             pace=self.pace,
             unix_ms=self.time_of_day.now_ms,
+            snapshot_limit=RateLimit(lambda: self.live.config.snapshot_bytes_per_second, environment.now),
+        )
+        return ReplicaSet(
+            self.config,
+            self.maps.current,
+            self.journal,
+            peers=self.peers,
+            scheduler=self.scheduler,
+            make_replica=make_replica,
+            disk=environment.disk,
+            worker=environment.worker,
+            now=environment.now,
+            fatal=environment.fatal,
         )
 
-    def _handle(self, shard: Shard) -> ShardHandle:
-        replica = self.replicas.get(shard.id)
-        if replica is not None:
-            return replica.handle
-        wake, now = self.scheduler.schedule, self._environment.now
-        handle = ShardHandle(shard, self.config.node, None, None, send=self.peers.send, wake=wake, now=now)
-        self.scheduler.remote.append(handle)
-        return handle
+    def _follow_membership(self) -> None:
+        replica_set, server = self.replica_set, self.server
+        self.live.watch(replica_set.use_config)
+        replica_set.sync_journal = self.journal_sync.request
+        replica_set.on_change = lambda shard: server.replica_changed(shard, self.replicas.get(shard))
+        replica_set.may_drop = lambda shard: shard != users.SHARD or not server.shared_users.is_persisting
+        for follower in (self.journal_sync, replica_set, server):
+            self.maps.watch(follower.follow)
+
+    def _make_gossip(self) -> MapGossip:
+        environment = self._environment
+        return MapGossip(
+            self.config.node,
+            self.maps,
+            self.vetting,
+            self.peers,
+            now=environment.now,
+            stop=environment.stop,
+            restart=environment.restart,
+            fatal=environment.fatal,
+            check_standalone=partial(standalone.stop_if_listed, self.config, environment.disk),
+        )
 
     def _make_server(self) -> Server:
         environment = self._environment
         server = Server(
             self.live,
-            self.topology,
+            self.maps,
             self.config.node,
             self.handles,
             list(self.replicas.values()),
             self.journal,
             self.peers,
             wake=self.scheduler.schedule,
-            stop=environment.stop,
+            control=NodeControl(stop=environment.stop, sync_journal=self.journal_sync.request),
         )
-        server.sync_journal = self.journal_sync.request
-        server.shared_users = users.SharedUsers(
+        shared_users = users.SharedUsers(
             server.access,
             self.handles[users.SHARD],
             self.replicas.get(users.SHARD),
@@ -205,17 +272,45 @@ class NodeCore:
             environment.worker,
             environment.disk,
         )
+        changes = Changes(
+            self.config,
+            self.maps,
+            self.handles,
+            self.journal,
+            self.peers,
+            replicas=lambda: self.replicas,
+            cluster_id=lambda: self.vetting.manifest.cluster,
+            new_id=manifest.new_id,
+            sync_journal=self.journal_sync.request,
+            now=environment.now,
+            unix_ms=self.time_of_day.now_ms,
+        )
+        verifier = Verifier(
+            self.live,
+            self.handles,
+            self.replicas,
+            self.peers,
+            worker=environment.worker,
+            now=environment.now,
+            unix_ms=self.time_of_day.now_ms,
+        )
+        server.attach(shared_users, changes, verifier)
         return server
 
     def _register_handlers(self) -> HandlerRegistry:
         server, handlers = self.server, HandlerRegistry(len(self.handles))
         handlers.register(raft_messages.SHAPES, self._to_replica)
         handlers.register(shard_messages.SHAPES, self._to_shard_handle)
+        handlers.register(cross_shard_messages.SHAPES, server.cross_shard.receive)
         handlers.register(acks.SHAPES, server.acks.receive)
         handlers.register(users.SHAPES, server.shared_users.receive)
+        handlers.register(reports.SHAPES, server.changes.receive)
         handlers.register(peer_messages.SHAPES, server.peer_messages.receive)
+        handlers.register(flushes.SHAPES, server.script_flushes.receive)
         handlers.register(eviction.SHAPES, server.evictor.receive)
         handlers.register(endpoints.SHAPES, server.endpoints.receive)
+        handlers.register(selection.SHAPES, server.sentinel.receive)
+        handlers.register(verification_messages.SHAPES, server.verifier.receive)
         return handlers
 
     # -- peer messages
@@ -234,13 +329,12 @@ class NodeCore:
 
     def _to_replica(self, peer: str, message: Any) -> None:
         kind, shard = message[0], message[1]
-        replica = self.replicas.get(shard)
-        if replica is None or self._shard_count.is_open or self.vetting.is_suspended:
+        if self._shard_count.is_open or self.vetting.is_suspended:
             return
-        if kind == INTRODUCE and not self.vetting.introduced(peer, message):
+        if kind == INTRODUCE and shard in self.replicas and not self.vetting.introduced(peer, message):
             return
         try:
-            replica.receive(peer, message)
+            self.replica_set.receive(peer, message)
         except LogDivergence:
             self.vetting.diverged(peer, shard)
 
@@ -254,11 +348,14 @@ class NodeCore:
         self._or_fatal(self._link_up, peer)
 
     def link_down(self, peer: str) -> None:
-        """Tells all components that the link to `peer` has been lost or blocked."""
+        """Tells all components that the link to `peer` has closed or has failed vetting."""
         self._or_fatal(self._link_down, peer)
 
-    def other_topology(self, fingerprint: str) -> None:
-        """Handles a peer whose topology differs. If this node only guessed the shard count, it restarts with theirs."""
+    def on_topology_mismatch(self, fingerprint: str) -> None:
+        """Handles a peer whose topology differs.
+
+        An empty node with no configured shard count has only guessed it, and restarts with the peer's count.
+        """
         self._or_fatal(self._correct_shard_count, fingerprint)
 
     def _or_fatal(self, action: Callable[[str], None], argument: str) -> None:
@@ -271,18 +368,19 @@ class NodeCore:
     def _link_up(self, peer: str) -> None:
         self._shard_count.confirm(peer)
         self.peers.send(peer, self.server.endpoints.message())
-        for replica in self.replicas.values():
-            replica.link_up(peer)
+        self.replica_set.link_up(peer)
+        self.server.link_up(peer)
         self.server.notifier.link_up(peer)
         self.server.shared_users.link_up(peer)
+        self.server.changes.link_up(peer)
+        self.server.verifier.link_up(peer)
+        self.server.sentinel.refresh()
 
     def _link_down(self, peer: str) -> None:
         self.server.link_down(peer)
-        for replica in self.replicas.values():
-            replica.link_down(peer)
-        for handle in self.scheduler.remote:
-            handle.link_lost(peer)
+        self.replica_set.link_down(peer)
         self.server.shared_users.link_down(peer)
+        self.server.changes.link_down(peer)
 
     def _correct_shard_count(self, fingerprint: str) -> None:
         if not self._is_restarting and self._shard_count.correct(fingerprint):
@@ -293,31 +391,46 @@ class NodeCore:
 
     def tick(self) -> None:
         """Drives elections, heartbeats and timeouts. Call it every `TICK_S`; any exception is fatal."""
+        self.replica_set.tick()
         if not (self._shard_count.is_open or self.vetting.is_suspended):
             for replica in self.replicas.values():
                 replica.tick()
+        self.server.verifier.tick()
         if self._ticks % SLOW_TICK_EVERY == 0:
             self._headroom.poll()
             self.server.tick()
             self.server.shared_users.tick()
+            self.server.changes.tick()
             self.server.readiness.tick()
             for handle in self.handles:
                 handle.tick()
         self._ticks += 1
 
     def maintain(self) -> None:
-        """Starts the periodic maintenance of clients, files and leaders. Call it every `MAINTENANCE_S`; any exception
-        is fatal."""
+        """Runs periodic work, such as closing idle clients, freeing files, sending snapshots and balancing leaders.
+
+        Call it every `MAINTENANCE_S`; any exception is fatal.
+        """
         self.server.close_idle()
         self.server.outbox.tick()
         self.server.stats.sample()
         self.server.client_limits.poll()
-        self.vetting.review()
+        self._gossip.tick()
+        self._majority_log.poll(self.topology, self.replica_set.groups, self.peers.links, self._environment.now())
+        self._prepared_log.poll(
+            {shard: replica.machine.locks.held_s for shard, replica in self.replicas.items() if replica.group.leader}
+        )
         self.journal.release()
+        self._idle_journal.poll()
         for replica in self.replicas.values():
             replica.start_maintenance()
             replica.send_snapshots()
             replica.place_leader(follow_clients=self.live.config.follow_clients)
+
+    def _persist(self) -> None:
+        """Syncs what the journal has written, and schedules a loop iteration that writes its buffered records."""
+        self.journal_sync.request()
+        self.scheduler.schedule()
 
     # -- shutdown
 
@@ -325,24 +438,7 @@ class NodeCore:
         """Syncs and closes the journal and the replicas. The links and client connections must be closed already."""
         self.journal_sync.syncer.stop()
         self.scheduler.is_closed = True
+        self.server.cross_shard.cuts.close()
         self.journal.close()
         for replica in self.replicas.values():
             replica.close()
-
-
-class _FatalGate:
-    """Passes link events to `Vetting`, and stops the node on any error other than a malformed message."""
-
-    def __init__(self, vetting: Vetting, fatal: Callable[[BaseException], None]) -> None:
-        self.link_up = vetting.link_up
-        self.link_down = vetting.link_down
-        self._vetting = vetting
-        self._fatal = fatal
-
-    def heard(self, name: str, claim: Any) -> None:
-        try:
-            self._vetting.heard(name, claim)
-        except BadMessage:
-            raise
-        except Exception as error:  # noqa: BLE001
-            self._fatal(error)

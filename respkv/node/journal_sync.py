@@ -1,10 +1,18 @@
 """The `appendfsync` policy: when the journal is synced, and when written entries count as durable.
 
+The journal is the write-ahead log that holds the Raft logs of all the node's shards. Each write to it is one numbered
+*frame*, and a *rollover* starts its next segment file.
+
 | `appendfsync` | the journal is synced                                     | an entry counts as durable |
 | ------------- | --------------------------------------------------------- | -------------------------- |
 | `always`      | after every write to it                                   | once it is synced          |
 | `everysec`    | once a second                                             | once it is written         |
 | `no`          | within a second of a rollover, so that segments are freed | once it is written         |
+
+During a membership change the policy is `always`: a replica that leaves must not be the last one with a synced copy.
+That holds while the cluster map (the replicated record of nodes and replicas) shows a change in progress, and also
+while a shard's own log shows one (`Group.needs_sync`), because the map may arrive late and a leader replaces a voter
+that has lost its journal without changing the map.
 """
 
 from __future__ import annotations
@@ -12,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
+from respkv.cluster.map import ClusterMap
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.raft.group import Group
@@ -29,16 +38,16 @@ class Syncer(Protocol):
     """Executes fdatasync calls and reports each result to a `SyncDone`. See `respkv.system.threads.Syncer`."""
 
     def request(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """Syncs in the background."""
+        """Syncs `descriptors` in a background thread. `sequence` is the last frame that the sync covers."""
 
-    def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """Syncs in the next `end_iteration` if the disk is fast, and otherwise in the background."""
+    def request_inline(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        """Like `request`, but if the disk is fast, syncs on the event loop in the next `end_iteration`."""
 
     def end_iteration(self) -> None:
         """Executes the inline sync of this loop iteration, if one was requested."""
 
     def stop(self) -> None:
-        """Waits for the sync in flight and stops."""
+        """Waits for the sync in flight and stops the background thread."""
 
 
 class JournalSync:
@@ -51,34 +60,51 @@ class JournalSync:
         self._live = live
         self._journal = journal
         self._groups = groups
+        self._is_changing = False
+        self._requested = 0  # the last frame whose sync has been requested
         live.watch(self._configure)
 
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Syncs every write, whatever `appendfsync` is, while `cluster_map` shows a membership change in progress."""
+        if self._is_changing != (cluster_map.change is not None):
+            self._is_changing = not self._is_changing
+            self._configure(self._live.config)
+
     def request(self) -> None:
-        """Starts a background sync of everything written so far, whatever the policy is."""
+        """Starts a background sync of everything written so far, whatever the policy is.
+
+        No frame is requested twice: the first sync may free a segment whose descriptor the second one would still use.
+        """
         journal = self._journal
-        if journal.sequence > journal.synced:
-            self.syncer.request(journal.ask_sync(), journal.sequence)
+        if journal.sequence > max(journal.synced, self._requested):
+            self._requested = journal.sequence
+            self.syncer.request(journal.start_sync(), journal.sequence)
 
     def tick(self) -> None:
         """Starts the periodic sync of `everysec` and `no`. Call it every `INTERVAL_S`."""
         journal, mode = self._journal, self._live.config.appendfsync
         if mode == "everysec" or (mode == "no" and journal.rolled):
-            self.syncer.request(journal.ask_sync(), journal.sequence)
+            self.request()
 
     def _configure(self, config: Config) -> None:
-        if config.appendfsync == "always":
+        if config.appendfsync == "always" or self._is_changing:
             self._journal.sync_request = self._sync_frame
             self.request()
         else:
             self._journal.sync_request = self._count_as_durable
 
     def _sync_frame(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        self._requested = sequence
         if self._journal.frame_bytes <= INLINE_SYNC_BYTES_MAX:
-            self.syncer.request_at_once(descriptors, sequence)
+            self.syncer.request_inline(descriptors, sequence)
         else:
             self.syncer.request(descriptors, sequence)
 
-    def _count_as_durable(self, _descriptors: tuple[int, ...], _sequence: int) -> None:
+    def _count_as_durable(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        for group in self._groups.values():
+            if group.needs_sync:
+                self._sync_frame(descriptors, sequence)
+                return
         self._notify(self._journal.count_written())
 
     def _synced(self, sequence: int, error: BaseException | None) -> None:
@@ -86,4 +112,5 @@ class JournalSync:
 
     def _notify(self, logs: list[ShardLog]) -> None:
         for shard_log in logs:
-            self._groups[shard_log.shard].durable_advanced()
+            if shard_log.shard in self._groups:  # a new replica is created only after its log is durable
+                self._groups[shard_log.shard].durable_advanced()

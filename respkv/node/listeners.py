@@ -1,7 +1,11 @@
-"""The client listeners: the TCP ports of the standalone and cluster views, plain and TLS, and the Unix socket.
+"""The client listeners: the standalone and cluster views, plain and TLS, the Unix socket, and the Sentinel port.
+
+The *standalone view* presents the whole cluster as one Redis server, and the *cluster view* as a Redis Cluster.
 
 Certificates can be renewed without closing a socket. New connections get the new certificates, and existing
 connections stay open.
+
+The *standalone view* acts as one Redis server with all keys, and the *cluster view* as a Redis Cluster node.
 """
 
 from __future__ import annotations
@@ -68,6 +72,15 @@ class ClientListeners:
         return await listen(
             self._loop, factory, config.bind_addresses, port, config.tcp_backlog, context, option=option
         )
+
+    async def open_sentinel(self, factory: Callable[[], asyncio.BaseProtocol]) -> None:
+        """Opens the Sentinel port if it is configured, with TLS if the standalone view has it. Raises ConfigError."""
+        config = self._live.config
+        if config.sentinel_port and config.tls_port:
+            servers = await self._listen("sentinel-port", config.sentinel_port, factory, tls.for_clients(config))
+            self._secure.append(_TlsListener(factory, servers))
+        elif config.sentinel_port:
+            self._plain += await self._listen("sentinel-port", config.sentinel_port, factory)
 
     async def renew(self, config: Config) -> None:
         """Uses the certificates of `config` for new TLS connections. Raises ConfigError, and then changes nothing."""

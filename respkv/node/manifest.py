@@ -1,12 +1,18 @@
 """The manifest, `journal/manifest`: which node of which cluster a data directory belongs to.
 
-The configuration founds a cluster and supplies addresses. After that the manifest decides who the members are, and
-`inspect` refuses a configuration that contradicts it before anything in the directory is changed. What cannot be
-decided locally (a stale backup, another cluster with the same names) is decided with the peers:
-`respkv.node.vetting`.
+The configuration sets the members only when a cluster is created. After that the manifest is authoritative, and
+`inspect` refuses a configuration that contradicts it before anything in the directory is changed. Once the membership
+has been changed online, the manifest follows the cluster map instead. A stale backup, or the directory of another
+cluster with the same node names, cannot be detected locally; `respkv.node.vetting` detects those by asking the peers.
 
-The file (`respkv.fileio.checkedfile`) lies in `journal/` so that every copy of the journal carries it. Earlier versions
-ignore it. For a directory without one, the members and the owner are inferred from the peers that its journal has met.
+The file (`respkv.fileio.checkedfile`) is in `journal/` so that every copy of the journal includes it. Earlier versions
+ignore it. For a directory without one, the members and the owner are inferred from the peers that its journal records.
+
+The *journal* holds the node's Raft logs, and records the peers that each shard has had contact with. A *stamp* is a
+file in a shard's directory that names its cluster, node and shard. A leader *refills* an empty replica by sending it
+the shard's data.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
@@ -19,10 +25,12 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
-from respkv.raft import identity, journal, segment
+from respkv.node import stamps
+from respkv.raft import identity, journal_reader, segment
 from respkv.raft.log import ShardLog, VoterStatus
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import StartError
@@ -41,15 +49,35 @@ class WrongDirectory(StartError):
 
 
 class Run(msgspec.Struct, frozen=True):
-    """One start of a node: the id of its directory, the number of the start, and the random token drawn for it."""
+    """One start of a node: the id of its directory, the number of the start, and the random token drawn for it.
+
+    A graceful stop counts as a run too. A directory that lacks the run that a peer has recorded is a stale copy.
+
+    `acknowledged` holds, by shard, the highest committed index that the node has reported as synced to disk.
+    """
 
     directory: str
     number: int
     token: str
+    acknowledged: dict[int, int] = {}
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of the file. `docs/storage.md` describes the fields."""
+    """The content of the manifest file. A *run* is one start of a node (`Run`).
+
+    Attributes:
+        cluster, directory: the random ids of the cluster (empty until the nodes agree on one) and of this directory.
+        node, members, placement: the owner's id, the ids of all nodes, and the replicas of each shard.
+        location: the result of `location_of`, which tells the original from a copy.
+        runs: the tokens of this node's runs by number, back to the oldest that a peer may remember.
+        seen: the latest run of each peer.
+        confirmed: for each peer, the latest run of this node that it is known to have recorded.
+        replaces: the directory started empty or was restored, so peers may remember another one for this node.
+        joined: the node has run alone or has accepted a peer.
+        restored_from, restoring: a digest of the copy given to all nodes, and whether the restore is unfinished.
+        epoch: the version of the topology that `members` and `placement` come from.
+        fenced: `respkv recover` has rebuilt the cluster without this directory, which must not start again.
+    """
 
     format: int = FORMAT
     cluster: str = ""
@@ -65,6 +93,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     joined: bool = True
     restored_from: str = ""
     restoring: bool = False
+    epoch: int = 1
+    fenced: bool = False
 
 
 class _Versioned(msgspec.Struct):
@@ -82,7 +112,10 @@ def path_in(directory: Path) -> Path:
 
 
 def read(directory: Path) -> Manifest | None:
-    """Returns the stored manifest, or None if it is missing or corrupt. Raises NewerFormat."""
+    """Returns the stored manifest, or None if it is missing or corrupt.
+
+    Raises NewerFormat if a later release wrote it in an unknown format.
+    """
     file = path_in(directory)
     versioned = checkedfile.read(file, _Versioned)
     if versioned is None:
@@ -111,7 +144,7 @@ def refuse_newer_formats(directory: Path) -> None:
 
 
 def location_of(directory: Path) -> str:
-    """Two lines that identify a directory in use. A copy differs from the original in both.
+    """Returns two lines of file system metadata that identify `directory`. A copy of it differs in both.
 
     The first, with the path, survives a remount. The second survives `mv` within a filesystem; it includes the ctime of
     the journal's lock file, which is never written, because a copy may reuse the inode of a deleted original.
@@ -121,39 +154,121 @@ def location_of(directory: Path) -> str:
     return f"{status.st_ino}:{directory.resolve()}\n{status.st_dev}:{status.st_ino}:{changed_ns}"
 
 
-def _is_original(directory: Path, stored: Manifest) -> bool:
+def is_original(directory: Path, stored: Manifest) -> bool:
     """Whether `directory` is the one in which `stored` was written, and not a copy of it."""
     then, now = stored.location.rpartition("\n"), location_of(directory).rpartition("\n")
     return then[2] == now[2] or (bool(then[0]) and then[0] == now[0])
 
 
 def assigned(manifest: Manifest, topology: Topology, node: str) -> Manifest:
-    """Returns `manifest` with the node id, members and replica placement of the configuration."""
+    """Returns `manifest` with this node id, and with the members and replica placement of `topology`."""
     members = tuple(member.id for member in topology.nodes)
     placement = tuple(tuple(sorted(shard.replicas)) for shard in topology.shards)
-    return replace(manifest, node=node, members=members, placement=placement)
+    return replace(manifest, node=node, members=members, placement=placement, epoch=topology.epoch)
 
 
-def inspect(directory: Path, topology: Topology, node: str) -> Manifest:
+def following(manifest: Manifest, cluster_map: ClusterMap) -> Manifest:
+    """Returns `manifest` with the cluster id, members and placement of the node's map, and without former peers."""
+    members = {member.id for member in cluster_map.topology.nodes}
+    return replace(
+        assigned(manifest, cluster_map.topology, manifest.node),
+        cluster=cluster_map.cluster or manifest.cluster,
+        seen={name: run for name, run in manifest.seen.items() if name in members},
+        confirmed={name: number for name, number in manifest.confirmed.items() if name in members},
+    )
+
+
+def inspect(directory: Path, cluster_map: ClusterMap, node: str) -> Manifest:
     """Returns the manifest with which `node` may open `directory`. Changes nothing.
 
-    If the result names another node or other members than the configuration, the directory is a copy that may only be
-    used if every node has the same one.
+    `cluster_map` is the map that the node starts with. If the result names another node or other members than the map,
+    the directory is a copy that may only be used if every node has the same one.
 
     Raises:
-        WrongDirectory: the configuration contradicts the directory.
+        WrongDirectory: the map or the configuration contradicts the directory.
     """
     blank = Manifest(node=node, members=(), placement=(), directory=new_id(), replaces=True, joined=False)
-    blank = assigned(blank, topology, node)
-    # Unless the manifest was corrupted, peers that remember a run of this directory have seen a later state of it.
-    stored = read(directory) or _infer(directory, blank, replaces=path_in(directory).exists())
-    if stored.node != node and stored.members == blank.members and _has_run_as_another_node(directory, stored):
+    blank = assigned(blank, cluster_map.topology, node)
+    stored = read(directory)
+    cluster = _check_stamps(directory, stored)
+    if cluster_map.has_changed:
+        found = _check_against_map(directory, cluster_map, stored, blank, cluster)
+    else:
+        # Unless the manifest was corrupted, peers that remember a run of this directory have seen a later state of it.
+        stored = stored or replace(_infer(directory, blank, replaces=path_in(directory).exists()), cluster=cluster)
+        found = _check_against_configuration(directory, cluster_map.topology, stored, blank)
+    if found.fenced:
+        raise WrongDirectory(fenced_message(directory))
+    return found
+
+
+def fenced_message(directory: Path) -> str:
+    """Returns the error for a directory whose cluster has been rebuilt without it."""
+    return (
+        f"{directory} belongs to a cluster that `respkv recover` has since rebuilt without it. Its data is unchanged,"
+        " and may hold writes that the recovered cluster lacks. To add this machine to the recovered cluster, start it"
+        " with --join, a new --node id and an empty directory."
+    )
+
+
+def _check_stamps(directory: Path, stored: Manifest | None) -> str:
+    """Checks that all shard directories have the manifest's owner, or without a manifest the same owner.
+
+    Returns the owner's cluster id, or "" if it is unknown.
+    """
+    owner = None if stored is None else (stored.cluster, stored.node)
+    for shard, stamp in stamps.read_all(directory).items():
+        owner = owner or (stamp.cluster, stamp.node)
+        if stamp != stamps.Stamp(*owner, shard):
+            of_cluster = "" if stamp.cluster == owner[0] else " of another cluster"
+            raise WrongDirectory(
+                f"{directory / f'shard-{shard}'} holds shard {stamp.shard} of node {stamp.node}{of_cluster}, and does"
+                " not belong with the other files. The data is unchanged. Put this node's own shard directory back, or"
+                " move it away so that the shard's other replicas refill it."
+            )
+    return owner[0] if owner else ""
+
+
+def _check_against_map(
+    directory: Path, cluster_map: ClusterMap, stored: Manifest | None, blank: Manifest, cluster: str
+) -> Manifest:
+    """Checks a directory whose cluster id is `cluster` against a cluster map whose membership was changed online.
+
+    Returns the manifest to use. `stored` is the directory's own, and `blank` is that of an empty directory.
+    """
+    node = blank.node
+    if cluster not in {"", cluster_map.cluster} and not _is_pristine(directory):
+        raise WrongDirectory(f"{directory} holds the data of another cluster than its map. {remedy_for(blank)}")
+    if stored is None and _lists_as_peer(directory, node, len(blank.placement)):
+        raise WrongDirectory(f"{directory} belongs to another node, not to {node}. {remedy_for(blank)}")
+    if stored is None or not stored.joined:
+        return replace(blank, joined=not _is_pristine(directory))
+    is_fully_replicated = all(len(replicas) == len(blank.members) for replicas in blank.placement)
+    if stored.node != node and not (is_fully_replicated and cluster_map.change is None):
+        raise WrongDirectory(f"{wrong_owner(directory, stored.node, node)}. {remedy_for(blank)}")
+    return stored
+
+
+def _check_against_configuration(directory: Path, topology: Topology, stored: Manifest, blank: Manifest) -> Manifest:
+    """Checks a directory against the configured topology, in a cluster whose membership has never changed.
+
+    Returns the manifest to use. `stored` is the directory's own, and `blank` is that of an empty directory.
+    """
+    node = blank.node
+    if stored.epoch > topology.epoch and not _is_pristine(directory):
+        raise WrongDirectory(
+            f"the membership of the cluster has been changed online, but {directory / 'journal' / 'map'} is missing or"
+            " corrupt. The data is unchanged. Copy that file from another node of the cluster."
+        )
+    is_another_node = stored.node != node and stored.members == blank.members
+    if is_another_node and _lists_as_peer(directory, stored.node, len(stored.placement)):
+        # An earlier version, which ignores the manifest, has run the directory as a peer of the manifest's owner.
         # After a restore, peers do not vouch for a directory by its journal's id, so it has to count as a replacement.
         stored = replace(_infer(directory, blank, replaces=bool(stored.restored_from)), cluster=stored.cluster)
     wanted = assigned(stored, topology, node)
     if stored == wanted:
         return stored
-    if _holds_nothing(directory):
+    if _is_pristine(directory):
         return blank
     if len(wanted.members) == 1:
         return wanted if len(stored.members) == 1 else _detached(directory, stored, blank)
@@ -166,21 +281,32 @@ def inspect(directory: Path, topology: Topology, node: str) -> Manifest:
         raise WrongDirectory(
             f"{directory} belongs to a cluster with {_describe(stored)}, but the configuration gives"
             f" {_describe(wanted)}. Editing the configuration cannot change who holds the data: restore the previous"
-            " cluster.nodes and cluster.replicas. To resize, create a new cluster and copy the data with"
-            " `respkv export` and `respkv import`."
+            " cluster.nodes and cluster.replicas. Then change the running cluster with `respkv server --join`,"
+            " `respkv node remove` and `respkv shard replicas`."
         )
     if is_fully_replicated:
         return stored
-    raise WrongDirectory(f"{directory} belongs to node {stored.node}, not to {node}. {remedy_for(stored)}")
+    raise WrongDirectory(f"{wrong_owner(directory, stored.node, node)}. {remedy_for(stored)}")
+
+
+def wrong_owner(directory: Path, owner: str, node: str) -> str:
+    """Returns the clause that reports another node's directory. The usual cause is a missing --node."""
+    return f"{directory} belongs to node {owner}, not to {node} (if this is {owner}, start it with --node {owner})"
 
 
 def remedy_for(stored: Manifest) -> str:
-    """Returns advice for the operator after the directory with the manifest `stored` has been refused."""
+    """Returns advice for the operator after the node has refused to start with the directory described by `stored`."""
+    if stored.epoch > 1:
+        return (
+            "Its data is unchanged. Start this node with its own, current directory. If that directory is lost, join a"
+            " new node and run `respkv node replace`. If a majority of a shard's replicas is lost, or to restore a"
+            " backup, stop all nodes and run `respkv recover`."
+        )
     if len(stored.members) == 1:
         return (
-            "Its data is unchanged: start it without the [cluster] table. To join an existing cluster, move the"
-            " directory aside and start with an empty one. To turn the single node into a cluster, use"
-            " `respkv export` and `respkv import`, or copy its directory to every node of a fully replicated cluster."
+            "Its data is unchanged: start it without cluster.nodes. To join an existing cluster, move the directory"
+            " aside and start with an empty one. To turn the single node into a cluster, give it a cluster secret,"
+            " start empty nodes with --join and run `respkv shard replicas`."
         )
     replicas = len(stored.placement[0])
     if replicas == 1:
@@ -189,7 +315,7 @@ def remedy_for(stored: Manifest) -> str:
             f" `{ACCEPT_DATA_LOSS}` in an empty directory or in a backup of this node, and start the node with it."
         )
     elif replicas < REFILL_REPLICAS:
-        if_lost = "With two replicas, an empty directory cannot be refilled."
+        if_lost = "With two replicas, an empty directory cannot be refilled; use `respkv recover` on the other nodes."
     else:
         if_lost = (
             "If that directory is lost, start with an empty one: the other nodes refill it, provided that a majority"
@@ -199,10 +325,12 @@ def remedy_for(stored: Manifest) -> str:
 
 
 def restore_recipe(stored: Manifest) -> str:
-    """How an operator restores the whole cluster, which depends on whether every node holds every shard."""
+    """Returns instructions for restoring the whole cluster. They depend on whether every node holds every shard."""
     if len(stored.placement[0]) == len(stored.members):
-        return "To restore from a backup or a surviving directory, stop all nodes and copy it to every node."
-    return "To restore a backup of the cluster, stop all nodes and give each node its own copy."
+        recipe = "To restore a backup, stop all nodes and copy it to every node."
+    else:
+        recipe = "To restore a backup of the cluster, stop all nodes and give each node its own copy."
+    return f"{recipe} If a majority of the directories is lost, run `respkv recover` on the surviving ones."
 
 
 def _describe(manifest: Manifest) -> str:
@@ -212,7 +340,7 @@ def _describe(manifest: Manifest) -> str:
 
 def _detached(directory: Path, stored: Manifest, blank: Manifest) -> Manifest:
     """Returns the manifest for running a cluster node's data as a single node, which is only allowed for a copy."""
-    if _is_original(directory, stored):
+    if is_original(directory, stored):
         raise WrongDirectory(
             f"{directory} belongs to node {stored.node} of the cluster {', '.join(stored.members)}, but the"
             " configuration lists no other nodes. Running it alone would fork the cluster's history. Start it with its"
@@ -225,12 +353,12 @@ def _detached(directory: Path, stored: Manifest, blank: Manifest) -> Manifest:
 def _logs(directory: Path) -> dict[int, ShardLog] | None:
     """The Raft logs in the directory; None if the journal is corrupt."""
     try:
-        return journal.read_logs(directory / "journal")[0]
+        return journal_reader.read_logs(directory / "journal")[0]
     except segment.JournalCorrupt:
         return None
 
 
-def _holds_nothing(directory: Path) -> bool:
+def _is_pristine(directory: Path) -> bool:
     """Whether the node has never taken part in an election or stored an entry."""
     logs = _logs(directory)
     if logs is None or (not logs and any(directory.glob("shard-*/"))):
@@ -238,13 +366,10 @@ def _holds_nothing(directory: Path) -> bool:
     return all(each.last_index == 1 and not each.term for each in logs.values())
 
 
-def _has_run_as_another_node(directory: Path, stored: Manifest) -> bool:
-    """Whether an earlier version, which ignores the manifest, has run the directory as a peer of the manifest's owner.
-
-    This version never leaves the owner among the peers that the journal has met (`Vetting._forget_self`).
-    """
+def _lists_as_peer(directory: Path, node: str, shards: int) -> bool:
+    """Whether the journal lists `node` as a peer. This version never leaves the owner of a directory in that list."""
     known = identity.read(directory / "journal")
-    return known is not None and any(stored.node in known.peers_of(shard) for shard in range(len(stored.placement)))
+    return known is not None and any(node in known.peers_of(shard) for shard in range(shards))
 
 
 def _infer(directory: Path, blank: Manifest, *, replaces: bool) -> Manifest:
@@ -262,14 +387,14 @@ def _infer(directory: Path, blank: Manifest, *, replaces: bool) -> Manifest:
         return replace(blank, joined=True)
     replaces = replaces or len(voting) < len(logs or {})
     adopted = replace(blank, directory=new_id() if replaces else known.incarnation, replaces=replaces, joined=True)
-    return _as_met(adopted, {shard: known.peers_of(shard) for shard in voting})
+    return _corrected_by_journal(adopted, {shard: known.peers_of(shard) for shard in voting})
 
 
-def _as_met(manifest: Manifest, met: dict[int, set[str]]) -> Manifest:
-    """Returns `manifest`, corrected where it contradicts the peers that the journal has met as replicas of each shard.
+def _corrected_by_journal(manifest: Manifest, met: dict[int, set[str]]) -> Manifest:
+    """Returns `manifest`, corrected where it contradicts `met`, the peers that the journal records for each shard.
 
-    A node never meets itself, and a voter has met more than half of the other replicas. One unmet replica is always
-    tolerated, because an introduction can be missed.
+    A peer is recorded when it first sends its journal's id. A node never records itself, and a voter has recorded more
+    than half of the other replicas. One missing replica is always tolerated, because that message can be lost.
     """
     node, placement = manifest.node, list(manifest.placement)
     if not any(met.values()):

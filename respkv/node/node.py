@@ -1,9 +1,10 @@
 """The lifecycle of a node process: it gives a `NodeCore` real sockets, threads and timers, and starts and stops it.
 
-Startup locks and reads the journal, opens each shard's storage, joins the Raft groups, and listens for peers and then
-for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`) stops listening, transfers
-leadership, completes the commands in flight, and closes everything in reverse order. After an error that leaves the
-state untrustworthy (a failed fdatasync, an exception in apply) the process exits immediately with status 1.
+Startup locks and reads the journal (the Raft logs of all shards), opens each shard's storage, joins the Raft groups,
+and listens for peers and then for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`)
+stops listening, transfers leadership, completes the commands in flight, and closes everything in reverse order. After
+an error that leaves the state untrustworthy (a failed fdatasync, an exception in apply) the process exits immediately
+with status 1.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import structlog
 import uvloop
 
 from respkv.acl.users import UsersError
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.peers import Peers
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
@@ -29,18 +31,20 @@ from respkv.config.example import FOUNDING_REFUSED
 from respkv.config.live import Live
 from respkv.log import set_level
 from respkv.net import tls
-from respkv.node import journal_sync, manifest
+from respkv.node import journal_sync, manifest, redis_files, standalone, startup
 from respkv.node.claims import State
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, TICK_S, DataDirectory, Environment, NodeCore
+from respkv.node.heap import free_closed_engines
 from respkv.node.listeners import ClientListeners
-from respkv.raft.journal import JournalInUse
+from respkv.node.recovery.start import prepare_directory
+from respkv.node.secret_reload import SecretReloader
+from respkv.raft.journal_files import JournalInUse
 from respkv.raft.segment import JournalCorrupt
 from respkv.server.clients.connection import Connection
 from respkv.server.limits.fd_budget import FdReserveDisk
 from respkv.server.limits.maxclients import ConnectionLimit
 from respkv.server.metrics.histogram import Histogram
 from respkv.shard.protocol.entry import FORMAT
-from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import StartError
 from respkv.storage.errors import StorageError
 from respkv.system import platform, signals
@@ -62,20 +66,22 @@ def agreement(config: Config) -> str:
 class Node:
     """One node process, standalone or in a cluster.
 
+    `joined` is the cluster map (the record of nodes and replicas), if the node has just joined.
+
     Attributes:
         core: exists once `start` has opened the data directory.
-        restarts: true if the node is stopping because it guessed the cluster's shard count wrongly.
+        restarts: true if the node is stopping in order to restart with a shard count or map learned from a peer.
     """
 
     core: NodeCore
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, joined: ClusterMap | None = None) -> None:
         self.restarts = False
         manifest.refuse_newer_formats(config.dir)
-        self.config = config = shard_count.settled(config)
+        self.config = config = startup.resolve(config, joined)
         self.live = Live(config)
         self.live.watch(lambda current: set_level(current.log_level))
-        self.topology = Topology.from_config(config)
+        self._joined = joined
         self._loop = asyncio.get_running_loop()
         self._disk = FdReserveDisk()
         self._stopping = asyncio.Event()
@@ -94,19 +100,22 @@ class Node:
             OSError or one of `_CANNOT_START`: with a message for the operator.
         """
         config = self.config
+        redis_files.warn_if_not_loaded(config)
         if not config.huge_pages:
             platform.disable_huge_pages()
-        directory = DataDirectory.open(config, self.topology, self._disk)
+        directory = DataDirectory.open(config, Topology.from_config(config), self._disk, self._joined)
         self._write_pid()
-        self._worker = Worker(self._loop, "upkeep")
+        self._worker = Worker(self._loop, "maintenance")
         self.core = core = self._make_core(directory)
+        self.live.watch(core.peers.use_secrets)
+        startup.watch_address(config, core.maps)
         server = core.server
-        self._connection_limit = ConnectionLimit(self.live, core.replicas.values())
+        self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
         self._keep_running(self._sync_periodically())
         if config.metrics_port:
             from respkv.server.metrics import endpoint
 
-            self._stop_metrics = await endpoint.serve(server, self._fsync_seconds)
+            self._stop_metrics = await endpoint.serve(server.metric_sources, self._fsync_seconds)
         self._disk.on_use = functools.partial(self._loop.call_soon_threadsafe, self._share_descriptors)
         self._is_reachable = True
         await core.peers.start(config.bind_addresses, config.peer_port)
@@ -114,8 +123,10 @@ class Node:
         _tune_garbage_collector()
         self._keep_running(self._tick())
         self._keep_running(self._maintain())
-        await server.shared_users.wait_for_peers(len(self.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
+        self._keep_running(free_closed_engines(core.replicas.values(), self._worker))
+        await server.shared_users.wait_for_peers(len(core.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
         await self._listeners.open()
+        await self._listeners.open_sentinel(server.sentinel.connect)
         server.readiness.phase = None
         if tls.is_used(config):
             self._watch_certificates()
@@ -124,12 +135,13 @@ class Node:
             node=config.node,
             port=config.port,
             cluster_port=config.cluster_port,
-            shards=len(core.replicas),
+            shards=len(core.topology.shards),
+            replicas=len(core.replicas),
             pid=os.getpid(),
         )
         if reason := server.access.warning():
             log.warning("no_password", reason=reason)
-        core.journal.clear_rest(self._worker.submit)
+        core.journal.resizer.zero_fill_tail(self._worker.submit)
 
     def _make_core(self, directory: DataDirectory) -> NodeCore:
         environment = Environment(
@@ -143,12 +155,12 @@ class Node:
             stop=self.stop,
             restart=self._restart,
         )
-        return NodeCore(self.live, self.topology, directory, environment)
+        return NodeCore(self.live, directory, environment)
 
     def _make_peers(self, core: NodeCore) -> Peers:
         config = self.config
         return Peers(
-            self.topology,
+            core.topology,
             config.node,
             config.cluster.secret.encode(),
             agreement(config),
@@ -156,15 +168,17 @@ class Node:
             connected=core.link_up,
             disconnected=core.link_down,
             dirty=core.scheduler.schedule,
+            configured=Topology.from_config(config).nodes,
             tls=tls.peer_contexts(config),
-            heard_time=core.time_of_day.heard,
-            other_map=core.other_topology,
+            on_peer_time=core.time_of_day.on_peer_time,
+            on_topology_mismatch=core.on_topology_mismatch,
         )
 
     async def _join_or_refuse(self) -> None:
-        """Waits for an empty node to join an existing cluster when the example secret forbids creating one.
+        """Waits until this node has joined an existing cluster, if it is empty and must not create one.
 
-        Raises StartError on timeout.
+        With the secret of the example configuration, a cluster may be created only on loopback addresses. Raises
+        StartError on timeout.
         """
         deadline = self._loop.time() + JOIN_S
         while self.core.vetting.state is State.JOINING:
@@ -240,7 +254,7 @@ class Node:
             self.core.server.timekeeper.tick(self._loop.time() - due_at)
 
     async def _maintain(self) -> None:
-        trimmed, commands = 0, 0
+        trimmed, commands, secrets = 0, 0, SecretReloader(self.live)
         for count in itertools.count(TRIM_ROUNDS):
             before, commands = commands, self.core.server.stats.commands
             if count - trimmed >= TRIM_ROUNDS and commands - before < QUIET_COMMANDS:
@@ -248,6 +262,7 @@ class Node:
                 trimmed = count
             await asyncio.sleep(MAINTENANCE_S)
             self.core.maintain()
+            secrets.poll()
 
     async def _sync_periodically(self) -> None:
         while True:
@@ -259,7 +274,10 @@ class Node:
         self.core.server.timekeeper.latency.note("aof-fsync-always", seconds)
 
     def _share_descriptors(self) -> None:
-        """Limits clients to the descriptors that files leave, and closes some if the spare descriptors are used up."""
+        """Limits client connections to the file descriptors that storage does not need.
+
+        Closes surplus connections if storage has had to use the descriptors reserved for it.
+        """
         self._connection_limit.poll()
         if self._disk.refill():
             self.core.server.close_surplus()
@@ -304,6 +322,7 @@ class Node:
         core, server = self.core, self.core.server
         log.info("node_stopping", node=self.config.node)
         server.readiness.phase = "stopping"
+        server.sentinel.stop()
         self._listeners.close()
         server.acks.stop()
         server.shared_users.stop()
@@ -336,7 +355,7 @@ class Node:
 
     def _give_up_leadership(self) -> None:
         for replica in self.core.replicas.values():
-            replica.prepare_shutdown()
+            replica.transfers.prepare_shutdown()
 
     def _is_transferring(self) -> bool:
         """Returns whether a leadership transfer away from this node is in progress."""
@@ -379,7 +398,15 @@ def run(config: Config, on_listening: Callable[[], None] = lambda: None) -> int:
 
 async def _run_once(config: Config, on_listening: Callable[[], None]) -> bool:
     """Runs a node until it stops, and returns whether it must be started again."""
-    node = Node(config)
+    prepare_directory(config)
+    joined = None
+    if startup.must_join(config):
+        from respkv.node.join import join
+
+        joined = await join(config)
+    elif startup.must_wait_for_members(config):
+        joined = await standalone.wait_for_members(config, agreement(config))
+    node = Node(config, joined)
     signals.install_handlers(node.on_signal)
     await node.start()
     on_listening()

@@ -1,21 +1,33 @@
 """Runs a node's work for one event loop iteration: execute, replicate, sync, reply.
 
 Any event that concerns a replica marks it dirty. `Scheduler.run` lets each dirty replica propose, send and apply, then
-sends one frame per peer, writes the journal once, and sends the replies that are complete. If the disk is fast it also
-syncs the journal inline and sends what was waiting for that: Raft acknowledgements, and the replies to writes that need
-no other node.
+sends one batch of messages per peer, writes the journal (the Raft logs of all shards) once, and sends the replies that
+are complete. If the disk is fast it also syncs the journal inline and sends what was waiting for that: Raft
+acknowledgements, and the replies to writes that need no other node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol
 
 from respkv.cluster.peers import Peers
 from respkv.raft.journal import Journal
-from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.replica.replica import Replica
+
+
+class ClientWork(Protocol):
+    """The server's steps in a loop iteration, which execute clients' queued commands and send their replies."""
+
+    def begin_iteration(self) -> None: ...
+
+    def send_queued(self) -> None: ...
+
+    def send_replies(self) -> None: ...
+
+    def end_iteration(self) -> None: ...
 
 
 class Scheduler:
@@ -27,7 +39,7 @@ class Scheduler:
         fatal: called with any exception that escapes the work.
 
     Attributes:
-        remote: the shard handles of the shards that have no replica on this node.
+        remote: the objects that forward commands for the shards that have no replica on this node.
         is_closed: set when the node has shut down; `run` then does nothing.
     """
 
@@ -44,24 +56,29 @@ class Scheduler:
         self._fatal = fatal
         self._dirty: list[Replica] = []
         self._scheduled = False
-        self._server: Server
+        self._server: ClientWork
         self._peers: Peers
         self._journal: Journal
         self._sync: Callable[[], None]
 
-    def attach(self, server: Server, peers: Peers, journal: Journal, sync: Callable[[], None]) -> None:
+    def attach(self, server: ClientWork, peers: Peers, journal: Journal, sync: Callable[[], None]) -> None:
         """Supplies the components before the first `run`. `sync` syncs the journal inline if the disk is fast."""
         self._server, self._peers, self._journal, self._sync = server, peers, journal, sync
 
     def wake(self, replica: Replica) -> None:
-        """Marks `replica` as having work and schedules a run."""
+        """Marks `replica` as having work and schedules a call of `run`."""
         if not replica.dirty:
             replica.dirty = True
             self._dirty.append(replica)
             self.schedule()
 
+    def forget(self, replica: Replica) -> None:
+        """Never runs `replica` again, because it was closed. Must not be called during `run`."""
+        replica.dirty = True  # so that `wake` ignores it
+        self._dirty = [other for other in self._dirty if other is not replica]
+
     def schedule(self) -> None:
-        """Schedules a run unless one is already scheduled."""
+        """Schedules a call of `run` unless one is already scheduled."""
         if not self._scheduled:
             self._scheduled = True
             self._call_soon(self.run)
@@ -69,7 +86,8 @@ class Scheduler:
     def run(self) -> None:
         """Executes the commands that have arrived and sends everything that peers and clients are waiting for.
 
-        Applying acknowledged entries and executing deferred commands come last, because they would delay the replies.
+        Two steps come last because they would delay the replies: applying entries that are already acknowledged to
+        clients, and executing the commands that connections have deferred.
         """
         if self.is_closed:  # abandoning a suspended command during shutdown schedules one more run
             return
@@ -87,7 +105,7 @@ class Scheduler:
                 handle.pump()
             peers.flush()
             self._journal.flush()
-            server.send_answers()
+            server.send_replies()
             scheduled, self._scheduled = self._scheduled, True  # work that the sync unblocks needs no further run
             waiting = len(self._dirty)
             self._sync()
@@ -95,7 +113,7 @@ class Scheduler:
             woken = self._dirty
             for replica in woken:
                 replica.acknowledge_durable()
-            server.send_answers()
+            server.send_replies()
             # Only a replica that was woken by the sync alone can be idle now.
             self._dirty = woken[:waiting] + [replica for replica in woken[waiting:] if not replica.try_idle()]
             self._scheduled = scheduled

@@ -1,8 +1,12 @@
 """Vetting of peers: a link carries traffic only after both ends have found that their directories share one history.
 
+Each end sends a *claim*, a description of its data directory. Most of it comes from the *manifest*, the file that
+records the directory's cluster, node and runs, and the latest run of each peer.
+
 Each start of a node is a *run* with a random token. A node stores the token before it connects, and each peer records
-it before accepting a message. A directory that lacks the run a peer remembers is therefore an old copy. The checks are
-pairwise (`respkv.node.claims`), so a restarting node needs no more peers than Raft does.
+it before accepting a message. A directory that lacks the run a peer remembers is therefore a stale copy. A running node
+also reports its log indexes (`respkv.node.index_reports`), which exposes a disk snapshot taken during the current run.
+The checks are pairwise (`respkv.node.claims`), so a restarting node needs no more peers than Raft does.
 
 | finding                                      | consequence                                                       |
 | -------------------------------------------- | ----------------------------------------------------------------- |
@@ -10,17 +14,20 @@ pairwise (`respkv.node.claims`), so a restarting node needs no more peers than R
 | two histories, either could be the cluster's | the link is blocked; a node that a majority contradicts stops     |
 | the directory is a copy of another node's    | the node waits, and stops unless every node has an identical copy |
 
-*Empty directories.* With one or two replicas per shard, an empty directory cannot be refilled, and it would found its
-shards again. Its replicas are therefore suspended until every peer has recorded it, and the node stops if a peer
-remembers another directory. With one replica, the operator can override this with `manifest.ACCEPT_DATA_LOSS`.
+*Empty directories.* With one or two replicas per shard, no leader can be elected to *refill* an empty directory with
+the data, and it would create its shards again, empty. Its replicas are therefore suspended until every peer has
+recorded it, and the node stops if a peer remembers another directory. With one replica, the operator can override this
+by creating the file `accept-data-loss` (`ACCEPT_DATA_LOSS`) in the directory. The replicas then wait for only one peer,
+whose map shows whether their shards have moved.
 
-*Restore.* If all logs are identical no node knows of a write that another lacks, so the copies may vote. They first
-all move to `RESTORING` and only then take part; otherwise a slow node would find the others' logs already changed.
+*Members* are those of the current cluster map. `respkv.node.gossip` passes on only their links.
 
-*Cluster id.* The first node draws it when all others are connected and have none. A node adopts the id that more than
-half of the others have, or the only one there is once it hears all of them. Until then the other checks apply alone.
+*Cluster id.* Until the nodes have agreed on one (`respkv.node.cluster_id`), the other checks apply alone. A node of a
+cluster that `respkv recover` has rebuilt does not stop even if a majority of its peers have another id.
 
 A peer of an earlier version sends no claim. It is accepted unless it votes with an unknown journal (`introduced`).
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
@@ -30,20 +37,27 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
-from respkv.cluster.topology import Topology
-from respkv.fileio.disk import Disk, is_out_of_space
-from respkv.net.schema import BadMessage
-from respkv.node import claims, manifest
+from respkv.cluster.frames import Message
+from respkv.cluster.map import ClusterMap
+from respkv.cluster.messages import ACKNOWLEDGED, PING, PingWithClaim
+from respkv.cluster.timeofday import wall_ms
+from respkv.fileio.disk import Disk
+from respkv.net.schema import decode_field
+from respkv.node import claims, cluster_id, manifest
 from respkv.node.claims import Applied, Claim, State
-from respkv.node.manifest import Manifest, Run, WrongDirectory
+from respkv.node.index_reports import OwnIndexes, PeerIndexes
+from respkv.node.manifest import Manifest, WrongDirectory
+from respkv.node.manifest_store import ManifestStore
+from respkv.node.restore import Restore
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
+from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE
 from respkv.raft.validation import check
@@ -52,10 +66,10 @@ log = structlog.get_logger()
 
 
 class Links(Protocol):
-    """The links that are being vetted. A new link is blocked."""
+    """The links that are being vetted. A new link is *blocked*: it carries only pings and control messages."""
 
-    def present(self, name: str, claim: bytes) -> None:
-        """Sends this node's claim, whether or not the link is blocked."""
+    def send_control(self, name: str, message: Message) -> None:
+        """Sends a ping or a control message immediately, whether or not the link is blocked."""
 
     def unblock(self, name: str) -> None:
         """Lets the link carry traffic, if it does not already."""
@@ -66,15 +80,18 @@ class Links(Protocol):
 
 @dataclass
 class _Peer:
-    """A connected peer. `contents` and `applied` describe this node at the time of connecting."""
+    """A connected peer. The first three fields describe this node at the time of connecting."""
 
     contents: str
     applied: dict[int, Applied]
+    last_indexes: dict[int, int]
     sent: Claim | None = None
-    heard: bool = False
+    sent_indexes: dict[int, int] | None = None
+    is_accepted: bool = False
+    has_pinged: bool = False
     claim: Claim | None = None  # stays None for an earlier version
     conflict: str | None = None  # blocks the link for as long as it lasts
-    counts_against_us: bool = False  # this node may be the one that is wrong
+    may_be_local_fault: bool = False  # this node may be the one that is wrong
 
 
 class Vetting:
@@ -84,69 +101,84 @@ class Vetting:
     Every method may raise OSError, and WrongDirectory, after which the node must stop.
 
     Attributes:
-        is_suspended: the directory is empty, but the node may have held data before. The node's replicas must not be
-            ticked or given messages.
+        is_suspended: the directory is empty or a backup, and may have replaced newer data. The node's replicas must
+            not be ticked or given messages.
 
     Args:
-        found: the result of `manifest.inspect`.
-        groups: the node's Raft groups by shard, which must not have been ticked yet.
-        may_found: false if an empty directory may only join an existing cluster.
+        found: the manifest that the startup check (`manifest.inspect`) has read or inferred.
+        groups: the node's Raft groups by shard, which must not have been ticked yet. The mapping may change later.
+        may_bootstrap: false if an empty directory may only join an existing cluster.
     """
 
     def __init__(
         self,
         directory: Path,
         found: Manifest,
-        topology: Topology,
+        cluster_map: ClusterMap,
         node: str,
         *,
         identity: Identity,
+        journal: Journal,
         groups: Mapping[int, Group],
         links: Links,
         disk: Disk,
-        may_found: bool = True,
+        may_bootstrap: bool = True,
     ) -> None:
-        self.manifest = found
         self._directory = directory
-        self._topology = topology
+        self._store = ManifestStore(directory, found, identity, disk)
+        self._map = cluster_map
         self._node = node
-        self._others = [member.id for member in topology.nodes if member.id != node]
+        self._restore = Restore(self._store, cluster_map.topology, node)
         self._identity = identity
+        self._own_indexes = OwnIndexes(journal)
+        self._peer_indexes = PeerIndexes(self._store)
         self._groups = groups
         self._applied_at_start = {shard: group.applied for shard, group in groups.items()}
         self._links = links
-        self._disk = disk
-        self._is_disk_full = False
-        self._may_found = may_found
+        self._may_bootstrap = may_bootstrap
         self._peers: dict[str, _Peer] = {}
-        replicas = len(topology.shards[0].replicas)
         self._override = directory / manifest.ACCEPT_DATA_LOSS
-        self._accepts_loss = replicas == 1 and self._override.exists()
+        is_replicated = all(len(shard.replicas) > 1 for shard in cluster_map.topology.shards)
+        self._accepts_loss = not is_replicated and self._override.exists()
+        self._refuse_backup_of_moved_shard()
         if self._accepts_loss:
             log.warning("data_loss_accepted", dir=str(directory), shards=sorted(groups))
             found = replace(found, directory=manifest.new_id(), replaces=True, runs={}, confirmed={})
-        is_at_risk = bool(groups) and replicas < manifest.REFILL_REPLICAS and found.replaces and self._is_empty()
-        self.is_suspended = is_at_risk and not self._accepts_loss and not self._is_known_to_all()
+        self._is_at_risk = self._may_replace_data()
+        needs_map = self._accepts_loss and bool(self._others)
+        self.is_suspended = (self._is_at_risk or needs_map) and bool(groups)
         if self.is_suspended:
-            reason = f"{directory} is empty; waiting until every node has confirmed that it replaces no data"
+            awaited = "a node has connected" if needs_map else "every node has confirmed that it replaces no data"
+            reason = f"{directory} is {'empty' if self._is_empty() else 'a backup'}; waiting until {awaited}"
             log.warning("directory_waiting", reason=reason, nodes=self._others)
-        if not self._others:
-            self._begin_run(replace(found, cluster=found.cluster or manifest.new_id(), joined=True))
-        elif self.state is not State.COPY:
-            self._forget_self()
-            self._begin_run(found)
+        if self.state is not State.COPY:
+            self._start(manifest.following(found, cluster_map))
         if self.state in {State.COPY, State.RESTORING}:
-            reason = f"{self._origin()}; waiting to learn whether every node was given the same copy"
+            reason = f"{self._restore.origin}; waiting to learn whether every node was given the same copy"
             log.warning("directory_waiting", reason=reason, nodes=self._others)
+
+    def _start(self, found: Manifest) -> None:
+        if self._others:
+            self._store.forget_owner(self._node)
+        else:
+            found = replace(found, cluster=found.cluster or manifest.new_id(), joined=True)
+        self._store.begin_run(found, self._others)
+
+    @property
+    def manifest(self) -> Manifest:
+        return self._store.current
 
     @property
     def state(self) -> State:
-        stored = self.manifest
-        if stored.node != self._node or len(stored.members) != len(self._others) + 1:
+        if self.manifest.node != self._node or (not self._map.has_changed and self._restore.is_copy):
             return State.COPY
-        if stored.restoring:
+        if self.manifest.restoring:
             return State.RESTORING
-        return State.MEMBER if stored.joined or self._may_found else State.JOINING
+        return State.MEMBER if self.manifest.joined or self._may_bootstrap or self._map.revision else State.JOINING
+
+    @property
+    def _others(self) -> list[str]:
+        return [member.id for member in self._map.topology.nodes if member.id != self._node]
 
     @property
     def _remedy(self) -> str:
@@ -155,10 +187,74 @@ class Vetting:
     def _is_empty(self) -> bool:
         return all(group.log.last_index == 1 for group in self._groups.values())
 
+    def _may_replace_data(self) -> bool:
+        """Whether this empty directory may have taken the place of one whose shards cannot be refilled.
+
+        A shard does not count if a membership change is moving it to this node, or if its leader has invited this node
+        as a non-voter. Its data is elsewhere in both cases.
+        """
+        invited = {shard for shard, group in self._groups.items() if self._node in group.configuration.non_voters}
+        shards = set(self._map.established_shards(self._node)) - invited
+        has_few_replicas = any(len(self._map.placement[shard]) < manifest.REFILL_REPLICAS for shard in shards)
+        is_unconfirmed = self.manifest.replaces and not self._accepts_loss and not self._is_known_to_all()
+        return has_few_replicas and is_unconfirmed and self._is_empty()
+
     def _is_known_to_all(self) -> bool:
-        """Whether every peer has recorded this directory or runs an earlier version, which records none."""
-        earlier = {name for name, peer in self._peers.items() if peer.heard and peer.claim is None}
-        return all(name in self.manifest.confirmed or name in earlier for name in self._others)
+        """Whether every peer has recorded this directory, runs an earlier version that records none, or is leaving."""
+        earlier = {name for name, peer in self._peers.items() if peer.has_pinged and peer.claim is None}
+        leaving = self._map.change.leaving if self._map.change is not None else ()
+        return all(name in self.manifest.confirmed or name in earlier or name in leaving for name in self._others)
+
+    # -- the cluster map
+
+    def use(self, cluster_map: ClusterMap) -> None:
+        """Adopts a new cluster map, and stores its members, replica placement and cluster id in the manifest."""
+        if cluster_map == self._map:
+            return
+        self._map = cluster_map
+        self._refuse_backup_of_moved_shard()
+        if not self.manifest.joined:
+            self._is_at_risk = self._is_at_risk or self._may_replace_data()
+        self._follow_map()
+
+    def _refuse_backup_of_moved_shard(self) -> None:
+        """Refuses a backup, despite `ACCEPT_DATA_LOSS`, if it is the only voter of a shard that has since moved."""
+        if not self._accepts_loss:
+            return
+        for shard, group in self._groups.items():
+            is_only_voter = group.log.last_index > 1 and set(group.configuration.voters) == {self._node}
+            if is_only_voter and self._map.placement[shard] != (self._node,):
+                raise WrongDirectory(
+                    f"{self._directory} is a backup from before shard {shard} was moved, and would become a second"
+                    f" leader of it. Its data is unchanged. Start the node with an empty directory and the file"
+                    f" `{manifest.ACCEPT_DATA_LOSS}`, or use `respkv recover`."
+                )
+
+    def _follow_map(self) -> None:
+        if self.state is State.MEMBER:
+            self._store.store(manifest.following(self.manifest, self._map))
+
+    def shares_history(self, name: str, cluster: str) -> bool:
+        """Returns whether this node may adopt a cluster map from node `name` whose cluster id is `cluster`."""
+        if self.state in {State.COPY, State.RESTORING}:
+            return False
+        if self.manifest.cluster:
+            return cluster == self.manifest.cluster
+        return self._is_empty() or (name in self._peers and self._peers[name].is_accepted)
+
+    def predates_recovery(self, offered: ClusterMap) -> bool:
+        """Returns whether the map `offered` shows that `respkv recover` rebuilt this cluster without this directory."""
+        if self.manifest.cluster:
+            return self.manifest.cluster in offered.former_clusters
+        # Every directory of a recovered cluster has its id, so data without an id is from before the recovery.
+        is_named = self._node in (*offered.node_ids, *offered.removed)
+        return bool(offered.former_clusters) and is_named and not self._is_empty()
+
+    def fence(self, name: str) -> NoReturn:
+        """Records that the cluster was recovered without this directory, as node `name` has shown, and stops."""
+        log.error("directory_fenced", peer=name)
+        self._store.store(replace(self.manifest, fenced=True))
+        raise WrongDirectory(manifest.fenced_message(self._directory))
 
     # -- events
 
@@ -167,29 +263,29 @@ class Vetting:
         ends = [(shard, *group.log[-1][1:]) for shard, group in groups]
         contents = hashlib.sha256(repr((self.manifest.directory, ends)).encode()).hexdigest()[:24]
         applied = {shard: Applied.of(group.log, group.applied) for shard, group in groups}
-        self._peers[name] = _Peer(contents, applied)
+        last_indexes = {shard: group.log.last_index for shard, group in self._intact_groups().items()}
+        self._peer_indexes.store(name)
+        self._peers[name] = _Peer(contents, applied, last_indexes)
         self._present()
 
     def link_down(self, name: str) -> None:
         self._peers.pop(name, None)
 
-    def heard(self, name: str, claim: Any) -> None:
+    def on_ping(self, name: str, claim: Any) -> None:
         """Handles a `PING`; `claim` is None if it carried none. Raises BadMessage."""
         peer = self._peers[name]
         if claim is not None:
-            try:
-                peer.claim = msgspec.msgpack.decode(claim, type=Claim)
-            except (TypeError, ValueError) as error:
-                raise BadMessage(f"not a claim: {error}") from None
-        elif peer.heard:
+            peer.claim = decode_field(claim, Claim)
+        elif peer.has_pinged:
             return
-        peer.heard = True
+        peer.has_pinged = True
         self.review()
 
     def introduced(self, name: str, fields: list[Any]) -> bool:
-        """Checks the `INTRODUCE` of a peer of an earlier version. Returns whether the message may be handled.
+        """Vets a peer of an earlier version, which sends no claim, by the random id of its journal (its Raft logs).
 
-        Raises BadMessage.
+        `fields` is the `INTRODUCE` message that carries the id. Returns whether the message may be handled. Raises
+        BadMessage.
         """
         message = check(fields)
         assert message.kind == INTRODUCE
@@ -198,54 +294,97 @@ class Vetting:
         if (
             peer.claim is not None
             or voter_status != VoterStatus.VOTER
-            or self._identity.met(shard, name) in (None, incarnation)
+            or self._identity.incarnation_of(shard, name) in (None, incarnation)
         ):
             return True
-        self._conflict(name, "the peer votes with another journal than this node remembers", counts_against_us=True)
+        self._conflict(name, "the peer votes with another journal than this node remembers", may_be_local_fault=True)
         self.review()
         return False
 
     def diverged(self, name: str, shard: int) -> None:
-        """The leader on node `name` has contradicted an entry that this node has applied."""
+        """Stops the node or blocks the link, because the leader on node `name` has contradicted an applied entry."""
         peer, reason = self._peers[name], f"they have applied different entries in shard {shard}"
         # The directory of an earlier version is not vetted. It is the suspect if this node has been in agreement with
         # a majority since it started, which applying an entry proves.
-        if peer.claim is not None or self._groups[shard].applied == self._applied_at_start[shard]:
+        if peer.claim is not None or self._groups[shard].applied == self._applied_at_start.get(shard):
             raise WrongDirectory(f"{self._directory} and the directory of {name} have forked: {reason}. {self._remedy}")
-        self._conflict(name, reason, counts_against_us=True)
+        self._conflict(name, reason, may_be_local_fault=True)
         self.review()
 
     def stopping(self) -> None:
-        """Begins one more run before an orderly stop, so that a snapshot of the running node is an old copy too."""
+        """Records a new run before a graceful stop, so that any earlier disk snapshot is detected as stale."""
         if self._others and self.state is State.MEMBER:
-            self._begin_run(self.manifest)
+            self._store.begin_run(self.manifest, self._others)
             self._present()
 
+    def tick(self) -> None:
+        """Reviews the claims and reports log indexes. Call it about twice a second: this node's claim can change."""
+        self._follow_map()  # in case the disk was full
+        self.review()
+        self._store.stamp(self._groups)
+        self._report_indexes()
+        self._peer_indexes.store_disconnected(self._peers)
+
     def review(self) -> None:
-        """Acts on the current claims. To be called about once a second too, as this node's own claim can change."""
+        """Compares the current claims, and accordingly unblocks or blocks links.
+
+        Raises WrongDirectory if they show that this node's directory is stale or does not share the cluster's history.
+        """
         if self.state is State.COPY:
-            self._review_copy()
+            self._restore.review_copy({name: (p.contents, p.claim) for name, p in self._peers.items() if p.has_pinged})
         if self.state is State.RESTORING:
-            self._review_restore()
+            self._restore.review_restoring([peer.claim for peer in self._peers.values() if peer.claim is not None])
         self._adopt_cluster_id()
         self._present()
-        accepted = [name for name, peer in self._peers.items() if peer.heard and self._accepts(name, peer)]
+        accepted = [name for name, peer in self._members().items() if peer.has_pinged and self._accepts(name, peer)]
         self._stop_if_outvoted()
         for name in accepted:
-            self._record(name)
-        self.is_suspended = self.is_suspended and not self._is_known_to_all()
-        if self._accepts_loss and all(group.log.durable > 1 for group in self._groups.values()):
+            self._store.record(name, self._peers[name].claim)
+        if self._is_at_risk and self._is_known_to_all():
+            self._is_at_risk = self.is_suspended = False
+        if self._accepts_loss and accepted:  # a peer sends a newer map before its claim
+            self.is_suspended = False
+        has_entries = all(group.log.durable > 1 for group in self._groups.values())
+        if self._accepts_loss and has_entries and not self.is_suspended:
             self._override.unlink(missing_ok=True)  # it must not apply to a later mistake
             self._accepts_loss = False
         self._present()
         for name in accepted:
+            self._peers[name].is_accepted = True
             self._links.unblock(name)
+
+    def _members(self) -> dict[str, _Peer]:
+        """Returns the connected peers, except removed nodes that are completing their requests in flight."""
+        others = set(self._others)
+        return {name: peer for name, peer in self._peers.items() if name in others}
+
+    # -- acknowledged indexes
+
+    def acknowledged(self, name: str, indexes: dict[int, int]) -> None:
+        """Remembers how far the logs of node `name` are committed and synced."""
+        peer = self._peers.get(name)
+        if peer and peer.is_accepted and peer.claim:
+            self._peer_indexes.remember(name, peer.claim.directory, indexes)
+
+    def _intact_groups(self) -> dict[int, Group]:
+        """Returns the groups whose log is complete. A replica that knows it has lost data is repaired by its leader."""
+        return {shard: group for shard, group in sorted(self._groups.items()) if group.votes}
+
+    def _report_indexes(self) -> None:
+        """Tells the peers how far the logs are committed and synced."""
+        indexes = self._own_indexes.next_report(self._intact_groups())
+        if indexes is None:
+            return
+        for name, peer in self._peers.items():
+            if peer.is_accepted and indexes != peer.sent_indexes:
+                peer.sent_indexes = indexes
+                self._links.send_control(name, (ACKNOWLEDGED, msgspec.msgpack.encode(indexes)))
 
     # -- claims
 
     def _claim_for(self, name: str) -> Claim:
         stored, peer = self.manifest, self._peers[name]
-        incarnations = (self._identity.met(shard, name) for shard in self._groups)
+        incarnations = (self._identity.incarnation_of(shard, name) for shard in self._groups)
         return Claim(
             state=self.state,
             cluster=stored.cluster,
@@ -255,6 +394,7 @@ class Vetting:
             restored_from=stored.restored_from,
             contents=stored.restored_from if stored.restoring else peer.contents,
             applied=peer.applied,
+            last_indexes=peer.last_indexes,
             is_empty=self._is_empty(),
             is_replacement=stored.replaces and name not in stored.confirmed,
             your_run=stored.seen.get(name),
@@ -267,7 +407,7 @@ class Vetting:
             claim = self._claim_for(name)
             if claim != peer.sent:
                 peer.sent = claim
-                self._links.present(name, msgspec.msgpack.encode(claim))
+                self._links.send_control(name, PingWithClaim(PING, wall_ms(), msgspec.msgpack.encode(claim)))
 
     def _accepts(self, name: str, peer: _Peer) -> bool:
         mine, theirs = peer.sent, peer.claim
@@ -276,7 +416,11 @@ class Vetting:
             return False
         if theirs is None:
             return True
-        if self.is_suspended and theirs.your_run is not None and theirs.your_run.directory != mine.directory:
+        if self._map.former_clusters and theirs.cluster != mine.cluster:
+            if theirs.cluster or not theirs.is_empty:
+                self._conflict(name, "the peer's directory is not of the recovered cluster", may_be_local_fault=False)
+            return False
+        if self._is_at_risk and theirs.your_run is not None and theirs.your_run.directory != mine.directory:
             raise WrongDirectory(
                 f"{self._directory} is empty, but node {name} remembers another directory of this node. Check that"
                 f" the disk is mounted and that `dir` is correct. {self._remedy}"
@@ -284,25 +428,25 @@ class Vetting:
         if not theirs.participates or mine.state is theirs.state is State.JOINING:
             return False
         if reason := claims.fork(mine, theirs):
-            self._conflict(name, reason, counts_against_us=True)
+            self._conflict(name, reason, may_be_local_fault=True)
         elif reason := claims.outdated(mine, theirs):
             if theirs.your_run is not None and theirs.your_run.directory == mine.directory:
                 raise WrongDirectory(f"{self._directory} {reason}, according to node {name}. {self._remedy}")
             # The peer has never seen this directory, so it may be the one that is in the wrong cluster.
-            self._conflict(name, f"this node's directory {reason}", counts_against_us=True)
+            self._conflict(name, f"this node's directory {reason}", may_be_local_fault=True)
         elif reason := claims.outdated(theirs, mine):
-            self._conflict(name, f"the peer's directory {reason}", counts_against_us=False)
+            self._conflict(name, f"the peer's directory {reason}", may_be_local_fault=False)
         return peer.conflict is None
 
-    def _conflict(self, name: str, reason: str, *, counts_against_us: bool) -> None:
+    def _conflict(self, name: str, reason: str, *, may_be_local_fault: bool) -> None:
         peer = self._peers[name]
-        peer.conflict, peer.counts_against_us = reason, counts_against_us
+        peer.conflict, peer.may_be_local_fault, peer.is_accepted = reason, may_be_local_fault, False
         remedy = "start the node that has the wrong directory with its own, current one"
         log.error("peer_history_differs", peer=name, reason=reason, remedy=remedy)
         self._links.block(name)
 
     def _stop_if_outvoted(self) -> None:
-        forked = {name: peer for name, peer in self._peers.items() if peer.counts_against_us}
+        forked = {name: peer for name, peer in self._members().items() if peer.may_be_local_fault}
         clusters = Counter(peer.claim.cluster if peer.claim else "" for peer in forked.values())
         agreeing = clusters.pop("", 0) + max(clusters.values(), default=0)
         if 2 * agreeing > len(self._others) + 1:
@@ -311,112 +455,10 @@ class Vetting:
                 f" {forked[min(forked)].conflict}. {self._remedy}"
             )
 
-    # -- the manifest
-
-    def _store(self, changed: Manifest) -> None:
-        """On a full disk the manifest stays as it is, so that peers are never told what a restart would forget.
-
-        The exception is a directory that has not joined yet: it may still hold the manifest that it was detached from.
-        """
-        if changed == self.manifest:
-            return
-        try:
-            manifest.write(self._directory, changed, self._disk)
-        except OSError as error:
-            if not is_out_of_space(error) or not self.manifest.joined:
-                raise
-            if not self._is_disk_full:
-                log.warning("manifest_not_written", reason=error.strerror)
-            self._is_disk_full = True
-        else:
-            self.manifest, self._is_disk_full = changed, False
-
-    def _forget_self(self) -> None:
-        """Removes this node from the peers that the journal has met; a copy of another node's journal lists it.
-
-        `manifest.inspect` takes such an entry as proof that an earlier version has run the directory as another node.
-        """
-        try:
-            self._identity.forget(self._node)
-        except OSError as error:
-            if not is_out_of_space(error):
-                raise
-
-    def _begin_run(self, stored: Manifest) -> None:
-        oldest = min((stored.confirmed.get(name, 0) for name in self._others), default=max(stored.runs, default=0))
-        runs = {number: token for number, token in stored.runs.items() if number >= oldest}
-        runs[max(stored.runs, default=0) + 1] = manifest.new_id()
-        self._store(replace(stored, runs=runs, location=manifest.location_of(self._directory)))
-
-    def _record(self, name: str) -> None:
-        """Stores the current run of an accepted peer, and which of this node's runs the peer has stored."""
-        stored, theirs = replace(self.manifest, joined=True), self._peers[name].claim
-        if theirs is not None:
-            # An empty replacement has promised nothing yet, so the directory that it replaces may still return.
-            known = stored.seen.get(name)
-            if theirs.runs and not (theirs.is_empty and known and known.directory != theirs.directory):
-                stored = replace(stored, seen=stored.seen | {name: Run(theirs.directory, *max(theirs.runs.items()))})
-            if theirs.your_run is not None and theirs.your_run.directory == stored.directory:
-                stored = replace(stored, confirmed=stored.confirmed | {name: theirs.your_run.number})
-        self._store(stored)
-
     def _adopt_cluster_id(self) -> None:
         if self.manifest.cluster or self.state is not State.MEMBER:
             return
-        theirs = [
-            peer.claim.cluster
-            for peer in self._peers.values()
-            if peer.claim and peer.sent and peer.claim.state is State.MEMBER and _are_compatible(peer.sent, peer.claim)
-        ]
-        named = Counter(filter(None, theirs))
-        has_all_claims = len(theirs) == len(self._others)
-        for cluster, nodes in named.items():
-            if 2 * nodes > len(self._others) or (has_all_claims and len(named) == 1):
-                self._store(replace(self.manifest, cluster=cluster))
-        if has_all_claims and not named and self._node == self.manifest.members[0]:
-            self._store(replace(self.manifest, cluster=manifest.new_id()))
-
-    # -- copies
-
-    def _origin(self) -> str:
-        if self.manifest.restoring:
-            return f"{self._directory} is part of an unfinished restore"
-        if len(self.manifest.members) == 1:
-            return f"{self._directory} was last run as a single node"
-        return f"{self._directory} belongs to node {self.manifest.node}, not to {self._node}"
-
-    def _review_copy(self) -> None:
-        heard = {name: peer for name, peer in self._peers.items() if peer.heard}
-        for name, peer in heard.items():
-            if peer.claim is None or peer.claim.contents != peer.contents:
-                raise WrongDirectory(f"{self._origin()}, and {name} {self._explain_mismatch(peer.claim)}")
-        if len(heard) == len(self._others):
-            contents = heard[self._others[0]].contents
-            self._forget_self()
-            own = manifest.assigned(self.manifest, self._topology, self._node)
-            self._store(replace(own, restored_from=contents, restoring=True))
-
-    def _explain_mismatch(self, theirs: Claim | None) -> str:
-        """Says how a peer differs from this copy, and gives the remedy."""
-        if theirs is None:
-            return f"runs an earlier version. {self._remedy}"
-        if theirs.is_empty and len(self.manifest.members) > 1:
-            recipe = manifest.restore_recipe(self.manifest)
-            return f"has an empty directory. Its data is unchanged; keep it, as it may be the only copy. {recipe}"
-        return f"does not have the same copy. {self._remedy}"
-
-    def _review_restore(self) -> None:
-        contents = self.manifest.restored_from
-        theirs = [peer.claim for peer in self._peers.values() if peer.claim is not None]
-        ready = [claim for claim in theirs if claim.contents == contents and claim.state is not State.COPY]
-        finished = [claim for claim in theirs if claim.participates and claim.restored_from == contents]
-        if len(ready) == len(self._others) or any(claim.your_run is None for claim in finished):
-            restored = replace(self.manifest, directory=manifest.new_id(), restoring=False, replaces=True, joined=True)
-            self._begin_run(replace(restored, runs={}, seen={}, confirmed={}))
-            log.info("directory_restored", dir=str(self._directory))
-        elif len(theirs) == len(self._others) and any(claim.contents != contents for claim in theirs):
-            raise WrongDirectory(f"{self._origin()}, but the other nodes do not have the same copy. {self._remedy}")
-
-
-def _are_compatible(one: Claim, other: Claim) -> bool:
-    return not (claims.fork(one, other) or claims.outdated(one, other) or claims.outdated(other, one))
+        exchanged = [(peer.sent, peer.claim) for peer in self._peers.values() if peer.sent and peer.claim]
+        is_first_node = self._node == self.manifest.members[0]
+        if cluster := cluster_id.choose(exchanged, len(self._others), is_first_node=is_first_node):
+            self._store.store(replace(self.manifest, cluster=cluster))

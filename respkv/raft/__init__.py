@@ -1,1 +1,1 @@
-"""Raft on PySyncObj, driven by our loop, with our own journal and transport. Start reading at `respkv.raft.group`."""
+"""Raft on PySyncObj, with respkv's own event loop, write-ahead log and transport. Start at `respkv.raft.group`."""

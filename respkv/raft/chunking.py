@@ -23,9 +23,9 @@ from respkv.raft.log import Entry, ShardLog
 
 PIECE_BYTES = 1 << 20
 UNCOMMITTED_MAX = 16 << 20  # the limit on uncommitted chunk bytes in the leader's log
-APPEND_BYTES = 4 << 20  # the limit per pump
+APPEND_BYTES = 4 << 20  # the limit per call of `ChunkedAppend.advance`
 
-PIECE = 16  # the library reserves the lowest values
+PIECE = 16  # PySyncObj reserves the lowest values
 LAST = 17
 _CHUNK_MARK = bytes([PIECE])
 _LAST_HEAD = Struct("<BI")
@@ -45,7 +45,7 @@ class Body:
 
 
 def cut(parts: Iterable[bytes | memoryview]) -> Iterator[memoryview]:
-    """Yields the same bytes in slices of at most `PIECE_BYTES`, without copying."""
+    """Yields the bytes of `parts` in slices of at most `PIECE_BYTES`, without copying."""
     for part in parts:
         view = memoryview(part)
         for start in range(0, len(view), PIECE_BYTES):
@@ -67,7 +67,10 @@ class ChunkedAppend:
         return index + self._count + 1
 
     def advance(self, log: ShardLog, term: int, commit: int) -> tuple[bool, bool]:
-        """Appends as many chunks as the limits allow. Returns (the command is complete, more can be appended now)."""
+        """Appends chunks up to `APPEND_BYTES` and `UNCOMMITTED_MAX`.
+
+        Returns (the command is complete, more can be appended now).
+        """
         waiting, budget = self._waiting, APPEND_BYTES
         while waiting and waiting[0][0] <= commit:
             self._waiting_bytes -= waiting.popleft()[1]
@@ -79,7 +82,7 @@ class ChunkedAppend:
         return True, False
 
     def finish(self, log: ShardLog, term: int) -> None:
-        """Appends all remaining chunks, regardless of the limits."""
+        """Appends all remaining chunks and the last entry, ignoring `APPEND_BYTES` and `UNCOMMITTED_MAX`."""
         while self._left:
             self._add_chunk(log, term)
         self._add_last(log, term)
@@ -100,7 +103,7 @@ def chunks_before(log: ShardLog, entries: list[Entry], position: int, new_from: 
     """Returns the chunks of the large command that ends at `entries[position]`, or None if they do not precede it.
 
     `entries` are consecutive. Those from position `new_from` on are about to be appended, and earlier chunks are read
-    from `log`. No chunk can be at or before the base of the log, because none is trimmed before its command is applied.
+    from `log`. No chunk can have been trimmed from it, because none is trimmed before its command is applied.
     """
     command, index, term = entries[position]
     base, first = log[0][1], entries[0][1]

@@ -1,7 +1,7 @@
 """The clock and the timeouts of elections and leases.
 
-The clock is `CLOCK_BOOTTIME`, which cannot be set and keeps running while the machine is suspended. A lease must not
-outlast a suspension.
+The clock is `CLOCK_BOOTTIME`, which cannot be set and keeps running while the machine is suspended. A leader's *lease*,
+the period in which it serves reads without contacting a majority, must not outlast a suspension.
 """
 
 from __future__ import annotations

@@ -3,10 +3,14 @@
 A replica that has not heard from a leader for its election timeout first asks whether it would win (PreVote: Ongaro's
 thesis, 9.6), so that a replica returning from a partition does not disrupt the group. A replica grants neither a vote
 nor a pre-vote within the minimum election timeout of hearing from a leader or of starting; leases depend on this. The
-only exception is an election that the leader requested after giving up its lease (`TIMEOUT_NOW`; thesis, 3.10).
+only exception is an election that the leader requested after giving up its lease (`TIMEOUT_NOW`; thesis, 3.10). The
+*lease* is the period in which a leader serves reads without contacting a majority.
 
 A leader that expects to be silent for longer than the election timeout asks for an extension (`EXTEND_TIMEOUT`). Its
 followers do not campaign during the extension as long as their links to it stay up.
+
+Only a voter campaigns, and it counts only the votes of the voters in its latest configuration. A replica votes for any
+node that asks, whatever its own configuration says, because the candidate's may be newer (thesis, 4.1).
 """
 
 from __future__ import annotations
@@ -38,19 +42,19 @@ class Elections:
     """One replica's election state, as candidate and as voter.
 
     Attributes:
-        heard: when this replica last heard from a leader.
+        last_leader_contact: when this replica last heard from a leader.
         prevotes: during a PreVote, the proposed term and the replicas that have granted it.
-        stands: false once this node is shutting down and must not become the leader.
+        accepts_leadership: false once this node is shutting down and must not become the leader.
         stopping_peers: the other replicas that are shutting down. Each is forgotten when its link closes.
         transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
     """
 
     def __init__(
-        self, shard: int, core: PySyncObjAdapter, others: list[str], send: Callable[[str, Message], None]
+        self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None], *, is_only_voter: bool
     ) -> None:
-        self.heard = Clock.now() if others else NEVER
+        self.last_leader_contact = NEVER if is_only_voter else Clock.now()
         self.prevotes: tuple[int, set[str]] | None = None
-        self.stands = True
+        self.accepts_leadership = True
         self.stopping_peers: set[str] = set()
         self.transferred_term = -1
         self._shard = shard
@@ -67,8 +71,8 @@ class Elections:
         """The node that transferred leadership to this replica for the current term, if any."""
         return self._transferred_by if self._forced_term == self._core.term else None
 
-    def leader_heard(self) -> None:
-        self.heard = Clock.now()
+    def on_leader_contact(self) -> None:
+        self.last_leader_contact = Clock.now()
         self.prevotes = None  # pre-votes granted earlier must not depose this leader
 
     def extend_election_timeout(self, seconds: int) -> None:
@@ -90,25 +94,40 @@ class Elections:
         return term == self._core.term and Clock.now() < until
 
     @property
+    def is_deferred(self) -> bool:
+        """Whether the election timeout has passed, but the leader's extension has not."""
+        return self._is_timeout_extended and self._core.election_deadline <= Clock.now()
+
+    @property
     def _sticky(self) -> bool:
         return (
-            self._core.leader or self._is_timeout_extended or Clock.now() - self.heard < self._core.timing.election_min
+            self._core.leader
+            or self._is_timeout_extended
+            or Clock.now() - self.last_leader_contact < self._core.timing.election_min
         )
 
     # -- campaigning
 
+    @property
+    def _may_campaign(self) -> bool:
+        return self._core.is_voter and self._core.votes and self.accepts_leadership
+
+    def _counts(self, name: str) -> bool:
+        """Whether the vote or pre-vote of node `name` counts."""
+        return name in self._core.other_voters
+
     def tick(self, now: float) -> None:
         core = self._core
-        if core.election_deadline > now or self._is_timeout_extended or not (core.votes and self.stands):
+        if core.election_deadline > now or self._is_timeout_extended or not self._may_campaign:
             return
-        if not core.nodes:
+        if not core.other_voters:
             self._campaign()
             return
         core.election_deadline = now + core.election_timeout_s()
         term = core.term + 1
         self.prevotes = (term, set())
         last = core.log[-1]
-        for name in core.nodes:
+        for name in core.other_voters:
             self._send(name, Prevote(PREVOTE, self._shard, term, last[1], last[2]))
 
     def _campaign(self) -> None:
@@ -122,28 +141,27 @@ class Elections:
         if not message.granted:
             if term > core.term and not core.leader:
                 core.step_down(term)
-        elif self.prevotes is not None and self.prevotes[0] == term == core.term + 1:
+        elif self.prevotes is not None and self.prevotes[0] == term == core.term + 1 and self._counts(name):
             voters = self.prevotes[1]
             voters.add(name)
-            if (len(voters) + 1) * 2 > len(core.nodes) + 1:
+            if (len(voters) + 1) * 2 > len(core.other_voters) + 1:
                 self._campaign()
 
     def on_voted(self, name: str, message: Voted) -> None:
-        if message.term == self._core.term and name not in self._votes:
+        if message.term == self._core.term and name not in self._votes and self._counts(name):
             self._votes.add(name)
             self._core.take(name, {"type": "response_vote", "term": message.term})
 
     def on_timeout_now(self, name: str, message: TimeoutNow) -> None:
         core = self._core
-        may_stand = core.votes and self.stands
-        if message.term == core.term and core.leader_id == name and not core.leader and may_stand:
+        if message.term == core.term and core.leader_id == name and not core.leader and self._may_campaign:
             self._forced_term, self._transferred_by = core.term + 1, name
             self.transferred_term = core.term
             self._campaign()
 
     def decline_leadership(self) -> None:
-        """Stops campaigning before a shutdown, and tells the others not to transfer leadership to it."""
-        self.stands = False
+        """Stops campaigning before a shutdown, and tells the other replicas not to transfer leadership to this one."""
+        self.accepts_leadership = False
         for name in self._core.nodes:
             self._send(name, Stopping(STOPPING, self._shard))
 
@@ -171,11 +189,11 @@ class Elections:
     # -- messages that wait for the term and vote to be durable
 
     def ask(self, name: str, term: int, last_index: int, last_term: int) -> None:
-        """Sends the library's vote request once the new term is durable."""
+        """Sends a RequestVote to node `name` once the new term is durable."""
         self._when_durable(name, Vote(VOTE, self._shard, term, last_index, last_term, term == self._forced_term))
 
     def vote(self, name: str, term: int) -> None:
-        """Sends the library's vote once it is durable."""
+        """Sends the granted vote to the candidate on node `name` once the vote is durable."""
         self._when_durable(name, Voted(VOTED, self._shard, term))
 
     def _when_durable(self, name: str, message: Vote | Voted) -> None:
@@ -185,7 +203,7 @@ class Elections:
             self._held.append((name, message))
 
     def durable_advanced(self) -> None:
-        """Sends the held messages of the current term if the term and vote are now durable."""
+        """Sends the current term's queued votes and vote requests if the term and vote are now durable."""
         if self._held and self._core.log.state_durable:
             held, self._held = self._held, []
             for name, message in held:
@@ -205,9 +223,10 @@ class Transfer:
         self._timeout_now_sent = False
 
     def begin(self, target: str) -> bool:
-        """Starts a transfer. Returns False if one is in progress, `target` is unknown, or on a follower."""
+        """Starts a transfer. Returns False if one is in progress, `target` is not a voter, or this is not the
+        leader."""
         core = self._core
-        if not core.leader or target not in core.nodes or self.target is not None:
+        if not core.leader or target not in core.other_voters or self.target is not None:
             return False
         self.target = target
         self._timeout_now_sent = False

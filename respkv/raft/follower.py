@@ -1,6 +1,6 @@
-"""How a follower handles a leader's `APPEND`, and when it responds.
+"""How a follower handles a leader's `APPEND` (Raft's AppendEntries), and when it responds.
 
-Left alone, PySyncObj would truncate a log that matches, accept a commit index beyond the entries that were compared,
+By itself, PySyncObj would truncate a log that matches, accept a commit index beyond the entries that were compared,
 and respond before anything is durable. It is therefore given only the entries that the log lacks, following an entry
 that is known to match. Its responses are held here until the entries and the term that they reflect are durable.
 """
@@ -22,15 +22,25 @@ class LogDivergence(Exception):
 class Follower:
     """Reconciles a follower's log with its leader's and acknowledges entries once they are durable.
 
+    Args:
+        on_entries: called with newly appended entries, which replace any that the log had from their first index on.
+
     Attributes:
         verified: the index up to which the log is known to match the current leader's.
     """
 
-    def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None]) -> None:
+    def __init__(
+        self,
+        shard: int,
+        core: PySyncObjAdapter,
+        send: Callable[[str, Message], None],
+        on_entries: Callable[[list[Entry]], None],
+    ) -> None:
         self.verified = 0
         self._shard = shard
         self._core = core
         self._send = send
+        self._on_entries = on_entries
         self._held: dict[str, tuple[int, int, float]] = {}
         self._echo = 0.0
         self._reject: int | None = None
@@ -71,13 +81,15 @@ class Follower:
                 "entries": entries,
             },
         )
+        if entries:
+            self._on_entries(entries)
 
     def refuse(self, name: str, sent: float) -> None:
         """Rejects an `APPEND` of an earlier term, which tells its sender that a later term exists."""
         self._send(name, Ack(ACK, self._shard, self._core.term, 0, False, False, sent))
 
     def _new_entries(self, entries: list[Entry]) -> list[Entry]:
-        """Returns the suffix of `entries` that the log lacks. The library truncates the log at its first element."""
+        """Returns the suffix of `entries` that the log lacks. PySyncObj truncates the log at its first element."""
         shard_log = self._core.log
         base, last = shard_log[0][1], shard_log[-1][1]
         for position, entry in enumerate(entries):
@@ -90,8 +102,10 @@ class Follower:
         return []
 
     def _where_to_resume(self, prev: int) -> int:
-        """Returns the index from which the leader should resend: the end of the log, or the start of the conflicting
-        term."""
+        """Returns the index from which the leader should resend, after its previous entry `prev` did not match.
+
+        That is the end of the log, or the start of the conflicting term.
+        """
         shard_log, applied = self._core.log, self._core.applied
         base, last = shard_log[0][1], shard_log[-1][1]
         if prev > last:
@@ -109,8 +123,10 @@ class Follower:
     # -- responses
 
     def acknowledge(self, name: str, next_index: int) -> None:
-        """Sends the library's acknowledgement of the entries before `next_index`, as far as they are verified and
-        durable."""
+        """Responds to the last `APPEND`: rejects it, or acknowledges the entries before `next_index`.
+
+        The acknowledgement covers only `verified` entries, and is held until they are durable.
+        """
         log, term, sent = self._core.log, self._core.term, self._echo
         if self._reject is not None:
             if log.state_durable:

@@ -12,29 +12,34 @@ decide which messages it sees and when its responses leave the node. They enforc
 4. Elections start with a PreVote (Ongaro's thesis, 9.6). A replica grants no vote within the minimum election timeout
    of hearing from a leader or of starting (`elections`). A leader steps down if no majority responds for one election
    timeout.
-5. The lease starts at the send time of the newest `APPEND` that a majority acknowledged (thesis, 6.4.1). It runs on
-   `CLOCK_BOOTTIME` and is shortened by `DRIFT`. No read is served before the leader's own first entry is applied
-   (`lease`).
+5. The *lease*, during which the leader serves reads locally, starts at the send time of the newest `APPEND` that a
+   majority acknowledged (thesis, 6.4.1). It runs on `CLOCK_BOOTTIME` and is shortened by `DRIFT`. No read is served
+   before the leader's own first entry is applied (`lease`).
 6. Replication is flow controlled: each follower has at most `WINDOW_BYTES` in flight, in messages of about
    `MESSAGE_BYTES` (`replication`).
-7. `apply` receives committed entries one at a time and in order. An exception that escapes it is fatal to the node.
+7. Committed entries are applied one at a time and in order (`apply`). An exception from that is fatal to the node.
 8. A large command is appended, sent and applied in chunks (`chunking`), so that it does not block other work.
+9. The latest configuration entry in the log decides who the members are (`configuration`). Non-voters receive entries,
+   but count for neither the commit index, the lease, an election nor the leader's step-down check.
 
-Storage is in `journal`, snapshot transfer in `snapshot`, connections in `respkv.cluster`, and the tracking of client
-requests in `respkv.shard`.
+`APPEND` is Raft's AppendEntries. The node's write-ahead log is in `journal`, snapshot transfer in `snapshot`,
+connections in `respkv.cluster`, and the tracking of client requests in `respkv.shard`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
+from operator import attrgetter
 from typing import Any
 
-from respkv.raft.chunking import LAST, PIECE, PIECE_BYTES, Body, ChunkedAppend, collect
+from respkv.raft.apply import Apply, ApplyChunked, ApplyLoop
+from respkv.raft.chunking import PIECE_BYTES, Body, ChunkedAppend
 from respkv.raft.clock import DEFAULT_TIMING, DRIFT, NEVER, Clock, Timing
+from respkv.raft.configuration import Configuration, ConfigurationHistory, Indexed
 from respkv.raft.elections import Elections, Transfer
 from respkv.raft.follower import Follower, LogDivergence
 from respkv.raft.lease import Lease
-from respkv.raft.log import ShardLog, VoterStatus
+from respkv.raft.log import Entry, ShardLog, VoterStatus
 from respkv.raft.messages import (
     ACK,
     APPEND,
@@ -55,69 +60,127 @@ from respkv.raft.replication import MESSAGE_BYTES, WINDOW_BYTES, Replicator
 
 __all__ = ["DRIFT", "MESSAGE_BYTES", "WINDOW_BYTES", "Clock", "Group", "LogDivergence", "Timing"]
 
-APPLY_BYTES = 8 << 20  # the limit per `pump`, so that catching up does not block the event loop
 
-ApplyChunked = Callable[[int, int, bytes, list[memoryview]], bool]
+def _from_core(name: str) -> Any:
+    """Returns a read-only property that forwards to the attribute `name` of `Group.core`."""
+    return property(attrgetter(f"core.{name}"))
 
 
-class Group(PySyncObjAdapter):
+class Group:
     """This node's member of one shard's Raft group.
 
     Args:
         shard: the shard's number, sent with every message.
         node: this node's id.
-        others: the node ids of the other replicas.
+        committed: the newest configuration known to be committed, which is at least as new as any that is applied.
         shard_log: the shard's log from the node's journal.
         applied: the last index that the state machine has stored; applying resumes after it.
         apply: called as `apply(index, term, command)` for each committed entry.
+        apply_configuration: called like `apply`, and instead of it, for each committed configuration entry.
         apply_chunked: called as `apply_chunked(index, term, head, body)` for each committed large command, in every
-        `pump` until it returns True. It requests those pumps itself. send: called as `send(node_id, message)`; may drop
-        the message. wake: requests a `pump` in this loop iteration. role_changed: called after leadership was gained or
-        lost. eager: campaign before the other replicas do; set on the shard's preferred leader. lease: whether to trust
-        the lease. If false, `lease_until` stays in the past and reads wait for `confirmed`.
+            `pump` until it returns True. It requests those pumps itself.
+        send: called as `send(node_id, message)`; may drop the message.
+        wake: requests a `pump` in this loop iteration.
+        role_changed: called after leadership was gained or lost.
+        members_changed: called after another configuration has taken effect.
+        eager: campaign before the other replicas do; set on the shard's preferred leader.
+        lease: whether to trust the lease. If false, `lease_until` stays in the past and reads wait for `confirmed`.
 
     Attributes:
+        core: the PySyncObj instance, which holds the term, the role and the indexes. For use within `respkv.raft`.
+        leader: whether this replica is the leader.
+        learners: the nodes that have reported that they may not vote yet, because they are new or have lost data.
         lease_until: on a leader, the time until which reads may be served locally.
         confirmed: the latest time at which a majority is known to have followed this leader.
+        configuration, configuration_index: the configuration in effect and its log index (0 for the initial members).
+        is_replicated: false if this replica is the only voter.
     """
+
+    # Read-only views of the library's state. `PySyncObjAdapter` documents them.
+    term: int = _from_core("term")
+    commit: int = _from_core("commit")
+    applied: int = _from_core("applied")
+    leader_id: str | None = _from_core("leader_id")
+    readable: bool = _from_core("readable")
+    votes: bool = _from_core("votes")
+    is_voter: bool = _from_core("is_voter")
+    nodes: Mapping[str, object] = _from_core("nodes")
+    other_voters: tuple[str, ...] = _from_core("other_voters")
 
     def __init__(
         self,
         shard: int,
         node: str,
-        others: Iterable[str],
+        committed: Indexed,
         shard_log: ShardLog,
         applied: int,
         *,
-        apply: Callable[[int, int, bytes], None],
+        apply: Apply,
+        apply_configuration: Apply,
         apply_chunked: ApplyChunked | None = None,
         send: Callable[[str, Message], None],
         wake: Callable[[], None],
         role_changed: Callable[[], None] = lambda: None,
+        members_changed: Callable[[], None] = lambda: None,
         timing: Timing = DEFAULT_TIMING,
         eager: bool = True,
         lease: bool = True,
     ) -> None:
-        others = list(others)
         self.shard = shard
+        self.id = node
+        self.log = shard_log
+        self.timing = timing
+        self.leader = False
+        self._configurations = ConfigurationHistory(committed)
+        self._configurations.append(shard_log)
+        self.configuration_index, self.configuration = self._configurations.latest
+        self.is_replicated = self.configuration.voters.keys() != {node}
         self.lease_until = NEVER
         self.confirmed = NEVER
-        self._apply = apply
-        self._apply_chunked = apply_chunked
         self._appending: ChunkedAppend | None = None
         self._wake = wake
         self._role_changed = role_changed
+        self._members_changed = members_changed
         self._ticked_at = Clock.now()
-        # The components must exist first, because the library's constructor evaluates every property of the object.
-        self.replicator = Replicator(shard, self, others, send)
-        self.follower = Follower(shard, self, send)
-        self.elections = Elections(shard, self, others, send)
-        self.lease = Lease(others, timing.election_min, used=lease)
-        self._transfer = Transfer(shard, self, send)
-        first_election_s = timing.election_min * (1.05 if eager else 2.0) if others else 0.0
-        super().__init__(node, others, shard_log, applied, timing, first_election_s)
+        first_election_s = timing.election_min * (1.05 if eager else 2.0) if self.is_replicated else 0.0
+        self.core = core = PySyncObjAdapter(
+            node,
+            shard_log,
+            applied,
+            timing,
+            first_election_s,
+            outgoing=self._outgoing,
+            heartbeat=self._heartbeat,
+            role_changed=self._on_role_change,
+        )
+        self.learners = core.learners
+        self.replicator = Replicator(shard, core, send)
+        self.follower = Follower(shard, core, send, self.on_entries)
+        self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)
+        self.lease = Lease((), timing.election_min, used=lease)
+        self._transfer = Transfer(shard, core, send)
+        self._apply_loop = ApplyLoop(
+            core,
+            apply=apply,
+            apply_configuration=apply_configuration,
+            apply_chunked=apply_chunked,
+            on_configuration=self.learn_committed,
+            wake=wake,
+        )
+        self._use_configuration()
 
     # -- queries
+
+    def matched(self, name: str) -> int:
+        """On a leader, returns the highest index known to be durable on the follower on node `name`."""
+        return self.core.matched(name)
+
+    def is_connected(self, name: str) -> bool:
+        return self.core.is_connected(name)
+
+    def is_responsive(self, name: str) -> bool:
+        """On a leader, returns whether the follower on node `name` has responded within the last election timeout."""
+        return self.core.is_responsive(name)
 
     @property
     def transferring(self) -> str | None:
@@ -125,23 +188,69 @@ class Group(PySyncObjAdapter):
         return self._transfer.target
 
     @property
-    def snapshot_wanted(self) -> set[str]:
+    def needs_snapshot(self) -> set[str]:
         """On a leader, the followers that need entries which have been trimmed from the log."""
-        return self.replicator.snapshot_wanted
+        return self.replicator.needs_snapshot
+
+    def snapshot_delivered(self, name: str, index: int) -> None:
+        """On a leader, resumes replication to a follower that has installed the snapshot up to `index`."""
+        if self.leader and name in self.core.nodes:
+            self.replicator.snapshot_delivered(name, index)
 
     @property
     def verified(self) -> int:
         """The index up to which the log is known to match the log of this term's leader."""
         return self.follower.verified
 
+    @property
+    def committed_configuration(self) -> Configuration:
+        return self._configurations.committed.configuration
+
+    @property
+    def committed_configuration_index(self) -> int:
+        """The index of `committed_configuration`."""
+        return self._configurations.committed.at
+
+    @property
+    def needs_sync(self) -> bool:
+        """Whether the members are changing. Entries then count as durable only once synced, whatever `appendfsync` is.
+
+        A replica that forgot a configuration entry in a power failure would count majorities of the wrong voters.
+        """
+        index = self.configuration_index
+        return index > 0 and (
+            index > self.committed_configuration_index
+            or index > self.log.durable
+            or bool(self.configuration.non_voters)
+        )
+
+    @property
+    def has_committed_in_term(self) -> bool:
+        """Whether this replica leads and has committed, and also applied, an entry of its own term.
+
+        Until then, an earlier leader's configuration entry that is missing from this log can still be committed.
+        """
+        return self.readable
+
+    @property
+    def is_configuration_committed(self) -> bool:
+        return self.configuration_index == self.committed_configuration_index
+
+    @property
+    def may_reconfigure(self) -> bool:
+        """Whether `propose_configuration` may be called now."""
+        is_between_entries = not self.appending and self.transferring is None
+        return self.leader and self.has_committed_in_term and self.is_configuration_committed and is_between_entries
+
     def lag(self) -> dict[str, int]:
-        """On a leader, returns the number of entries that each follower has not acknowledged."""
+        """On a leader, returns the number of entries that each other voter has not acknowledged."""
         last = self.log[-1][1]
-        return {name: last - self.matched(name) for name in self.nodes} if self.leader else {}
+        return {name: last - self.core.matched(name) for name in self.core.other_voters} if self.leader else {}
 
     def may_lead(self, name: str) -> bool:
         """On a leader, returns whether the replica on node `name` could take over once it has the whole log."""
-        return self.is_connected(name) and name not in self.learners and name not in self.elections.stopping_peers
+        is_available = self.core.is_connected(name) and name not in self.elections.stopping_peers
+        return name in self.core.other_voters and is_available and name not in self.learners
 
     # -- operations
 
@@ -155,11 +264,13 @@ class Group(PySyncObjAdapter):
         if self._appending is not None:
             self._finish_appending()
         index = self.log[-1][1] + 1
-        self.log.add(command, index, self.term)
+        self.log.add(command, index, self.core.term)
         return index
 
     def propose_large(self, body: Body, head: bytes) -> int:
         """Starts appending a large command and returns the index that its last entry will have.
+
+        `body` is split into chunks, one per entry. `head` is the caller's metadata for `apply_chunked`.
 
         Nothing else should be proposed while `appending` is true: that appends all remaining chunks at once and blocks
         the event loop.
@@ -170,9 +281,31 @@ class Group(PySyncObjAdapter):
         self._wake()
         return self._appending.last_index_after(self.log[-1][1])
 
+    def propose_configuration(self, configuration: Configuration) -> None:
+        """Appends a configuration entry, which takes effect immediately. Requires `may_reconfigure`.
+
+        `respkv.raft.reconfiguration` chooses configurations that are safe to follow the current one.
+        """
+        assert self.may_reconfigure
+        index = self.log.last_index + 1
+        self.log.add(configuration.to_entry(), index, self.core.term)  # never in chunks: it takes effect when appended
+        if not self.is_replicated:
+            self._hold_until_durable(index)
+        self.on_entries(self.log[-1:])
+        self.replicator.heartbeat()  # finds the end of a new member's log, and renews the lease with the new voters
+        self._wake()
+
+    def _hold_until_durable(self, index: int) -> None:
+        """Sends no entries until entry `index` is durable here.
+
+        Otherwise a single voter could crash and lose the entry that promotes two others after they have received it. It
+        would then continue alone while they elect a leader.
+        """
+        self.replicator.held_until = index
+
     def _finish_appending(self) -> None:
         assert self._appending is not None
-        self._appending.finish(self.log, self.term)
+        self._appending.finish(self.log, self.core.term)
         self._appending = None
 
     @property
@@ -191,17 +324,19 @@ class Group(PySyncObjAdapter):
             self._wake()
 
     def connected(self, name: str) -> None:
-        self.replicator.link_up(name)
-        self.link_up(name)
+        if name in self.core.nodes:
+            self.replicator.link_up(name)
+        self.core.link_up(name)
 
     def disconnected(self, name: str) -> None:
-        self.replicator.link_down(name)
+        if name in self.core.nodes:
+            self.replicator.link_down(name)
         self.follower.link_down(name)
         self.elections.link_down(name)
-        self.link_down(name)
+        self.core.link_down(name)
 
-    def installed(self, index: int, term: int) -> None:
-        """Adjusts the log after the state machine was replaced by a snapshot that ends at `index`.
+    def installed(self, index: int, term: int, committed: Indexed) -> None:
+        """Adjusts the log after installing a snapshot that ends at entry `index` and has the configuration `committed`.
 
         If the log contains that entry, the entries after it are kept, because they may have been acknowledged.
         Otherwise the log is discarded (Raft, figure 13, step 6).
@@ -211,24 +346,61 @@ class Group(PySyncObjAdapter):
             self.log.durable = max(self.log.durable, index)
         else:
             self.log.reset(index, term)
+            self._configurations.truncate(0)
             self.follower.verified = index
-        self.jump_to(index)
+        self.core.jump_to(index)
+        self.learn_committed(committed)
         self._wake()
 
     def start_over(self) -> None:
-        """Empties the log after the state machine lost its data. The replica rejoins as a learner (see `rejoin`)."""
+        """Empties the log after the state machine lost its data. The replica votes again only once it has caught up."""
         if self.leader:
-            candidates = [name for name in self.nodes if self.may_lead(name)]
+            candidates = [name for name in self.core.nodes if self.may_lead(name)]
             if candidates:
-                self.elections.name_transferee(max(candidates, key=self.matched))
-            self.resign()
+                self.elections.name_transferee(max(candidates, key=self.core.matched))
+            self.core.resign()
+        self.core.end_campaign()
         self.log.lose()
-        if self.votes:
+        self._configurations.truncate(0)
+        self._follow_configuration()
+        if self.core.votes:
             self.log.set_voter_status(VoterStatus.LEARNER)
-        self.jump_to(1)
+        self.core.jump_to(1)
         self.follower.start_over()
         self.elections.prevotes = None
         self._wake()
+
+    # -- the configuration
+
+    def learn_committed(self, committed: Indexed) -> None:
+        """Records a committed configuration, from the log, a snapshot or the leader that is adding this replica."""
+        self._configurations.commit(committed)
+        self._follow_configuration()
+
+    def on_entries(self, entries: list[Entry]) -> None:
+        """Applies the configuration entries among `entries`, which replace the log from their first index on."""
+        self._configurations.truncate(entries[0][1])
+        self._configurations.append(entries)
+        self._follow_configuration()
+
+    def _follow_configuration(self) -> None:
+        """Puts the latest configuration into effect."""
+        self.configuration_index, latest = self._configurations.latest
+        if latest is self.configuration:
+            return
+        before, self.configuration = self.configuration, latest
+        if (latest.voters.keys(), latest.non_voters.keys()) != (before.voters.keys(), before.non_voters.keys()):
+            self._use_configuration()
+            self._members_changed()
+
+    def _use_configuration(self) -> None:
+        self.core.use_members(self.configuration.voters, self.configuration.non_voters)
+        self.is_replicated = bool(self.core.other_voters) or not self.core.is_voter
+        self.replicator.use_members(self.core.nodes)
+        self.elections.prevotes = None
+        self.lease.use_voters(self.core.other_voters)
+        if self.leader:
+            self._restart_lease()
 
     # -- timers
 
@@ -242,9 +414,9 @@ class Group(PySyncObjAdapter):
         if not self.leader:
             self.elections.tick(now)
             return
-        if self.nodes:
-            self.leader_tick()
-            self.replicator.announce_commit()
+        if self.core.nodes:
+            self.core.leader_tick()
+            self.replicator.tick()
         if self._transfer.expired(now):
             self._wake()
 
@@ -253,13 +425,13 @@ class Group(PySyncObjAdapter):
 
         Messages that arrived during the stall have not been read yet. The lease is not extended.
         """
-        self.election_deadline = max(self.election_deadline, Clock.now() + self.timing.election_min / 2)
-        self.discount_stall(stalled_s)
+        self.core.election_deadline = max(self.core.election_deadline, Clock.now() + self.timing.election_min / 2)
+        self.core.discount_stall(stalled_s)
 
     # -- the pump, which runs once in every loop iteration in which the replica has work
 
     def pump(self) -> None:
-        """Runs `advance` and then `feed`.
+        """Commits and applies entries (`advance`), and then sends entries to the followers (`feed`).
 
         Raises:
             Exception: whatever escaped `apply`; the node must stop.
@@ -267,16 +439,21 @@ class Group(PySyncObjAdapter):
         self.advance()
         self.feed()
 
+    def move_commit(self) -> None:
+        """On a leader, commits the entries that are durable on a majority, without applying them."""
+        self.core.move_commit()
+
     def advance(self) -> None:
         """Advances the commit index and applies committed entries. Propagates exceptions from `apply`."""
         if self.leader:
-            self.move_commit()
+            self.core.move_commit()
         self.apply_committed()
 
     def promise(self, index: int) -> None:
         """Declares that committed entries up to `index` are acknowledged to clients before they are applied here.
 
-        The lease is suspended until they are applied, which makes it safe for followers to apply them.
+        The lease is suspended until they are applied, so that no local read can miss them. That makes it safe for
+        followers to apply them first.
         """
         self.lease_until = NEVER
         self.replicator.promised = index
@@ -292,65 +469,48 @@ class Group(PySyncObjAdapter):
                 self._transfer.send_timeout_now()
 
     def _append_chunks(self, chunked: ChunkedAppend) -> None:
-        over, more = chunked.advance(self.log, self.term, self.commit)
+        over, more = chunked.advance(self.log, self.core.term, self.core.commit)
         if over:
             self._appending = None
         if over or more:
             self._wake()
 
     def apply_committed(self) -> None:
-        """Applies committed entries, up to about `APPLY_BYTES`. Propagates exceptions from `apply`."""
-        if self.commit == self.applied:
+        """Applies committed entries, as many as fit in one loop iteration. Propagates exceptions from `apply`."""
+        if self.core.commit == self.core.applied:
             return
-        shard_log, apply, budget = self.log, self._apply, APPLY_BYTES
-        index, commit, base = self.applied, self.commit, shard_log[0][1]
-        while index < commit:
-            if budget <= 0:
-                self._wake()
-                break
-            command, _, term = shard_log[index + 1 - base]
-            if command[0] < PIECE:
-                apply(index + 1, term, command)
-            elif command[0] == LAST and not self._apply_large_slice(index + 1, term):
-                break  # the work that it waits for wakes this replica
-            index += 1
-            self.applied = index
-            budget -= len(command)
+        self._apply_loop.run()
         if self.leader and self.lease_until == NEVER:
             self._refresh_lease()
-
-    def _apply_large_slice(self, index: int, term: int) -> bool:
-        """Applies one slice of a large command and returns whether the command is complete."""
-        head, body = collect(self.log, index)
-        if not head:
-            self._apply(index, term, b"".join(body))
-            return True
-        assert self._apply_chunked is not None
-        return self._apply_chunked(index, term, head, body)
 
     def durable_advanced(self) -> None:
         """Sends the messages that were waiting for log entries, or the term and vote, to become durable."""
         self.elections.durable_advanced()
         self.follower.durable_advanced()
-        if self.leader and self._has_work():
+        if self.leader and (self._has_work() or self.configuration_index > self.core.commit):
             self._wake()
 
     # -- the lease
 
     def _refresh_lease(self) -> None:
         self.confirmed = self.lease.confirmed()
-        if self.readable:
-            until = self.lease.until(self.term, self.confirmed)
+        if self.core.readable:
+            until = self.lease.until(self.core.term, self.confirmed)
             self.lease_until = self.lease_until if until is None else until
 
+    def _restart_lease(self) -> None:
+        """Recomputes the lease after the voters have changed. This ends the unlimited lease of a single voter."""
+        self.lease_until = NEVER
+        self._refresh_lease()
+
     def _give_up_lease(self) -> None:
-        self.lease.give_up(self.term)
+        self.lease.give_up(self.core.term)
         self.lease_until = NEVER
 
     # -- callbacks from the library
 
-    def outgoing(self, name: str, message: dict[str, Any]) -> None:
-        """Translates a message of the library into respkv's, which is held until the state it reflects is durable."""
+    def _outgoing(self, name: str, message: dict[str, Any]) -> None:
+        """Sends a PySyncObj message to node `name` in respkv's format, once the state that it reflects is durable."""
         kind = message["type"]
         if kind == "next_node_idx":
             self.follower.acknowledge(name, message["next_node_idx"])
@@ -359,10 +519,11 @@ class Group(PySyncObjAdapter):
         elif kind == "response_vote":
             self.elections.vote(name, message["term"])
 
-    def heartbeat(self) -> None:
+    def _heartbeat(self) -> None:
         self.replicator.heartbeat()
 
-    def on_role_change(self) -> None:
+    def _on_role_change(self) -> None:
+        self.leader = self.core.leader
         self.lease_until = self.confirmed = NEVER
         self.lease.start_over()
         self._transfer.target = None
@@ -374,36 +535,40 @@ class Group(PySyncObjAdapter):
     # -- messages from other replicas
 
     def receive(self, name: str, message: GroupMessage) -> None:
-        """Handles a message from the replica on node `name`. Messages from nodes outside the group are dropped.
+        """Handles a message from the replica on node `name`.
+
+        The sender need not be in this replica's configuration, which may be outdated.
 
         Raises:
             LogDivergence: the sender contradicts an applied entry; the node must stop.
         """
-        if name in self.nodes and self.log.voter_status <= VoterStatus.LEARNER:
+        if self.log.voter_status <= VoterStatus.LEARNER:
             _RECEIVERS[message.kind](self, name, message)
             if message.kind != ACK or not self.leader:  # `_on_ack` wakes a leader only if it has work
                 self._wake()
 
     def _on_append(self, name: str, message: Append) -> None:
-        if message.term < self.term:
+        if message.term < self.core.term:
             self.follower.refuse(name, message.sent)
             return
-        self.elections.leader_heard()
+        self.elections.on_leader_contact()
         self.follower.on_append(name, message)
 
     def _on_ack(self, name: str, message: Ack) -> None:
         term, next_index, sent = message.term, message.next_index, message.sent
         success, reset = message.success, message.reset
-        if term > self.term:
-            self.step_down(term)
+        if name not in self.core.nodes:
             return
-        if term != self.term or not self.leader or next_index > self.log[-1][1] + 1 or not (success or reset):
+        if term > self.core.term:
+            self.core.step_down(term)
+            return
+        if term != self.core.term or not self.leader or next_index > self.log[-1][1] + 1 or not (success or reset):
             return
         self.replicator.acknowledged(name, next_index, sent, success=success, reset=reset)
         has_lease = self.lease_until > Clock.now()
         if self.lease.record_ack(name, sent):
             self._refresh_lease()
-        if self._has_work() or self.next[self.nodes[name]] <= self.log[-1][1] or not has_lease:
+        if self._has_work() or self.core.next[self.core.nodes[name]] <= self.log[-1][1] or not has_lease:
             self._wake()
 
     def _on_stopping(self, name: str) -> None:
@@ -416,8 +581,8 @@ class Group(PySyncObjAdapter):
 
         An acknowledgement that completes no majority does not need one.
         """
-        self.move_commit()
-        return self.commit > self.applied or self._appending is not None or self._transfer.target is not None
+        self.core.move_commit()
+        return self.core.commit > self.core.applied or self._appending is not None or self._transfer.target is not None
 
 
 _RECEIVERS: dict[int, Callable[[Group, str, Any], None]] = {

@@ -1,14 +1,18 @@
 """The file `identity`: the incarnation of this node's journal, and the incarnations it has seen of other nodes'
 journals.
 
-A lost journal leaves no local evidence that it existed, but the other nodes can remember it. Each journal gets a random
-id when it is created, its *incarnation*. A node sends its incarnation to the others, which store it before they
-respond. A node that presents a different incarnation than the stored one has lost its journal. `respkv.raft.rejoin`
-relies on this.
+The journal holds the node's Raft logs, terms and votes. A lost journal leaves no local evidence that it existed, but
+the other nodes can remember it. Each journal gets a random id when it is created, its *incarnation*. A node sends its
+incarnation to the others, which store it before they respond. A node that presents a different incarnation than the
+stored one has lost its journal. `respkv.raft.rejoin` relies on this.
 
-The file (`respkv.fileio.checkedfile`) is stored next to the segments, so that it is lost with them. It contains
+The file (`respkv.fileio.checkedfile`) is stored next to the journal's files, so that it is lost with them. It holds
 `{"life": incarnation, "met": {"<shard>/<node>": incarnation}}`. A corrupt file is treated as missing. The journal then
-starts a new incarnation, which is safe because a changed incarnation can only lower a replica's voter status.
+starts a new incarnation, which is safe because a changed incarnation can only suspend a replica's right to vote.
+
+Under `configurations`, the file also keeps the newest committed configuration that each replica knows. A replica needs
+it when its data holds none: before the shard's first configuration entry, before it has received the shard's data, and
+after corruption. Earlier versions ignore this field.
 """
 
 from __future__ import annotations
@@ -20,18 +24,20 @@ import msgspec
 
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
+from respkv.raft.configuration import UNKNOWN, Indexed
 
 NAME = "identity"
 
 
 class Incarnations(msgspec.Struct):
-    """The content of the file."""
+    """The content of the file. `met` holds the incarnations that peers have reported, keyed by `<shard>/<node>`."""
 
     incarnation: str = msgspec.field(name="life")
     met: dict[str, str]
+    configurations: dict[int, Indexed] = {}
 
     def peers_of(self, shard: int) -> set[str]:
-        """Returns the nodes that have introduced themselves as replicas of `shard`."""
+        """Returns the nodes that have sent their incarnation as replicas of `shard`."""
         return {key.partition("/")[2] for key in self.met if key.startswith(f"{shard}/")}
 
 
@@ -41,9 +47,9 @@ def read(directory: Path) -> Incarnations | None:
 
 
 class Identity:
-    """The identity stored in `directory`, created if necessary. With None it is kept in memory, for tests.
+    """Reads and updates the file `identity` in `directory`, creating it if necessary. Raises OSError.
 
-    Raises OSError.
+    If `directory` is None, the content is kept in memory, for tests.
     """
 
     def __init__(self, directory: Path | None = None, disk: Disk | None = None) -> None:
@@ -58,13 +64,13 @@ class Identity:
     def incarnation(self) -> str:
         return self._content.incarnation
 
-    def met(self, shard: int, node: str) -> str | None:
+    def incarnation_of(self, shard: int, node: str) -> str | None:
         """Returns the stored incarnation of `node` as a replica of `shard`, or None if there is none."""
         return self._content.met.get(f"{shard}/{node}")
 
-    def meet(self, shard: int, node: str, incarnation: str) -> None:
+    def remember(self, shard: int, node: str, incarnation: str) -> None:
         """Stores the incarnation of `node`. If it has changed, this blocks until it is durable."""
-        if self.met(shard, node) != incarnation:
+        if self.incarnation_of(shard, node) != incarnation:
             self._content.met[f"{shard}/{node}"] = incarnation
             self._write()
 
@@ -75,11 +81,29 @@ class Identity:
             self._content.met = kept
             self._write()
 
+    def configuration(self, shard: int) -> Indexed:
+        """Returns the stored Raft configuration of `shard`, or the empty configuration `UNKNOWN` if there is none."""
+        return self._content.configurations.get(shard, UNKNOWN)
+
+    def keep_configuration(self, shard: int, committed: Indexed) -> None:
+        """Stores the committed configuration of `shard` and forgets the incarnations of its former members.
+
+        If the configuration has changed, this blocks until it is durable.
+        """
+        if self.configuration(shard) == committed:
+            return
+        content = self._content
+        content.configurations[shard] = committed
+        if committed.at:
+            for node in content.peers_of(shard).difference(committed.configuration.members):
+                del content.met[f"{shard}/{node}"]
+        self._write()
+
     def _write(self) -> None:
         if self._file is not None:
             checkedfile.write(self._file, self._content, self._disk, mode=0o644)
 
 
 def journal_existed(directory: Path) -> bool:
-    """Returns whether a journal was ever used in `directory`, even if its segments are gone."""
+    """Returns whether a journal was ever used in `directory`, even if its log files are gone."""
     return (directory / NAME).exists()

@@ -1,14 +1,17 @@
 """The leader lease, and the time at which a majority last confirmed the leader.
 
-A follower that has acknowledged an `APPEND` grants no vote for the minimum election timeout after receiving it, so no
-other replica can become leader during that time (Ongaro's thesis, 6.4.1). The lease is counted on the leader's clock
-from when the `APPEND` was *sent*, which cannot be later than when it was received. It is shortened by `DRIFT` to allow
-for clocks that run at different rates.
+While its lease lasts, a leader may serve reads without contacting a majority.
+
+A follower that has acknowledged an `APPEND` (AppendEntries) grants no vote for the minimum election timeout after
+receiving it, so no other replica can become leader during that time (Ongaro's thesis, 6.4.1). The lease is counted on
+the leader's clock from when the `APPEND` was *sent*, which cannot be later than when it was received. It is shortened
+by `DRIFT` to allow for clocks that run at different rates.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 
 from respkv.raft.clock import DRIFT, NEVER, Clock
 
@@ -17,24 +20,31 @@ class Lease:
     """Computes a leader's lease from its followers' acknowledgements.
 
     Args:
-        others: the node ids of the other replicas.
+        others: the node ids of the other voters.
         election_min_s: how long a follower withholds its vote after hearing from the leader.
         used: whether reads trust the lease. If false, `until` always returns None.
     """
 
     def __init__(self, others: Iterable[str], election_min_s: float, *, used: bool) -> None:
         self._acknowledged = dict.fromkeys(others, NEVER)
-        self._lasts_s = election_min_s * DRIFT
+        self._duration_s = election_min_s * DRIFT
         self._used = used
-        self._given_up_in = -1
+        self._released_term = -1
 
     def start_over(self) -> None:
         """Discards all acknowledgements after leadership was gained or lost."""
         self._acknowledged = dict.fromkeys(self._acknowledged, NEVER)
 
+    def use_voters(self, others: Iterable[str]) -> None:
+        """Counts the acknowledgements of `others` from now on."""
+        self._acknowledged = {name: self._acknowledged.get(name, NEVER) for name in others}
+
     def record_ack(self, name: str, sent: float) -> bool:
-        """Records that follower `name` acknowledged the message sent at `sent`. Returns whether that is its newest."""
-        news = sent > self._acknowledged[name]
+        """Records that follower `name` acknowledged the message sent at `sent`.
+
+        Returns whether it had acknowledged no message sent that late. The acknowledgement of a non-voter is ignored.
+        """
+        news = sent > self._acknowledged.get(name, inf)
         if news:
             self._acknowledged[name] = sent
         return news
@@ -47,10 +57,10 @@ class Lease:
 
     def give_up(self, term: int) -> None:
         """Ends the lease for `term`. During a leadership transfer, followers vote without waiting for it to expire."""
-        self._given_up_in = term
+        self._released_term = term
 
     def until(self, term: int, confirmed: float) -> float | None:
         """Returns when the lease of the leader of `term` expires, or None if it has no lease."""
-        if not self._used or term == self._given_up_in:
+        if not self._used or term == self._released_term:
             return None
-        return confirmed + self._lasts_s if self._acknowledged else float("inf")
+        return confirmed + self._duration_s if self._acknowledged else inf

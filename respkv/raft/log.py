@@ -1,9 +1,10 @@
 """One shard's Raft log in memory, as PySyncObj reads and writes it, and how much of it is durable.
 
 The log is a list of `(command, index, term)`. Its first element is the *base*: the newest trimmed entry (entry 1 of
-term 0 in an empty log), kept only for its index and term. Every change is buffered as a record for the node's journal,
-which writes the records of all shards once per loop iteration. `durable` is the highest index whose record has been
-synced. A truncation also lowers the indexes that syncs in flight will mark as durable.
+term 0 in an empty log), kept only for its index and term. Every change is buffered as a record for the node's
+*journal*, the write-ahead log, which writes the records of all shards once per loop iteration, as one numbered *frame*.
+`durable` is the highest index whose record has been synced. A truncation also lowers the indexes that syncs in flight
+will mark as durable.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
+from typing import NamedTuple
 
 from pysyncobj.journal import Journal as PySyncObjJournal
 
-from respkv.raft.segment import BASE, ENTRY, LOST, RECORD, STATE, TRUNCATE, VOTER_STATUS
+from respkv.raft.segment import BASE, ENTRY, LOST, RECORD, STATE, TOMBSTONE, TRUNCATE, VOTER_STATUS
 
 Entry = tuple[bytes, int, int]
 
@@ -24,12 +26,43 @@ _pack = RECORD.pack
 
 
 class VoterStatus(IntEnum):
-    """A replica's voter status; see `respkv.raft.rejoin`. The numbers are stored in the journal."""
+    """Whether a replica may vote and acknowledge entries, given the state it has lost (`respkv.raft.rejoin`).
+
+    The values are stored on disk.
+    """
 
     VOTER = 0
     LEARNER = 1  # has lost entries: accepts and acknowledges new ones, but neither votes nor campaigns
     STRANGER = 2  # has also lost its term and vote: does nothing until it knows an upper bound on the term
     NEW = 3  # has an empty directory: does nothing until the others have said whether they knew it before
+
+
+class Tombstone(NamedTuple):
+    """The Raft state that a node keeps after its replica of a shard was removed.
+
+    Attributes:
+        removed_at: the log index of a configuration that excludes the replica. A leader's invitation to create the
+            replica again is outdated unless it has a higher index.
+        term, voted_for: kept so that a later replica of the shard never votes twice in one term.
+        voter_status: the `VoterStatus` with which a later replica of the shard on this node starts.
+    """
+
+    removed_at: int
+    term: int
+    voted_for: str | None
+    voter_status: VoterStatus
+
+    def record(self, shard: int) -> list[bytes]:
+        """Returns the journal record. Its payload is the voter status in one byte, followed by the vote."""
+        payload = bytes([self.voter_status]) + (self.voted_for or "").encode()
+        return [_pack(TOMBSTONE, shard, self.removed_at, self.term, len(payload)), payload]
+
+    @classmethod
+    def from_record(cls, index: int, term: int, payload: bytes) -> Tombstone:
+        """Decodes a journal record. Raises ValueError."""
+        if not payload:
+            raise ValueError("a tombstone without a voter status")
+        return cls(index, term, payload[1:].decode() or None, VoterStatus(payload[0]))
 
 
 class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
@@ -120,7 +153,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self._note(_pack(TRUNCATE, self.shard, index, 0, 0))
 
     def trim(self, index: int) -> None:
-        """Makes `index` the base. The caller must ensure that the state machine has it on disk."""
+        """Drops the entries up to `index`, which becomes the base. The state machine must have them on disk."""
         if self[0][1] < index <= self[-1][1]:
             self._drop_to(index)
             self._note(_pack(BASE, self.shard, index, self[0][2], 0))
@@ -197,8 +230,8 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
 
     @property
     def has_gap(self) -> bool:
-        """During replay, whether the entries before the first one read were in a freed segment and no base has been
-        read."""
+        """During replay, whether the log's base is unknown: the earlier entries were in a journal file that has been
+        freed, and no base record has been read yet."""
         return self[0][2] == _UNKNOWN
 
     def replay(self, kind: int, index: int, term: int, payload: bytes) -> None:

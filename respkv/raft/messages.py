@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 
 from respkv.net.schema import Count, Seconds
+from respkv.raft.configuration import Configuration
 from respkv.raft.log import VoterStatus
 
 APPEND: Final = 0
@@ -29,8 +30,10 @@ SNAPSHOT_ACK: Final = 11
 INTRODUCE: Final = 12
 INTRODUCED: Final = 13
 EXTEND_TIMEOUT: Final = 14
+INVITATION: Final = 15  # from cluster version 2
+DISMISSAL: Final = 16  # from cluster version 2
 
-REPLICA_KIND_MAX: Final = EXTEND_TIMEOUT  # higher kinds belong to other components
+REPLICA_KIND_MAX: Final = DISMISSAL  # higher kinds belong to other components
 
 _Command = Annotated[bytes, msgspec.Meta(min_length=1)]
 _FileName = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z][0-9A-Za-z._-]{0,99}\Z")]
@@ -169,7 +172,11 @@ class SnapshotAck(NamedTuple):
 
 
 class Introduce(NamedTuple):
-    """Reports the incarnation of the sender's journal and its voter status. See `respkv.raft.rejoin`."""
+    """Tells another replica whether the sender has lost state (`respkv.raft.rejoin`).
+
+    `incarnation` is the random id of the sender's journal, which changes if the journal is lost. `status` is its
+    `VoterStatus`, which says whether it may vote and acknowledge entries.
+    """
 
     kind: Literal[12]
     shard: Count
@@ -181,8 +188,9 @@ class Introduce(NamedTuple):
 class Introduced(NamedTuple):
     """The response to the `Introduce` numbered `request`.
 
-    `knows_other` is true if the requester claims to be new but the sender has recorded another incarnation of it.
-    `last_index` is the end of the sender's log if it is the leader, and otherwise -1.
+    `knows_other` is true if the requester claims to be new but the sender has recorded another journal id (incarnation)
+    for it, which means that the requester has lost its Raft log. `last_index` is the end of the sender's log if it is
+    the leader, and otherwise -1.
     """
 
     kind: Literal[13]
@@ -202,6 +210,29 @@ class ExtendTimeout(NamedTuple):
     seconds: Annotated[int, msgspec.Meta(ge=0, le=60)]
 
 
+class Invitation(NamedTuple):
+    """Tells the receiver that it is a member of `configuration`, which was committed at `index`.
+
+    The leader of `term` sends it. A node that has no replica of the shard creates one.
+    """
+
+    kind: Literal[15]
+    shard: Count
+    term: Count
+    index: Count  # type: ignore[assignment]  # hides `tuple.index`
+    configuration: Configuration
+
+
+class Dismissal(NamedTuple):
+    """Tells the receiver that it is not a member of `configuration`, which was committed at `index`."""
+
+    kind: Literal[16]
+    shard: Count
+    term: Count
+    index: Count  # type: ignore[assignment]  # hides `tuple.index`
+    configuration: Configuration
+
+
 GroupMessage = Append | Ack | Vote | Voted | Prevote | Prevoted | TimeoutNow | Stopping | ExtendTimeout
 SnapshotMessage = SnapshotBegin | SnapshotChunk | SnapshotEnd
-Message = GroupMessage | SnapshotMessage | SnapshotAck | Introduce | Introduced
+Message = GroupMessage | SnapshotMessage | SnapshotAck | Introduce | Introduced | Invitation | Dismissal

@@ -1,16 +1,16 @@
 """The adapter for PySyncObj 0.3.17, and the only module that uses the library's private names.
 
-The library keeps terms, votes, roles, the log and the followers' indexes. `PySyncObjAdapter` gives it respkv's clock
-and log, passes it the messages that `respkv.raft` has checked (`take`), and receives every message that it wants to
-send (`outgoing`). The library's replication and apply loop are replaced by `replication` and `group`. Its log
-compaction, dump file, threads and sockets are disabled.
+The library keeps terms, votes, roles, the log and the followers' indexes. `PySyncObjAdapter` gives it respkv's
+monotonic clock and Raft log, passes it the messages that `respkv.raft` has checked (`take`), and receives every message
+that it wants to send (`outgoing`). The library's replication and apply loop are replaced by `replication` and `apply`.
+Its log compaction, dump file, threads and sockets are disabled.
 
 Importing this module fails with any other release of the library, or if a private name that it uses is missing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any
 
@@ -40,6 +40,7 @@ FIELDS = (
     "_SyncObj__lastResponseTime",
     "_SyncObj__newAppendEntriesTime",
     "_SyncObj__noopIDx",
+    "_SyncObj__otherNodes",
     "_SyncObj__raftCommitIndex",
     "_SyncObj__raftCurrentTerm",
     "_SyncObj__raftElectionDeadline",
@@ -47,8 +48,12 @@ FIELDS = (
     "_SyncObj__raftLeader",
     "_SyncObj__raftMatchIndex",
     "_SyncObj__raftNextIndex",
+    "_SyncObj__raftState",
+    "_SyncObj__readonlyNodes",
 )
 _HUGE = 1 << 60
+
+Outgoing = Callable[[str, dict[str, Any]], None]
 
 
 def _check(where: object, names: Iterable[str]) -> None:
@@ -66,7 +71,7 @@ def check_library() -> None:
     _check(Transport, TRANSPORT_METHODS)
 
 
-def _install_seams() -> None:
+def _patch_library() -> None:
     """Makes the library use respkv's clock and accept a `Journal` object where it expects a file name."""
     create_journal = library.createJournal
     library.createJournal = lambda name: name if isinstance(name, PySyncObjJournal) else create_journal(name)
@@ -74,7 +79,7 @@ def _install_seams() -> None:
 
 
 check_library()
-_install_seams()
+_patch_library()
 
 
 class _NoPoller:
@@ -97,7 +102,10 @@ class _Named(str, Node):  # type: ignore[misc]
 
 
 class _DurableMatch(dict[Node, int]):
-    """The followers' match indexes, capped at the leader's durable index when the library's tick reads them."""
+    """The followers' match indexes, capped at the leader's durable index when the library's tick reads them.
+
+    The library therefore commits no entry that is not durable on the leader.
+    """
 
     def __init__(self, shard_log: ShardLog) -> None:
         super().__init__()
@@ -108,14 +116,14 @@ class _DurableMatch(dict[Node, int]):
 
 
 class _Outbox(Transport):  # type: ignore[misc]
-    """The library's transport, which passes every outgoing message to `PySyncObjAdapter.outgoing`."""
+    """The library's transport, which passes every outgoing message to `outgoing`."""
 
-    def __init__(self, core: PySyncObjAdapter) -> None:
+    def __init__(self, outgoing: Outgoing) -> None:
         super().__init__(None, None, None)
-        self._core = core
+        self._outgoing = outgoing
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        self._core.outgoing(node.id, message)
+        self._outgoing(node.id, message)
         return True
 
 
@@ -124,14 +132,23 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     Args:
         node: this node's id.
-        others: the node ids of the other replicas.
         shard_log: the shard's log from the node's journal.
         applied: the last index that the state machine has stored; applying resumes after it.
         timing: the election timeout and the heartbeat interval.
         first_election_s: how long this replica waits for a leader before its first campaign.
+        outgoing: called as `outgoing(node_id, message)` for each message that the library wants to send.
+        heartbeat: called when the library wants a heartbeat sent to every follower.
+        role_changed: called after leadership was gained or lost; `leader` says which.
+
+    Attributes:
+        nodes: the other members, by node id.
+        other_voters: the voters among them. The rest are the library's read-only nodes.
+        is_voter: whether the configuration in effect lists this replica as a voter.
+        learners: the nodes that have reported that they may not vote yet, because they are new or have lost data.
     """
 
     _SyncObj__connectedNodes: set[Node]
+    _SyncObj__lastResponseTime: dict[Node, float]
     _SyncObj__noopIDx: int | None
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftCurrentTerm: int
@@ -143,22 +160,27 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
     def __init__(
         self,
         node: str,
-        others: Iterable[str],
         shard_log: ShardLog,
         applied: int,
         timing: Timing,
         first_election_s: float,
+        *,
+        outgoing: Outgoing,
+        heartbeat: Callable[[], None],
+        role_changed: Callable[[], None],
     ) -> None:
         self.id = node
         self.log = shard_log
         self.timing = timing
         self.leader: bool = False
-        self.nodes: dict[str, Node] = {name: _Named(name) for name in others}
+        self.nodes: dict[str, Node] = {}
+        self.other_voters: tuple[str, ...] = ()
+        self.is_voter = False
         self.learners: set[str] = set()
-        self._outbox = _Outbox(self)
-        super().__init__(
-            _Named(node), list(self.nodes.values()), self._configuration(), transport=self._outbox, nodeClass=_Named
-        )
+        self._heartbeat = heartbeat
+        self._role_changed = role_changed
+        self._outbox = _Outbox(outgoing)
+        super().__init__(_Named(node), [], self._options(), transport=self._outbox, nodeClass=_Named)
         _check(self, FIELDS)
         self._poller = _NoPoller()
         match = _DurableMatch(shard_log)
@@ -167,7 +189,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         self.jump_to(max(1, applied))
         self.election_deadline = Clock.now() + first_election_s
 
-    def _configuration(self) -> SyncObjConf:
+    def _options(self) -> SyncObjConf:
         timing = self.timing
         return SyncObjConf(
             autoTick=False,
@@ -185,22 +207,10 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
             onStateChanged=self._state_changed,
         )
 
-    # -- implemented by `Group`
-
-    def outgoing(self, name: str, message: dict[str, Any]) -> None:
-        """Called when the library wants to send `message` to the replica on node `name`."""
-        raise NotImplementedError
-
-    def heartbeat(self) -> None:
-        """Called when the library wants a heartbeat sent to every follower."""
-        raise NotImplementedError
-
-    def on_role_change(self) -> None:
-        """Called when leadership was gained or lost; `leader` says which."""
-        raise NotImplementedError
+    # -- replacements for library methods
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802 - replaces the library's, which has no flow control
-        self.heartbeat()
+        self._heartbeat()
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802 - replaces the library's, which swallows exceptions
         return False
@@ -210,7 +220,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         if leader is not self.leader:
             self.leader = leader
             self._SyncObj__noopIDx = None
-            self.on_role_change()
+            self._role_changed()
 
     # -- the library's state
 
@@ -220,7 +230,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     @property
     def votes(self) -> bool:
-        """Whether this replica may vote and campaign (see `respkv.raft.rejoin`)."""
+        """Whether this replica may vote and campaign. False while it is new or recovers lost data (`rejoin`)."""
         return self.log.voter_status is VoterStatus.VOTER
 
     @property
@@ -256,7 +266,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     def matched(self, name: str) -> int:
         """On a leader, returns the highest index known to be durable on the follower on node `name`."""
-        return dict.get(self._match, self.nodes[name], 0)
+        return self._match.get(name, 0)
 
     def raise_match(self, name: str, index: int) -> None:
         self._match[self.nodes[name]] = max(self.matched(name), index)
@@ -270,7 +280,11 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         return self._SyncObj__connectedNodes
 
     def is_connected(self, name: str) -> bool:
-        return self.nodes[name] in self.connected_nodes
+        return name in self.connected_nodes
+
+    def is_responsive(self, name: str) -> bool:
+        """On a leader, returns whether the follower on node `name` has responded within the last election timeout."""
+        return self._SyncObj__lastResponseTime.get(name, NEVER) > Clock.now() - self.timing.election_min
 
     @property
     def election_deadline(self) -> float:
@@ -282,20 +296,47 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     # -- operations on the library
 
+    def use_members(self, voters: Iterable[str], non_voters: Iterable[str]) -> None:
+        """Replaces the members. The library counts only voters, for elections and for the leader's step-down check."""
+        voters, before, responded_at = list(voters), self.nodes, self._SyncObj__lastResponseTime
+        self.is_voter = self.id in voters
+        self.other_voters = tuple(name for name in voters if name != self.id)
+        self.nodes = {name: _Named(name) for name in (*voters, *non_voters) if name != self.id}
+        for name in before.keys() - self.nodes.keys():
+            for table in (self._match, self.next, responded_at):
+                table.pop(name, None)
+        for name, node in self.nodes.items():
+            if name not in before:
+                self._match[node], self.next[node], responded_at[node] = 0, self.log.last_index + 1, NEVER
+        counted, read_only = self._SyncObj__otherNodes, self._SyncObj__readonlyNodes
+        counted.clear()
+        read_only.clear()
+        for name, node in self.nodes.items():
+            (counted if name in self.other_voters else read_only).add(node)
+        self.end_campaign()
+
+    def end_campaign(self) -> None:
+        """Makes a candidate a follower, because the log or the voters for which it requested votes have changed."""
+        if self._SyncObj__raftState == library._RAFT_STATE.CANDIDATE:
+            self.resign()
+
     def take(self, name: str, message: dict[str, Any]) -> None:
         """Delivers a message to the library as if the replica on node `name` had sent it."""
-        self._outbox._onMessageReceived(self.nodes[name], message)
+        self._outbox._onMessageReceived(self.nodes.get(name) or _Named(name), message)
 
     def link_up(self, name: str) -> None:
-        self._outbox._onNodeConnected(self.nodes[name])
+        self._outbox._onNodeConnected(_Named(name))
 
     def link_down(self, name: str) -> None:
-        self._outbox._onNodeDisconnected(self.nodes[name])
+        self._outbox._onNodeDisconnected(_Named(name))
 
     def leader_tick(self) -> None:
         """Runs the library's tick on a leader, which sends heartbeats when they are due and steps down when no majority
         has responded for one election timeout."""
+        commit = self._SyncObj__raftCommitIndex
         self._onTick(0.0)
+        if not self.other_voters:  # the library has committed the whole log, durable or not
+            self._SyncObj__raftCommitIndex = commit
 
     def begin_term(self) -> None:
         """Campaigns in the next term immediately."""
@@ -334,13 +375,13 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
             self._SyncObj__lastResponseTime[node] = min(now, at + stalled_s)
 
     def move_commit(self) -> None:
-        """On a leader, commits the entries that are durable on a majority, counting this replica.
+        """On a leader, commits the entries that are durable on a majority of the voters, counting this replica.
 
         Replicas are counted only for entries of the leader's own term (Raft, figure 8).
         """
         shard_log = self.log
         indexes = [shard_log.durable]
-        indexes += dict.values(self._match)
+        indexes += map(self._match.get, self.other_voters)  # type: ignore[arg-type]  # every voter has a match index
         indexes.sort()
         index = indexes[(len(indexes) - 1) // 2]
         if index > self._SyncObj__raftCommitIndex and shard_log.term_at(index) == self._SyncObj__raftCurrentTerm:

@@ -2,7 +2,8 @@
 
 Raft depends on three guarantees that every replica keeps on its disk: it has every entry that it acknowledged, it votes
 at most once per term, and its term never decreases. A replica X that has lost some of this state must not act as if it
-had not. Its *voter status* is stored in the journal, so that no crash can raise it, and limits what it may do:
+had not. Its *voter status* is stored in the *journal* (the node's write-ahead log), so that no crash can raise it, and
+limits what it may do:
 
 | status     | has lost                        | may                                         | until                 |
 | ---------- | ------------------------------- | ------------------------------------------- | --------------------- |
@@ -31,11 +32,21 @@ responses are not enough: the missing replica may be that candidate, and X's old
 stranger responds too. Its candidacies ended when it lost its state, and if it was a leader, the m - 2 replicas that
 elected it besides X know the term.
 
-*New.* X sends the others the incarnation of its journal (`respkv.raft.identity`), and each stores it durably before it
+*New.* X sends the others its *incarnation*, the random id of its journal, and each stores it durably before it
 responds. X becomes a voter once more than half of the others know it by this incarnation and none that responded knows
 it by another. If one does, X is a stranger. Any two sets of more than half of the others intersect, so if X was ever a
 voter in an earlier incarnation, one of the responders knows that incarnation. A new cluster of three therefore starts
-once all three nodes have met, and needs only two of them afterwards.
+once all three nodes have exchanged incarnations, and needs only two of them afterwards.
+
+*After the first configuration entry* the last two arguments fail, because X cannot know who "the others" are. The
+learner's holds for any sequence of configurations: at its target, X's log is what it would be had X only been slow.
+Replicas therefore stop responding to strangers and new replicas, and a stranger has one way out, *admission*: a
+leader's `Invitation` message whose committed configuration lists it as a non-voter with its current incarnation. That
+entry was written after the loss, and after any earlier incarnation had been removed from the voters, so no vote or
+acknowledgement that X has forgotten can complete a majority any more. X continues as a learner in the inviting leader's
+term, so it votes only once it holds that entry, and then refuses every candidate whose configuration still counts its
+predecessor. Every replica that is created by an invitation starts as a stranger, because it cannot tell whether it had
+a predecessor.
 
 If a majority has lost its state, no safe recovery exists. The shard stays without a leader and logs that it is waiting.
 """
@@ -43,14 +54,15 @@ If a majority has lost its state, no safe recovery exists. The shard stays witho
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from typing import NamedTuple
 
 import structlog
 
 from respkv.raft.group import Clock, Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import VoterStatus
-from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, Message
+from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, Invitation, Message
 
 log = structlog.get_logger()
 
@@ -60,26 +72,41 @@ _STATUS_FIELD = "standing"  # the name of the voter status in log events
 _NO_LEADER = {
     "reason": "the shard has no leader to refill this replica; electing one takes a majority of replicas with data",
     "remedy": (
-        "bring back the missing directories; if they are lost and every node holds every shard, stop all nodes and copy"
-        " a surviving directory or a backup to every node (docs/operations.md, 'Lost directories')"
+        "bring back the missing directories; if they are lost, stop all nodes and run `respkv recover` on the"
+        " surviving directories or on a backup"
     ),
 }
 
 
+def is_voting(group: Group | None) -> bool:
+    """Whether a replica exists, has its data, and is a voter in its configuration, so that it adds redundancy."""
+    return group is not None and group.votes and group.is_voter
+
+
+class Report(NamedTuple):
+    """The incarnation and voter status that another replica has sent in an `Introduce` message."""
+
+    incarnation: str
+    status: VoterStatus
+
+
 class VoterRecovery:
-    """Manages one replica's voter status: queries the others until it is a voter, and answers their queries."""
+    """Manages one replica's voter status: queries the others until it is a voter, and answers their queries.
+
+    Attributes:
+        reports: the newest report of each connected node.
+    """
 
     def __init__(
         self,
         group: Group,
-        others: Iterable[str],
         identity: Identity,
         *,
         send: Callable[[str, Message], object],
         repaired: Callable[[], None] = lambda: None,
     ) -> None:
+        self.reports: dict[str, Report] = {}
         self._group = group
-        self._others = tuple(others)
         self._identity = identity
         self._send = send
         self._repaired = repaired
@@ -100,15 +127,32 @@ class VoterRecovery:
     def voter_status(self) -> VoterStatus:
         return self._group.log.voter_status
 
+    @property
+    def _others(self) -> tuple[str, ...]:
+        """The other members, and the leader, which an outdated configuration may lack."""
+        group = self._group
+        leader = group.leader_id
+        if leader is None or leader == group.id or leader in group.nodes:
+            return tuple(group.nodes)
+        return (*group.nodes, leader)
+
+    @property
+    def _has_founding_members(self) -> bool:
+        """Whether this replica knows of no configuration entry, so that "all other replicas" is a fixed set."""
+        return self._group.configuration_index == 0 and self._group.is_voter
+
+    def link_down(self, peer: str) -> None:
+        self.reports.pop(peer, None)
+
     def lost(self) -> None:
-        """Restarts the procedure after the replica lost its data and `Group.start_over` was called."""
+        """Restarts voter recovery after the replica has lost its data and its log was emptied."""
         self._begin()
         self._asked_at = float("-inf")
 
     # -- timers
 
     def tick(self) -> None:
-        """Repeats requests and announces a regained vote. Call it every few tens of milliseconds."""
+        """Repeats requests, and announces that this replica votes again. Call it every few tens of milliseconds."""
         if self._group.votes:
             if self._must_announce and self._group.log.state_durable:
                 self._must_announce = False
@@ -121,7 +165,8 @@ class VoterRecovery:
             self._asked_at = now
             for peer in self._others:
                 self.introduce(peer)
-        if now - self._warned_at >= WARN_EVERY_S:
+        is_being_added = not self._group.is_voter and self._group.leader_id is not None
+        if now - self._warned_at >= WARN_EVERY_S and not is_being_added:
             self._warned_at = now
             silent = [peer for peer in self._others if peer not in self._terms]
             fields: dict[str, object] = {_STATUS_FIELD: self.voter_status.name.lower(), "silent": silent}
@@ -130,7 +175,10 @@ class VoterRecovery:
             log.warning("replica_waiting", shard=self._group.shard, **fields)
 
     def introduce(self, peer: str) -> None:
-        """Sends `peer` this replica's incarnation and status and asks what it knows. Also called for each new link."""
+        """Sends `peer` this replica's incarnation and voter status. Also called for each new link.
+
+        The response carries the peer's term, whether it knows another incarnation, and a leader's last log index.
+        """
         if self._group.log.state_durable:  # the reported status must survive a crash
             self._question += 1
             self._send(
@@ -143,44 +191,60 @@ class VoterRecovery:
     # -- messages
 
     def receive(self, peer: str, message: Introduce | Introduced) -> None:
-        if peer not in self._others:
-            return
         if message.kind == INTRODUCE:
             self._on_introduce(peer, message)
         elif self._since <= message.request <= self._question:
             self._on_introduced(peer, message)
 
+    def on_invitation(self, message: Invitation) -> None:
+        """Makes a `NEW` or `STRANGER` replica a learner if the invitation admits it, and a stranger otherwise."""
+        if self.voter_status <= VoterStatus.LEARNER:
+            return
+        if self._is_admitted_by(message):
+            self._begin()
+            self._become_learner(message.term)
+        elif self.voter_status is VoterStatus.NEW:
+            self._group.log.set_voter_status(VoterStatus.STRANGER)
+
+    def _is_admitted_by(self, message: Invitation) -> bool:
+        return message.configuration.non_voters.get(self._group.id) == self._identity.incarnation
+
     def _on_introduce(self, peer: str, message: Introduce) -> None:
         group, incarnation, voter_status = self._group, message.incarnation, message.status
         knows_other = (
-            self._identity.met(group.shard, peer) not in {None, incarnation} and voter_status == VoterStatus.NEW
+            self._identity.incarnation_of(group.shard, peer) not in {None, incarnation}
+            and voter_status == VoterStatus.NEW
         )
-        if not knows_other:
-            self._identity.meet(group.shard, peer, incarnation)
+        self.reports[peer] = Report(incarnation, VoterStatus(voter_status))
+        if not knows_other and peer in group.nodes:
+            self._identity.remember(group.shard, peer, incarnation)
         if voter_status == VoterStatus.VOTER:
             group.learners.discard(peer)
         else:
             group.learners.add(peer)
-        last = group.log.last_index if group.leader else -1
-        self._send(peer, Introduced(INTRODUCED, group.shard, message.request, knows_other, group.term, last))
+        if peer in group.nodes and (voter_status <= VoterStatus.LEARNER or self._has_founding_members):
+            last = group.log.last_index if group.leader else -1
+            self._send(peer, Introduced(INTRODUCED, group.shard, message.request, knows_other, group.term, last))
 
     def _on_introduced(self, peer: str, message: Introduced) -> None:
         self._terms[peer] = message.term
         voter_status = self.voter_status
-        if voter_status is VoterStatus.NEW:
-            self._on_known(peer, message.knows_other)
-        elif voter_status is VoterStatus.LEARNER and message.last_index >= 0:
+        if voter_status is VoterStatus.LEARNER and message.last_index >= 0:
             self._target = (message.term, message.last_index)
             self._check_target()
-        if self.voter_status is VoterStatus.STRANGER and len(self._terms) == len(self._others):
-            self._become_learner()
+        if not self._has_founding_members or peer not in self._others:
+            return
+        if voter_status is VoterStatus.NEW:
+            self._on_known(peer, message.knows_other)
+        if self.voter_status is VoterStatus.STRANGER and self._terms.keys() >= set(self._others):
+            self._become_learner(max(self._terms.values()))
 
     def _on_known(self, peer: str, knows_other: bool) -> None:
         group = self._group
         if knows_other:
             log.error("replica_damaged", shard=group.shard, reason=f"{peer} knows an earlier journal of this node")
             group.log.set_voter_status(VoterStatus.STRANGER)
-            group.adopt_term(group.term)
+            group.core.adopt_term(group.term)
             return
         self._known_by.add(peer)
         if len(self._known_by) > len(self._others) // 2:
@@ -188,10 +252,10 @@ class VoterRecovery:
             log.info("replica_founded", shard=group.shard)
             self._must_announce = True
 
-    def _become_learner(self) -> None:
+    def _become_learner(self, term: int) -> None:
         group = self._group
-        term = max(group.term, *self._terms.values())
-        group.adopt_term(term)
+        term = max(group.term, term)
+        group.core.adopt_term(term)
         group.log.set_voter_status(VoterStatus.LEARNER)
         log.info("replica_repairing", shard=group.shard, **{_STATUS_FIELD: "learner"}, term=term)
 

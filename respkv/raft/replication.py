@@ -2,7 +2,7 @@
 
 At most `WINDOW_BYTES` are in flight to a follower, in messages of about `MESSAGE_BYTES` (at least one entry each), so a
 slow or unresponsive follower costs its leader no more than one window. A follower that needs trimmed entries is listed
-in `snapshot_wanted` and receives only heartbeats.
+in `needs_snapshot` and receives only heartbeats. A non-voter's backlog is paced (`respkv.raft.catch_up`).
 
 A lost message is detected by the next heartbeat, which names the last entry sent, so the follower asks for what it
 lacks. While the window is full, a heartbeat names the last acknowledged entry instead, because it may overtake a large
@@ -16,10 +16,11 @@ there.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from pysyncobj.node import Node
 
+from respkv.raft.catch_up import CatchUp
 from respkv.raft.clock import NEVER, Clock
 from respkv.raft.log import Entry, ShardLog
 from respkv.raft.messages import APPEND, Append, Message
@@ -42,15 +43,17 @@ class _Window:
         progress_at: when it last acknowledged something, or was sent something while the window was empty.
         timeout_s: how long after `progress_at` the messages are presumed lost. It doubles on each consecutive timeout,
             up to a minute.
+        catch_up: the schedule that paces a non-voter's backlog, from when sending to it last started or resumed.
     """
 
-    __slots__ = ("bytes", "progress_at", "rewound_at", "sent", "timeout_s")
+    __slots__ = ("bytes", "catch_up", "progress_at", "rewound_at", "sent", "timeout_s")
 
     def __init__(self) -> None:
         self.sent: deque[tuple[int, int]] = deque()
         self.bytes = 0
         self.rewound_at = self.progress_at = NEVER
         self.timeout_s = LOST_AFTER_S
+        self.catch_up: CatchUp | None = None
 
     def add(self, last_index: int, size: int, now: float) -> None:
         if not self.sent:
@@ -66,7 +69,7 @@ class _Window:
                 self.bytes -= self.sent.popleft()[1]
 
     def has_timed_out(self, now: float) -> bool:
-        """Returns whether to probe the follower's log although messages may still be in flight."""
+        """Returns whether the messages in flight are presumed lost. If so, restarts the timeout and doubles it."""
         if now < self.progress_at + self.timeout_s:
             return False
         self.progress_at = now
@@ -77,19 +80,19 @@ class _Window:
         self.sent.clear()
         self.bytes = 0
         self.timeout_s = LOST_AFTER_S
+        self.catch_up = None
 
 
 class Replicator:
     """Sends a leader's log to its followers and processes their acknowledgements."""
 
-    def __init__(
-        self, shard: int, core: PySyncObjAdapter, others: list[str], send: Callable[[str, Message], None]
-    ) -> None:
-        self.snapshot_wanted: set[str] = set()
+    def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None]) -> None:
+        self.needs_snapshot: set[str] = set()
         self._shard = shard
         self._core = core
         self._send = send
-        self._windows = {name: _Window() for name in others}
+        self._windows: dict[str, _Window] = {}
+        self.held_until = 0  # no entries are sent until the log is durable up to here
         self.promised = 0  # entries up to here are applied, or will be before the lease resumes
         self._announced = 0  # the commit index announced in the newest message
         self._sent_at = NEVER
@@ -97,13 +100,21 @@ class Replicator:
 
     def start_over(self) -> None:
         """Resets all replication state after leadership was gained or lost."""
-        self.promised = self._announced = 0
-        self.snapshot_wanted.clear()
+        self.promised = self._announced = self.held_until = 0
+        self.needs_snapshot.clear()
         for window in self._windows.values():
             window.clear()
 
+    def use_members(self, others: Iterable[str]) -> None:
+        """Replicates to `others` from now on."""
+        self._windows = {name: self._windows.get(name) or _Window() for name in others}
+        self.needs_snapshot.intersection_update(self._windows)
+
     def link_up(self, name: str) -> None:
-        """Resumes sending after the follower's match index, or at the end of the log. Messages in flight were lost."""
+        """Resumes sending to a reconnected follower, whose messages in flight were lost.
+
+        Sending starts after its match index or, if that is unknown, at the end of the log.
+        """
         core = self._core
         self._windows[name].clear()
         if core.leader:
@@ -111,6 +122,16 @@ class Replicator:
 
     def link_down(self, name: str) -> None:
         self._windows[name].clear()
+
+    def snapshot_delivered(self, name: str, index: int) -> None:
+        """Resumes sending after the snapshot up to `index`, which the follower has installed.
+
+        Waiting for its response to a heartbeat would leave it in `needs_snapshot`, and start another transfer.
+        """
+        core = self._core
+        core.next[core.nodes[name]] = max(core.next[core.nodes[name]], index + 1)
+        self._windows[name].rewound_at = Clock.now()
+        self.needs_snapshot.discard(name)
 
     # -- requests
 
@@ -128,6 +149,14 @@ class Replicator:
                 self._feed(name, node, now, heartbeat=False)
         elif self._announced < last and not self._back_to_back and max(core.applied, self.promised) == last:
             self.announce_commit()
+
+    def tick(self) -> None:
+        """Sends the entries that have become due for non-voters, and announces the commit index."""
+        core = self._core
+        for name, node in core.nodes.items():
+            if name not in core.other_voters and node in core.connected_nodes:
+                self._feed(name, node, Clock.now(), heartbeat=False)
+        self.announce_commit()
 
     def announce_commit(self) -> None:
         """Announces the commit index in a heartbeat if no message has carried it yet.
@@ -153,13 +182,19 @@ class Replicator:
         shard_log = core.log
         base, last, next_index = shard_log[0][1], shard_log[-1][1], core.next[node]
         if next_index <= base:
-            self.snapshot_wanted.add(name)
+            self.needs_snapshot.add(name)
+            window.catch_up = None
             if heartbeat:
                 self._append(name, base, shard_log[0][2], now, [])
             return
-        self.snapshot_wanted.discard(name)
+        self.needs_snapshot.discard(name)
+        if name not in core.other_voters:
+            window.catch_up = window.catch_up or CatchUp(shard_log, next_index, now)
+            last = window.catch_up.limit(last, now)
+        if shard_log.durable < self.held_until:
+            last = 0
         while next_index <= last and window.bytes < WINDOW_BYTES:
-            entries, size = _take(shard_log, next_index - base)
+            entries, size = _take(shard_log, next_index - base, last + 1 - base)
             self._append(name, next_index - 1, shard_log[next_index - 1 - base][2], now, entries)
             next_index += len(entries)
             window.add(next_index - 1, size, now)
@@ -184,7 +219,7 @@ class Replicator:
         """Handles a follower's response, in this leader's term, to the message sent at `sent`.
 
         The follower either has every entry before `next_index` or asks for a retransmission from there. Rejections of
-        messages sent before the last rewind are ignored, because their entries are already being resent.
+        messages sent before the last retransmission began are ignored, because their entries are already being resent.
         """
         core, node = self._core, self._core.nodes[name]
         next_before = core.next[node]
@@ -205,10 +240,10 @@ class Replicator:
             core.next[node] = max(next_index, core.matched(name) + 1)
 
 
-def _take(shard_log: ShardLog, position: int) -> tuple[list[Entry], int]:
-    """Returns the entries for one message, starting at `position`, and their size in bytes."""
+def _take(shard_log: ShardLog, position: int, stop: int) -> tuple[list[Entry], int]:
+    """Returns the entries for one message, from `position` to at most `stop` (exclusive), and their size in bytes."""
     end, size = position, 0
-    while end < len(shard_log) and (size < MESSAGE_BYTES or end == position):
+    while end < stop and (size < MESSAGE_BYTES or end == position):
         size += len(shard_log[end][0]) + 32
         end += 1
     return shard_log[position:end], size

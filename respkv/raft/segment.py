@@ -1,6 +1,8 @@
 """The journal's file format, and the scan that recovers its frames.
 
-A segment is a header followed by frames without gaps. All numbers are little endian.
+The journal is the write-ahead log that holds the Raft logs of all shards of a node. Each of its files is a *segment*: a
+header followed by frames without gaps. A *fresh* segment, written at startup, begins with all live records. All numbers
+are little endian.
 
 The header has 40 bytes:
 
@@ -62,6 +64,7 @@ BASE = 3  # entries up to (index, term) are stored by the state machine
 TRUNCATE = 4  # entries from index on are removed
 LOST = 5  # all entries are removed and the log is empty again
 VOTER_STATUS = 6  # index is the replica's `VoterStatus`; not written for a replica that has always been a voter
+TOMBSTONE = 7  # the replica was removed (`respkv.raft.log.Tombstone`); any later record of the shard starts a new log
 
 SUFFIX = ".journal"
 

@@ -1,13 +1,13 @@
 """Snapshot transfer to replicas that are too far behind: the state machine's files, sent in chunks.
 
-The sender reads from open descriptors, so a merge that deletes the files does no harm, and keeps at most `WINDOW`
+The sender reads from open descriptors, so a compaction that deletes the files does no harm, and keeps at most `WINDOW`
 chunks in flight. The receiver writes them to a separate directory and installs it once every byte has arrived; until
 then the old state is untouched. A transfer that stalls, loses its link or is refused is dropped and started again. A
 follower refuses a snapshot that does not fit on its disk next to the old state; it keeps that state and lags.
 
 The leader sends `SnapshotBegin`, the `SnapshotChunk`s and `SnapshotEnd`, and the follower responds to each with a
-`SnapshotAck` (see `respkv.raft.messages`). Frames carry a CRC, and the files' own CRCs are checked when they are
-opened.
+`SnapshotAck` (see `respkv.raft.messages`). The peer link checksums each message, and the files' own CRCs are checked
+when they are opened.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from respkv.raft.messages import (
     SnapshotEnd,
     SnapshotMessage,
 )
+from respkv.system import platform
 
 log = structlog.get_logger()
 
@@ -61,20 +62,33 @@ class Source(Protocol):
 class SnapshotSender:
     """Sends one snapshot to one follower.
 
+    `may_send`, the rate limit, is called before each chunk. If it returns false, the transfer pauses until `resume` is
+    called.
+
     Attributes:
+        sent_bytes, total_bytes: how much of the files has been sent, and their size.
         finished: the transfer has ended, successfully or not.
         delivered: everything was sent and acknowledged.
     """
 
     def __init__(
-        self, shard: int, transfer: int, term: int, source: Source, send: Callable[[Message], bool], now: float
+        self,
+        shard: int,
+        transfer: int,
+        term: int,
+        source: Source,
+        send: Callable[[Message], bool],
+        now: float,
+        may_send: Callable[[], bool] = lambda: True,
     ) -> None:
         self.source = source
+        self.sent_bytes, self.total_bytes = 0, sum(file.length for file in source.files)
         self.finished = False
         self.delivered = False
         self._shard = shard
         self._transfer = transfer
         self._send = send
+        self._may_send = may_send
         self._progress_at = now
         self._sent = 0
         self._acknowledged = -1
@@ -99,8 +113,16 @@ class SnapshotSender:
         self._acknowledged = chunks
         self._advance()
 
+    def resume(self, now: float) -> None:
+        """Continues a transfer that `may_send` has paused."""
+        if self.finished or self._acknowledged < 0:
+            return
+        if self._acknowledged == self._sent and not self._ended:  # the follower has nothing to respond to
+            self._progress_at = now
+        self._advance()
+
     def _advance(self) -> None:
-        while self._sent - self._acknowledged < WINDOW and not self._ended:
+        while self._sent - self._acknowledged < WINDOW and not self._ended and self._may_send():
             try:
                 chunk = next(self._chunks, None)
             except OSError as error:  # the files are verified again before the next attempt
@@ -114,6 +136,7 @@ class SnapshotSender:
             position, offset, data = chunk
             self._send(SnapshotChunk(SNAPSHOT_CHUNK, self._shard, self._transfer, self._sent, position, offset, data))
             self._sent += 1
+            self.sent_bytes += len(data)
         if self._ended and self._acknowledged > self._sent:
             self.delivered = True
             self.stop()
@@ -158,8 +181,10 @@ class _Incoming:
 class SnapshotReceiver:
     """Receives one snapshot at a time into `directory`.
 
-    `install(index, term)` is called when the snapshot is complete and synced. `available_bytes` returns how much may
-    still be written. It is called repeatedly during a transfer, because other writers use the disk too.
+    `install(index, term)` is called when the snapshot is complete and synced. If it returns true, it continues in the
+    background and ends with `report_install` or `refuse_install`. Until then it owns the directory, and new transfers
+    are refused. `available_bytes` returns how much may still be written. It is called repeatedly during a transfer,
+    because other writers use the disk too.
     """
 
     def __init__(
@@ -168,7 +193,7 @@ class SnapshotReceiver:
         directory: Path,
         disk: Disk,
         send: Callable[[str, Message], bool],
-        install: Callable[[int, int], None],
+        install: Callable[[int, int], bool | None],
         available_bytes: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._shard = shard
@@ -178,11 +203,13 @@ class SnapshotReceiver:
         self._install = install
         self._available_bytes = available_bytes
         self._incoming: _Incoming | None = None
+        self._is_installing = False
+        self._last_complete = ("", 0, 0)  # peer, transfer and number of chunks
 
     @property
     def busy(self) -> bool:
-        """Whether a snapshot is being received."""
-        return self._incoming is not None
+        """Whether a snapshot is being received or installed."""
+        return self._incoming is not None or self._is_installing
 
     def receive(self, peer: str, message: SnapshotMessage, applied: int) -> None:
         """Handles a leader's message. Raises OSError for a disk error other than lack of space or descriptors."""
@@ -201,7 +228,7 @@ class SnapshotReceiver:
         else:
             self._end(incoming, message.chunks)
 
-    def outrun(self, applied: int) -> None:
+    def drop_if_obsolete(self, applied: int) -> None:
         """Drops a transfer that has become obsolete because the replica has caught up from another leader."""
         if self._incoming is not None and self._incoming.index <= applied:
             self.drop()
@@ -212,7 +239,7 @@ class SnapshotReceiver:
             if "/" in name or name.startswith("."):
                 raise BadMessage(f"a snapshot may not contain {name!r}")
         self.drop()
-        if index <= applied:
+        if index <= applied or self._is_installing:
             self._answer(peer, transfer, -1)
             return
         lengths = [size for _, size in files]
@@ -245,6 +272,7 @@ class SnapshotReceiver:
         except OSError as error:
             self._refuse_for(error, incoming)
             return
+        platform.start_writeback(fd, offset, len(data))  # so that no sync, including the journal's, waits for a burst
         incoming.received += 1
         incoming.unsynced_bytes += len(data)
         incoming.advance(len(data))
@@ -262,11 +290,31 @@ class SnapshotReceiver:
             return
         for fd in incoming.fds:
             self._disk.sync(fd)
-            self._disk.close(fd)
         self._disk.sync_dir(self._directory)
-        self._incoming = None
-        self._install(incoming.index, incoming.term)
-        self._answer(incoming.peer, incoming.transfer, chunks + 1)
+        self._close(incoming)
+        self._last_complete = incoming.peer, incoming.transfer, chunks
+        self._is_installing = True
+        try:
+            continues = self._install(incoming.index, incoming.term)
+        except OSError:
+            self._is_installing = False  # so that `drop` deletes the files
+            raise
+        if not continues:
+            self.report_install(is_done=True)
+
+    def report_install(self, *, is_done: bool) -> None:
+        """Tells the sender that its snapshot is installed if `is_done`, and otherwise sends it a keepalive."""
+        peer, transfer, chunks = self._last_complete
+        self._is_installing = not is_done
+        self._answer(peer, transfer, chunks + is_done)
+
+    def refuse_install(self, reason: str) -> None:
+        """Deletes a complete snapshot that will not be installed, and tells the sender."""
+        peer, transfer, _ = self._last_complete
+        self._is_installing = False
+        log.warning("snapshot_refused", shard=self._shard, peer=peer, reason=reason)
+        self._answer(peer, transfer, -1)
+        self.drop()
 
     def _has_space(self, incoming: _Incoming, needed_bytes: int = 0) -> bool:
         """Returns whether `needed_bytes` more fit on the disk. If not, it refuses the transfer."""
@@ -296,11 +344,14 @@ class SnapshotReceiver:
         """Aborts the transfer in progress and deletes its files. With `peer`, only a transfer from that node."""
         incoming = self._incoming
         if incoming is not None and peer in (None, incoming.peer):
-            for fd in incoming.fds:
-                self._disk.close(fd)
-            self._incoming = None
-        if self._incoming is None and self._directory.exists():
+            self._close(incoming)
+        if not self.busy and self._directory.exists():
             shutil.rmtree(self._directory)
+
+    def _close(self, incoming: _Incoming) -> None:
+        self._incoming = None
+        for fd in incoming.fds:
+            self._disk.close(fd)
 
 
 def remove_leftovers(directory: Path) -> None:

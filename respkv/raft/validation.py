@@ -9,6 +9,7 @@ import msgspec
 
 from respkv.net.schema import BadMessage
 from respkv.raft import messages
+from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.messages import Message
 
 SHAPES: Final[dict[int, type[Message]]] = {
@@ -27,13 +28,15 @@ SHAPES: Final[dict[int, type[Message]]] = {
     messages.INTRODUCE: messages.Introduce,
     messages.INTRODUCED: messages.Introduced,
     messages.EXTEND_TIMEOUT: messages.ExtendTimeout,
+    messages.INVITATION: messages.Invitation,
+    messages.DISMISSAL: messages.Dismissal,
 }
 
 _BYTES: Final = (bytes,)
 
 
 def check(fields: Sequence[Any]) -> Message:
-    """Returns the message with these fields, the first being an int. Raises BadMessage if no replica could send it."""
+    """Converts `fields`, which start with an integer message kind, to a message. Raises BadMessage if invalid."""
     shape = SHAPES.get(fields[0])
     if shape is None:
         raise BadMessage(f"unknown kind {fields[0]}")
@@ -48,13 +51,22 @@ def check(fields: Sequence[Any]) -> Message:
     return message
 
 
+def _check_configuration(command: bytes, index: int) -> None:
+    try:
+        Configuration.from_entry(command)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise BadMessage(f"Append: configuration entry {index}: {error}") from None
+
+
 def _check_entries(append: messages.Append) -> None:
     """Requires consecutive indexes after `prev_index`, and terms that never decrease or exceed the sender's."""
     last_index, last_term = append.prev_index, append.prev_term
-    for _, index, term in append.entries:
+    for command, index, term in append.entries:
         last_index += 1
         if index != last_index or term < last_term:
             raise BadMessage(f"Append: entry {index} of term {term} at index {last_index} after term {last_term}")
+        if command[0] == CONFIGURATION:
+            _check_configuration(command, index)
         last_term = term
     if last_term > append.term:
         raise BadMessage(f"Append: an entry of term {last_term} from a leader of term {append.term}")

@@ -29,9 +29,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from itertools import chain, islice
-from math import isnan
 from typing import Any, Final
 
+from respkv.reply import OK as OK_STATUS
 from respkv.reply import (
     BigNumber,
     Decimal,
@@ -63,6 +63,7 @@ INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
 
 
 _BATCH_ITEMS: Final = 1000
+_BATCH_ITEMS_MIN: Final = 32  # fewer items do not repay the fixed cost of a batch
 _LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
 
@@ -75,13 +76,13 @@ def encode(reply: Reply, protocol: int) -> bytes:
         length = len(value)
         return b"%b%b\r\n" % (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, value)
     if kind is Simple:
-        return b"+%b\r\n" % (value.text,)
+        return OK if value is OK_STATUS else b"+%b\r\n" % (value.text,)
     if kind is int:
         return INTEGERS[value] if 0 <= value < 1024 else b":%d\r\n" % value
     if value is None:
         return NIL2 if protocol == 2 else NIL3
     parts: list[bytes] = []
-    _write(parts, reply, protocol)
+    _WRITERS.get(kind, _write)(parts, reply, protocol)
     return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
@@ -100,7 +101,8 @@ class _CheckedList(list[bytes]):
 def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) -> Reply:
     """Encodes a reply that may have millions of items, calling `check` periodically.
 
-    A large reply is returned as `Encoded`, and the original is emptied. A small reply is returned unchanged.
+    `check` lets the caller yield to the event loop. A large reply is returned as RESP bytes wrapped in `Encoded`, and
+    the original is emptied. A small reply is returned unchanged.
     """
     if not _is_large(reply):
         return reply
@@ -137,7 +139,10 @@ def _clear(reply: Any, check: Callable[[], None]) -> None:
 
 
 def parts_of(replies: Iterable[bytes | LargeBulk]) -> list[bytes]:
-    """Flattens encoded replies and large bulk strings into chunks for the transport, without joining them."""
+    """Returns the buffers to write to the socket for `replies`, without joining them into one copy.
+
+    Each reply is either RESP bytes or a `LargeBulk`, a large bulk string that is held as a list of buffers.
+    """
     parts: list[bytes] = []
     for reply in replies:
         if isinstance(reply, LargeBulk):
@@ -200,10 +205,9 @@ def _write_bool(parts: list[bytes], value: bool, protocol: int) -> None:
 
 
 def _write_float(parts: list[bytes], value: float, protocol: int) -> None:
-    # The sign of a NaN is meaningless.
-    text = b"nan" if isnan(value) else b"%.17g" % value
+    text = b"%.17g" % value  # Python omits the sign of a NaN, which is meaningless
     if protocol == 2:
-        _write_bulk(parts, text, protocol)
+        parts += (BULK_HEADERS[len(text)], text, CRLF)
     else:
         parts.append(b",%b\r\n" % text)
 
@@ -239,19 +243,16 @@ def _write_big_number(parts: list[bytes], value: BigNumber, protocol: int) -> No
 
 
 def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
-    append = parts.append
     for item in items:
         if type(item) is bytes:  # inlined because it is by far the most common type
             length = len(item)
-            append(BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length)
-            append(item)
-            append(CRLF)
+            parts += (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, item, CRLF)
         else:
-            _write(parts, item, protocol)
+            _WRITERS.get(type(item), _write)(parts, item, protocol)
 
 
 def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
-    """Encodes items in batches. A batch of only short strings costs a third of encoding them one by one."""
+    """Encodes items in batches. A batch of only short strings takes a third of the time of item-wise encoding."""
     items = iter(items)
     while batch := list(islice(items, _BATCH_ITEMS)):
         if set(map(type, batch)) == _STRINGS and max(map(len, batch)) < len(BULK_HEADERS):
@@ -264,6 +265,11 @@ def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> N
         parts.append(b"".join(wire))
 
 
+def _writer_for(count: int) -> Callable[[list[bytes], Iterable[Any], int], None]:
+    """Returns the faster encoder for `count` items: item by item for a few, in batches for many."""
+    return _write_items if count < _BATCH_ITEMS_MIN else _write_batched
+
+
 def _write_list(parts: list[bytes], value: list[Any], protocol: int) -> None:
     length = len(value)
     parts.append(ARRAY_HEADERS[length] if length < 1024 else b"*%d\r\n" % length)
@@ -272,12 +278,12 @@ def _write_list(parts: list[bytes], value: list[Any], protocol: int) -> None:
 
 def _write_set(parts: list[bytes], value: AbstractSet[Any], protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value)))
-    _write_batched(parts, value, protocol)
+    _writer_for(len(value))(parts, value, protocol)
 
 
 def _write_ordered_set(parts: list[bytes], value: OrderedSet, protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value.items)))
-    _write_batched(parts, value.items, protocol)
+    _writer_for(len(value.items))(parts, value.items, protocol)
 
 
 def _write_pairs(parts: list[bytes], value: Pairs, protocol: int) -> None:
@@ -306,7 +312,7 @@ def _write_encoded(parts: list[bytes], value: Encoded, protocol: int) -> None:
 
 def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int) -> None:
     parts.append(b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value))
-    _write_batched(parts, chain.from_iterable(value.items()), protocol)
+    _writer_for(2 * len(value))(parts, chain.from_iterable(value.items()), protocol)
 
 
 _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int], None]]] = {

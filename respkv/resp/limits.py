@@ -1,4 +1,7 @@
-"""Size limits for client requests, and the error for protocol violations."""
+"""Size limits for client requests, and the error for protocol violations.
+
+A *chunk* is the bytes that the parser receives at once, normally from one socket read.
+"""
 
 from __future__ import annotations
 

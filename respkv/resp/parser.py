@@ -1,6 +1,7 @@
 """The request parser of a connection: a fast tier for well-formed requests, and a strict tier for everything else.
 
-A chunk that contains exactly one short command bypasses both tiers (`respkv.resp.unpipelined`).
+A *chunk* is the bytes passed to one `feed` call, normally from one socket read. A chunk that contains exactly one short
+command bypasses both tiers (`respkv.resp.unpipelined`).
 
 The fast tier is `hiredis.Reader`, a reply parser that trusts its peer and is unsafe for a server: it preallocates as
 many elements as a header declares, buffers without limit, has no inline commands, and accepts any RESP type in any
@@ -16,7 +17,7 @@ If check 2 fails, the parser counts whether all such bytes are inside arguments.
 complete commands are encoded again: the result must be a prefix of the chunk, and the rest goes to the strict tier. In
 every other doubtful case the whole chunk goes to the strict tier, so only `StrictParser` reports errors. The fast tier
 resumes at the next command boundary. The result thus depends only on the bytes, not on how they were split into chunks,
-except around authentication (see `StrictParser`).
+except that commands after AUTH or HELLO in the same chunk are exempt from the limits for unauthenticated clients.
 """
 
 from __future__ import annotations
@@ -38,9 +39,10 @@ __all__ = ["Limits", "Parser", "ProtocolError"]
 _find_large_array = re.compile(rb"\*\d{3}").search
 _find_large_aggregates = tuple((mark, re.compile(rb"[%c](\d{3,18})" % mark).findall) for mark in b"*>~|")
 _DECLARED_MAX: Final = 1 << 17
-"""The maximum number of elements that large aggregates may declare in one chunk; hiredis preallocates 8 bytes for each.
+"""The maximum total length that RESP aggregates of 100 or more elements may declare in a chunk given to hiredis, which
+preallocates 8 bytes for each element.
 
-Small aggregates are harmless, because hiredis limits nesting to 1024 levels.
+Smaller aggregates are harmless, because hiredis limits nesting to 1024 levels.
 """
 _MISLEADING_TYPES: Final = tuple(b"+(=>~|%")
 _STAR: Final = ord("*")
@@ -82,11 +84,11 @@ class Parser:
     @property
     def pending_bytes(self) -> int:
         """The number of bytes received for the incomplete command; 0 at a command boundary."""
-        return self._strict.pending_bytes
+        return 0 if self.at_boundary else self._strict.pending_bytes
 
     @property
     def argument_bytes(self) -> int:
-        """The total size of the complete arguments of the incomplete command."""
+        """The total size of the arguments parsed so far for the command that is still being received."""
         return self._strict.argument_bytes
 
     def feed(self, data: bytes) -> list[list[bytes]]:
@@ -129,7 +131,11 @@ class Parser:
         return commands
 
     def _validate(self, data: bytes, commands: list[list[bytes]], payload: bytes, complete: bool) -> list[list[bytes]]:
-        """Validates a chunk that contains misleading type bytes, or that does not end with a `complete` command."""
+        """Verifies the `commands` that hiredis parsed from `data`, and reparses unverified bytes strictly.
+
+        This is needed if the chunk contains type bytes of other RESP types, or does not end with a `complete` command.
+        `payload` is all arguments, joined. Returns the chunk's commands.
+        """
         if complete and _are_all_inside(_MISLEADING_TYPES, data, payload):
             return commands
         wire = encode_commands(commands)
@@ -184,7 +190,7 @@ def _declares_too_much(data: bytes) -> bool:
 
 
 def _are_all_inside(marks: Iterable[int], data: bytes, payload: bytes) -> bool:
-    """Whether each byte in `marks` occurs only inside arguments. `payload` is all arguments in `data`, joined."""
+    """Whether the RESP type bytes `marks` occur in `data` only inside arguments. `payload` is all arguments, joined."""
     for mark in marks:  # noqa: SIM110  # all() with a generator takes twice as long
         if mark in data and data.count(mark) != payload.count(mark):
             return False

@@ -1,4 +1,6 @@
-"""The strict tier of the request parser. It accepts any bytes in any chunks, and checks limits before it allocates.
+"""The strict request parser, which handles all input that the hiredis fast path cannot, and reports protocol errors.
+
+It accepts any bytes, however they are split into chunks (socket reads), and checks limits before it allocates.
 
 A command is an array of bulk strings or an inline command (any other first byte):
 
@@ -18,7 +20,7 @@ from __future__ import annotations
 from io import BytesIO
 from typing import Final
 
-from respkv.resp.inline import UnbalancedQuotesError, split_words
+from respkv.quoting import UnbalancedQuotesError, split_words
 from respkv.resp.limits import (
     HEADER_BYTES_MAX,
     UNAUTHENTICATED_ARRAY_MAX,
@@ -77,7 +79,7 @@ class StrictParser:
 
     @property
     def argument_bytes(self) -> int:
-        """The total size of the complete arguments of the incomplete command."""
+        """The total size of the arguments parsed so far for the command that is still being received."""
         return sum(map(len, self._arguments))
 
     def feed(self, data: bytes, commands_max: int = _UNLIMITED) -> list[list[bytes]]:
@@ -147,7 +149,7 @@ class StrictParser:
         return arguments
 
     def _argument(self) -> bytes | None:
-        """Returns the argument of `_bulk_bytes` at `_at`, or None if it or its terminator is incomplete."""
+        """Consumes the argument whose `$<bytes>` header was just read. Returns None if it or its CRLF is incomplete."""
         start = self._at
         end = start + self._bulk_bytes
         if end + 2 > len(self._buffer):
@@ -172,7 +174,7 @@ class StrictParser:
         return large.getvalue()
 
     def _array_header(self) -> bool:
-        """Reads `*<arguments>` into `_missing`; False when the line is not complete."""
+        """Consumes a `*<arguments>` header and stores the count in `_missing`. Returns False if it is incomplete."""
         line = self._header("Protocol error: too big mbulk count string")
         if line is None:
             return False
@@ -185,7 +187,7 @@ class StrictParser:
         return True
 
     def _bulk_header(self) -> bool:
-        """Reads `$<bytes>` into `_bulk_bytes`; False when the line is not complete."""
+        """Consumes a `$<bytes>` header and stores the length in `_bulk_bytes`. Returns False if it is incomplete."""
         if self._at == len(self._buffer):
             return False
         if self._buffer[self._at] != _DOLLAR:
@@ -205,7 +207,10 @@ class StrictParser:
         return True
 
     def _header(self, too_big: str) -> bytes | None:
-        """Returns the header at `_at` without its type byte and terminator, or None if it is incomplete."""
+        """Consumes the next header line and returns it without its type byte and CRLF, or None if it is incomplete.
+
+        Raises ProtocolError with the text `too_big` if the line exceeds `HEADER_BYTES_MAX`.
+        """
         buffer = self._buffer
         end = buffer.find(b"\r\n", self._searched)
         if end < 0:
@@ -242,7 +247,8 @@ class StrictParser:
         return not self.authenticated and not self._exempt
 
     def _check_still_allowed(self) -> None:
-        """Applies the unauthenticated limits to an exempted command if the preceding authentication has failed."""
+        """Applies the size limits for unauthenticated clients to a command that was pipelined after an authentication
+        attempt, if that attempt has failed."""
         if self.authenticated:
             return
         if self._missing + len(self._arguments) > UNAUTHENTICATED_ARRAY_MAX:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from operator import and_, or_, xor
 from typing import Any, Final
 
+from respkv.scripting.memory import LIMIT_BYTES, OutOfMemory
 from respkv.scripting.values import LuaError, integer_of, number_of, text_of
 
 _INT_MAX: Final = (1 << 31) - 1
@@ -132,6 +133,8 @@ def _pack(*args: Any) -> bytes:
             text = text_of("pack", args, at)
             if len(text) < size:
                 raise LuaError(f"bad argument #{at + 2} to 'pack' (string too short)")
+            if len(packed) + (size or len(text)) > LIMIT_BYTES:
+                raise OutOfMemory
             packed += text[:size] if size else text
             if option == b"s":
                 packed += b"\0"

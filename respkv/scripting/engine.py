@@ -3,10 +3,10 @@
 A script either finishes with a reply or an error, or is aborted by its `Host` or by an internal failure of a call. The
 caller must discard all effects of an aborted script.
 
-Rules for the boundary between Python and Lua:
+Rules for the boundary between Python and Lua, which the lupa library implements:
 
 - The only Python exception that reaches Lua is `_FAILED`; otherwise scripts could hold Python objects.
-- No allocation may fail while lupa converts values: see `respkv.scripting.memory`.
+- No allocation may fail while lupa converts values, or the process deadlocks (`respkv.scripting.memory`).
 - lupa ties a Lua object to the coroutine that passed it, and crashes if it is used or released after that coroutine
   was collected. No argument may outlive its call, not even in a traceback.
 """
@@ -27,6 +27,7 @@ from respkv import reply_limit
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.scripting.binary import BIT, STRUCT, pack_number, unpack_number
+from respkv.scripting.bytecode import FEW_ARGUMENTS, can_pass_many_arguments
 from respkv.scripting.header import FLAGS, require_name
 from respkv.scripting.memory import LIMIT_BYTES, SMALL_BYTES, Memory, OutOfMemory, string_bytes
 from respkv.scripting.values import (
@@ -47,16 +48,22 @@ _ARGUMENTS_MAX: Final = 1_000  # per call into Lua, whose stack holds fewer than
 _RESULTS_MAX: Final = 7_990  # per call from Lua, for the same reason
 _SLICE_ITEMS: Final = 5_000  # the number of items read from a table at a time
 _EXCHANGE: Final = "local held return function(new) local old = held held = new return old end"
-"""A Lua cell for one value. Through it, Python obtains a function on Lua's main thread from any coroutine."""
+"""Lua code for a function that stores one value and returns the previous one.
+
+A coroutine stores a function, and Python fetches it on Lua's main thread, so that lupa does not tie it to the
+coroutine.
+"""
 log = structlog.get_logger()
 
 _LOG_LEVELS: Final = range(4)
+_LOG_BYTES_MAX: Final = 64 << 10  # of one message of `redis.log`
 _SEED_MAX: Final = (1 << 48) - 1
 _RANDOM_MAX: Final = (1 << 31) - 1
 
 
 class Host(Protocol):
-    """The server's interface to a running script. Any exception other than RespError aborts the script."""
+    """The callbacks into the server that a running script uses. Any exception other than RespError aborts the
+    script."""
 
     def call(self, words: list[bytes]) -> Reply:
         """Executes a command and returns its reply, which may be an error."""
@@ -89,7 +96,7 @@ _FAILED: Final = _Failed()
 
 
 class _Loading:
-    """The host while a library is being loaded.
+    """The `Host` that is used while FUNCTION LOAD runs a library's code.
 
     It rejects all calls, and aborts when the clock `now` passes `until`.
     """
@@ -115,7 +122,7 @@ def _deny(_object: object, _name: object, _value: object = None) -> NoReturn:
 
 @cache
 def _watchdog() -> Watchdog:
-    """Returns the watchdog that all engines of this process share."""
+    """Returns the watchdog thread that exits the process if Lua hangs. All engines of the process share it."""
     return Watchdog()
 
 
@@ -135,11 +142,11 @@ def sha_of(body: bytes) -> bytes:
 
 
 class Engine:
-    """One Lua runtime. `now` is a clock in seconds.
+    """One Lua runtime, limited to `memory_bytes`. `now` returns a time in seconds, for the timeout of `load`.
 
     Attributes:
-        is_exhausted: a script ran out of memory, and what scripts have retained takes more than half of the limit.
-            The owner should replace the engine.
+        is_exhausted: a script ran out of memory, and more than half of the limit is still in use after garbage
+            collection. The owner should replace the engine.
     """
 
     def __init__(self, now: Callable[[], float], memory_bytes: int = LIMIT_BYTES) -> None:
@@ -190,6 +197,8 @@ class Engine:
             b"reply_bytes_max": reply_limit.REPLY_BYTES_MAX,
             b"element_bytes": reply_limit.ELEMENT_BYTES,
             b"limit_bytes": self._memory.limit_bytes,
+            b"few_arguments": FEW_ARGUMENTS,
+            b"can_pass_many_arguments": guarded(can_pass_many_arguments),
             b"call_with_table": guarded(self._call_with_table),
             b"pack_number": guarded(pack_number),
             b"unpack_number": guarded(unpack_number),
@@ -248,7 +257,10 @@ class Engine:
         self._registered[name.lower()] = Function(name, function, text, frozenset(known))
 
     def run(self, function: Any, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], host: Host) -> Reply:
-        """Runs a script and returns its reply, or its error annotated with `name`. Re-raises exceptions of `host`."""
+        """Runs a compiled script or library function, and returns its reply. Re-raises exceptions of `host`.
+
+        An error reply identifies the script by `name`.
+        """
         memory, size = self._memory, sum(map(len, keys)) + sum(map(len, args))
         needs_memory = size > memory.limit_bytes >> 3 or memory.used_bytes() > memory.limit_bytes >> 1
         if needs_memory:
@@ -277,7 +289,10 @@ class Engine:
         self._is_interruptible = True
 
     def _enter(self, size: int, function: Callable[..., Any], *args: Any) -> Any:
-        """Calls into the prelude with `size` bytes of arguments. The result is invalid if `_abort_cause` gets set."""
+        """Calls a function of `prelude.lua`, after checking that its `size` bytes of arguments fit the memory limit.
+
+        The result is invalid if `_abort_cause` gets set.
+        """
         try:
             self._memory.require(size)
             result = function(*args)
@@ -288,7 +303,8 @@ class Engine:
         return result
 
     def _recover(self, cause: BaseException | None) -> None:
-        """Resets the runtime after a script that was aborted with `cause`, or that was allowed extra memory."""
+        """Resets the runtime after a script that was aborted with `cause`, or for which the memory limit was raised to
+        fit its arguments."""
         memory = self._memory
         self._abort_cause, self._error = None, (b"", False, False)
         self._is_interruptible = False
@@ -300,7 +316,7 @@ class Engine:
             self.is_exhausted = not memory.fits(memory.limit_bytes // 2)
 
     def _outcome(self, result: Any, name: bytes) -> Reply:
-        """Converts the result of the prelude's `run` to a reply.
+        """Converts a script's result, as `prelude.lua` returns it, to a reply.
 
         Raises the exception that aborted the script, if any.
         """
@@ -313,7 +329,10 @@ class Engine:
         raise cause
 
     def _reply(self, result: tuple[Any, ...], name: bytes) -> Reply:
-        """Decodes the values that the prelude's `reply` returns. Raises `Ended` at the reply size limit."""
+        """Converts a script's error or table result, which `prelude.lua` returns as a flat tuple, to a reply.
+
+        Raises `Ended` at the reply size limit.
+        """
         kind = result[1]
         if kind == b"too large":
             raise Ended(reply_limit.too_large())
@@ -322,11 +341,13 @@ class Engine:
             if source:
                 text += b" script: %b, on %b:%d." % (name, source, line)
             return error_of(text, is_counted=is_counted)
-        reply: Reply = reply_from(self._items(*result[2:]) if kind == b"more" else iter(result), self._protocol)
+        items = self._items(*result[2:]) if kind == b"more" else iter(result)
+        reply: Reply = reply_from(next(items), items, self._protocol)
         return reply
 
     def _items(self, table: Any, count: int) -> Iterator[Any]:
-        """Yields the first `count` items of a table. The host may suspend or abort the script between two slices."""
+        """Yields the first `count` items of a Lua table, fetching them in batches. The host may suspend or abort the
+        script between batches."""
         for first in range(1, count + 1, _SLICE_ITEMS):
             items = self._calls[b"slice"](table, first, min(first + _SLICE_ITEMS - 1, count))
             yield from items if type(items) is tuple else (items,)
@@ -383,7 +404,7 @@ class Engine:
         self._memory.require(string_bytes(results))
 
     def _note_failure(self, error: BaseException) -> None:
-        """Records why a call failed: for the script if the error can be caught, otherwise for `run`."""
+        """Records why a call from Lua failed: in `_error` if the script may catch it, otherwise in `_abort_cause`."""
         if isinstance(error, RespError):
             self._error = error_text(error), False, type(error) is _CommandError
         elif isinstance(error, LuaError):
@@ -402,7 +423,11 @@ class Engine:
         return location
 
     def _bind(self) -> Callable[..., Any]:
-        """Wraps the Lua function in `_exchange`, which returns true and its results, or false and an error."""
+        """Returns a Python wrapper of the Lua function that `prelude.lua` has just left in `_exchange`, a one-value
+        slot through which it hands objects to Python.
+
+        That function returns true and its results, or false and an error, which the wrapper raises.
+        """
         function = self._exchange()
         self._memory.note_reference()
 
@@ -427,33 +452,26 @@ class Engine:
         """Calls `function` with the first `count` items of `table` as arguments."""
         return function(*self._items(table, count))
 
-    def _execute(self, args: tuple[Any, ...]) -> Any:
-        """Executes a command and returns its reply. Raises RespError if it cannot be executed."""
-        self._watchdog.transitions += 1  # the watchdog must not count a slow command
-        try:
-            return self._host.call(words_of(args))
-        finally:
-            self._watchdog.transitions += 1
-
     def _call(self, *args: Any) -> Any:
-        reply = self._execute(args)
-        kind = type(reply)
-        if kind is int or kind is bytes:
-            return reply
-        if kind is RespError:
-            raise _CommandError(reply.text)
-        return self._lua_value(reply)
+        watchdog = self._watchdog
+        watchdog.transitions += 1  # it must count neither a slow command nor the conversion of a large reply
+        try:
+            reply: Any = self._host.call(words_of(args))
+            kind = type(reply)
+            if kind is int or kind is bytes:
+                return reply
+            if kind is RespError:
+                raise _CommandError(reply.text)
+            return lua_value(self._memory, reply, self._protocol)
+        finally:
+            watchdog.transitions += 1
 
     def _pcall(self, *args: Any) -> Any:
+        self._watchdog.transitions += 1
         try:
-            return self._lua_value(self._execute(args))
+            return lua_value(self._memory, self._host.call(words_of(args)), self._protocol)
         except RespError as error:
             return self._memory.table_from({b"err": error_text(error)})
-
-    def _lua_value(self, reply: Reply) -> Any:
-        self._watchdog.transitions += 1  # the watchdog must not count the conversion of a large reply
-        try:
-            return lua_value(self._memory, reply, self._protocol)
         finally:
             self._watchdog.transitions += 1
 
@@ -474,7 +492,7 @@ class Engine:
         if int(args[0]) not in _LOG_LEVELS:
             raise RespError("ERR Invalid debug level.")
         words = [b"%.14g" % word if type(word) in (int, float) else word for word in args[1:]]
-        text = b" ".join(word for word in words if type(word) is bytes)
+        text = b" ".join(word[:_LOG_BYTES_MAX] for word in words if type(word) is bytes)[:_LOG_BYTES_MAX]
         (log.debug, log.debug, log.info, log.warning)[int(args[0])]("script_says", text=text.decode(errors="replace"))
 
     def _setresp(self, *args: Any) -> None:
@@ -485,7 +503,7 @@ class Engine:
         self._protocol = int(args[0])
 
     def _set_repl(self, *args: Any) -> None:
-        """Validates the argument of `redis.set_repl`, which has no effect: writes are replicated, not commands."""
+        """Validates the argument of `redis.set_repl`, which has no effect: a script's writes are always replicated."""
         if len(args) != 1:
             raise RespError("ERR redis.set_repl() requires two arguments.")
         if args[0] not in _LOG_LEVELS:

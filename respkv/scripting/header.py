@@ -36,7 +36,8 @@ class Header(NamedTuple):
 
 
 def split_header(body: bytes) -> Header | None:
-    """Returns the header of `body`, or None without a shebang. `engine` is empty if the line is not terminated."""
+    """Parses the shebang line of the script `body`; None if it has none. If the line has no newline, all fields of the
+    result are empty."""
     if not body.startswith(b"#!"):
         return None
     end = body.find(b"\n")

@@ -1,4 +1,4 @@
-"""The memory limit of a Lua runtime, enforced so that no allocation fails while lupa converts values.
+"""The memory limit of a Lua runtime, enforced so that no allocation fails while lupa, the binding, converts values.
 
 Lua reports a failed allocation with `longjmp`. If that happens while lupa converts an argument or a result, the jump
 skips the code that releases the GIL, and the process deadlocks. There are therefore two limits:
@@ -33,7 +33,11 @@ class OutOfMemory(Exception):
 
 def string_bytes(values: Iterable[object]) -> int:
     """The total length of the strings among `values`."""
-    return sum([len(value) for value in values if type(value) is bytes])
+    size = 0
+    for value in values:
+        if type(value) is bytes:
+            size += len(value)
+    return size
 
 
 class Memory:
@@ -53,7 +57,7 @@ class Memory:
         self.note_reference()
 
     def allow_extra(self, extra_bytes: int) -> None:
-        """Sets the limit to the configured one plus `extra_bytes`, until the next call."""
+        """Sets the limit to the configured one plus `extra_bytes`; 0 restores it."""
         self.limit_bytes = self._configured_bytes + extra_bytes
         self._set_ceiling()
 
@@ -79,7 +83,7 @@ class Memory:
         return used_bytes + more_bytes <= self.limit_bytes
 
     def require(self, more_bytes: int) -> None:
-        """Makes room for `more_bytes` below the limit. Raises OutOfMemory."""
+        """Checks that `more_bytes` fit below the limit, collecting garbage if necessary. Raises OutOfMemory."""
         if self.used_bytes() + more_bytes > self.limit_bytes:
             self.collect()
             if not self.fits(more_bytes + self._configured_bytes // 64):  # or it would collect all the time

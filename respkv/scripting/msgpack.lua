@@ -109,13 +109,19 @@ local WITH_LENGTH = { -- the size of the length field, and the decoder for what 
 function unpack_value(text, at)
   local first = byte(text, at)
   if not first then fail("Missing bytes in input.") end
-  if first < 0x80 then return first, at + 1 end
-  if first >= 0xE0 then return first - 256, at + 1 end
-  if first < 0x90 then return map_at(text, at + 1, first - 0x80) end
-  if first < 0xA0 then return array_at(text, at + 1, first - 0x90) end
-  if first < 0xC0 then return bytes_at(text, at + 1, first - 0xA0) end
+  if first < 0xC0 then
+    if first >= 0xA0 then -- a short string, the most common value
+      local last = at + first - 0xA0
+      if last > #text then fail("Missing bytes in input.") end
+      return sub(text, at + 1, last), last + 1
+    end
+    if first < 0x80 then return first, at + 1 end
+    if first < 0x90 then return map_at(text, at + 1, first - 0x80) end
+    return array_at(text, at + 1, first - 0x90)
+  end
   if first == 0xC0 then return nil, at + 1 end
   if first == 0xC2 or first == 0xC3 then return first == 0xC3, at + 1 end
+  if first >= 0xE0 then return first - 256, at + 1 end
   if first >= 0xCC and first <= 0xCE then return length_at(text, at + 1, NUMBER_BYTES[first]) end
   if NUMBER_BYTES[first] then
     local digits, after = bytes_at(text, at + 1, NUMBER_BYTES[first])

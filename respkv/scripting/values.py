@@ -5,15 +5,18 @@ A Lua string is `bytes`, a number is `int` or `float`, and nil is `None`. Tables
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import Any, Final
 
 from lupa import lua51
 
 from respkv.reply import BigNumber, Decimal, NullArray, OrderedSet, PairMap, Pairs, Reply, RespError, Simple, Verbatim
+from respkv.reply_limit import is_large, size_of
 
 _INT_MIN: Final = -(1 << 63)
 _INT_MAX: Final = (1 << 63) - 1
+_NUMBER_BYTES_MAX: Final = 64 << 10  # `float` quotes the whole of an invalid string in its exception
 
 
 class LuaError(Exception):
@@ -31,11 +34,14 @@ def _type_of(args: tuple[Any, ...], at: int) -> str:
 
 
 def number_of(name: str, args: tuple[Any, ...], at: int) -> float:
-    """Returns argument `at` of the function `name` as a number. Raises LuaError."""
+    """Returns argument `at` of the function `name` as a number.
+
+    Raises LuaError if it is missing or of the wrong type.
+    """
     value = args[at] if at < len(args) else None
     if type(value) is int or type(value) is float:
         return value
-    if type(value) is bytes and b"_" not in value:
+    if type(value) is bytes and len(value) <= _NUMBER_BYTES_MAX and b"_" not in value:
         try:
             return float.fromhex(value.decode()) if b"x" in value.lower() else float(value)
         except (ValueError, OverflowError):
@@ -44,7 +50,10 @@ def number_of(name: str, args: tuple[Any, ...], at: int) -> float:
 
 
 def text_of(name: str, args: tuple[Any, ...], at: int) -> bytes:
-    """Returns argument `at` of the function `name` as a string. Raises LuaError."""
+    """Returns argument `at` of the function `name` as a string.
+
+    Raises LuaError if it is missing or of the wrong type.
+    """
     value = args[at] if at < len(args) else None
     if type(value) is bytes:
         return value
@@ -64,26 +73,19 @@ def integer_of(number: float) -> int:
 
 def words_of(args: tuple[Any, ...]) -> list[bytes]:
     """Converts the arguments of `redis.call` to a command. Raises RespError."""
+    if not args:
+        raise RespError("ERR Please specify at least one argument for this redis lib call")
+    words = []
     for arg in args:
-        if type(arg) is not bytes:
-            break
-    else:
-        if args:
-            return list(args)
-    found: list[bytes] = []
-    for arg in args:
-        kind = type(arg)
-        if kind is bytes:
-            found.append(arg)
-        elif kind is int and -(10**17) < arg < 10**17:
-            found.append(b"%d" % arg)
-        elif kind is int or kind is float:
-            found.append(b"%.17g" % arg)
+        if type(arg) is bytes:
+            words.append(arg)
+        elif type(arg) is int and -(10**17) < arg < 10**17:
+            words.append(b"%d" % arg)
+        elif type(arg) is int or type(arg) is float:
+            words.append(b"%.17g" % arg)
         else:
             raise RespError("ERR Lua redis lib command arguments must be strings or integers")
-    if not found:
-        raise RespError("ERR Please specify at least one argument for this redis lib call")
-    return found
+    return words
 
 
 def error_text(error: RespError) -> bytes:
@@ -101,12 +103,14 @@ def error_of(text: bytes, *, is_counted: bool = False) -> RespError:
 
 
 def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
-    """Converts a reply for a script that uses RESP version `protocol`. `lua.table_from` creates the tables."""
+    """Converts a command's reply to a Lua value, by the rules of RESP `protocol`. `lua.table_from` creates tables."""
     kind = type(reply)
     if kind is bytes or kind is int:
         return reply
     if reply is None or kind is NullArray:
         return False if protocol == 2 else None
+    if kind is list:
+        return _array(lua, reply, protocol)
     if kind is Simple:
         return lua.table_from({b"ok": reply.text})
     if kind is RespError:
@@ -119,15 +123,26 @@ def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
         return b"%.17g" % reply
     if kind is Verbatim or kind is BigNumber or kind is Decimal:
         return reply.text
+    items: Iterable[Any]
     if kind is dict:
-        items = [word for pair in reply.items() for word in pair]
+        items = chain.from_iterable(reply.items())
     elif kind is PairMap:
-        items = list(map(list, reply.pairs))
+        items = map(list, reply.pairs)
     elif kind is Pairs:
-        items = reply.words if protocol == 2 else list(zip(reply.words[::2], reply.words[1::2], strict=True))
+        items = reply.words if protocol == 2 else zip(reply.words[::2], reply.words[1::2], strict=True)
     else:
         items = reply.items if kind is OrderedSet else reply
-    return lua.table_from([lua_value(lua, item, protocol) for item in items])
+    return _array(lua, items, protocol)
+
+
+def _array(lua: Any, items: Iterable[Any], protocol: int) -> Any:
+    null = False if protocol == 2 else None
+    values = []
+    for item in items:
+        if type(item) is not bytes:
+            item = null if item is None else lua_value(lua, item, protocol)
+        values.append(item)
+    return lua.table_from(values)
 
 
 def _map(lua: Any, reply: dict[Any, Any]) -> dict[bytes, Any]:
@@ -168,9 +183,12 @@ def reply_of(value: Any, protocol: int) -> Reply:
     return value if kind is bytes or kind is bool else None
 
 
-def reply_from(items: Iterator[Any], protocol: int) -> Any:
-    """Builds the next reply from `items`, the sequence into which the prelude's `flat` has serialized a table."""
-    value = next(items)
+def reply_from(value: Any, items: Iterator[Any], protocol: int) -> Any:
+    """Builds one reply from a flattened script result: `value` is its first item, and `items` yields the rest.
+
+    `prelude.lua` flattens a script's result table into one sequence. A string, number or boolean stands for itself. Any
+    other value is None followed by a type byte, mostly that of RESP, and its content; nil is None twice.
+    """
     if value is not None:
         return reply_of(value, protocol)
     kind = next(items)
@@ -178,7 +196,7 @@ def reply_from(items: Iterator[Any], protocol: int) -> Any:
         return None
     first = next(items)
     if kind == b"*":
-        return [reply_from(items, protocol) for _ in range(first)]
+        return _elements(first, items, protocol)
     if kind == b"+":
         return Simple(first.translate(_ONE_LINE))
     if kind == b"-" or kind == b"!":
@@ -189,10 +207,15 @@ def reply_from(items: Iterator[Any], protocol: int) -> Any:
         return BigNumber(first.translate(_ONE_LINE))
     if kind == b"=":
         return Verbatim(next(items), first[:3].ljust(3))
-    found = [reply_from(items, protocol) for _ in range(first)]
+    found = _elements(first, items, protocol)
     if kind == b"~":
         return OrderedSet(found)
     return {_hashable(key): value for key, value in zip(found[::2], found[1::2], strict=True)}
+
+
+def _elements(count: int, items: Iterator[Any], protocol: int) -> list[Any]:
+    """Builds the next `count` replies. A nested table takes its own elements from `items` too."""
+    return [item if type(item) is bytes else reply_from(item, items, protocol) for item in islice(items, count)]
 
 
 _ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
@@ -200,5 +223,10 @@ _TABLE_KEY_BYTES_MAX: Final = 1024
 
 
 def _hashable(key: Any) -> Any:
-    """Makes a map key hashable. A table becomes its `repr`, truncated because quoting doubles with each nesting."""
-    return repr(key).encode()[:_TABLE_KEY_BYTES_MAX] if type(key) in (list, dict, OrderedSet) else key
+    """Makes a map key hashable. A table becomes its `repr`, truncated because the escaping in it doubles with each
+    level of tables that are used as keys."""
+    if type(key) not in (list, dict, OrderedSet):
+        return key
+    if is_large(size_of(key)):  # its `repr` could be four times as large
+        return b"table: %#x" % id(key)
+    return repr(key).encode()[:_TABLE_KEY_BYTES_MAX]

@@ -9,6 +9,7 @@ import os
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.acl.users import UsersError
+from respkv.cluster import map_store
 from respkv.config import Config, ConfigError
 from respkv.config.advice import cluster_warnings
 from respkv.config.example import is_example_secret
@@ -34,9 +35,14 @@ def check(config: Config) -> None:
 
 
 def warnings(config: Config) -> dict[str, str]:
-    """Returns the warnings to log at startup, by the option that each concerns."""
+    """Returns the warnings to log at startup, keyed by the configuration option that each concerns."""
     cluster = config.cluster
-    return cluster_warnings(len(cluster.nodes), cluster.replicas, has_example_secret=is_example_secret(cluster.secret))
+    nodes, replicas = len(cluster.nodes), cluster.replicas
+    stored = map_store.read(config.dir)
+    if stored is not None and stored.map.has_changed:
+        topology = stored.map.topology
+        nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.shards)
+    return cluster_warnings(nodes, replicas, has_example_secret=is_example_secret(cluster.secret))
 
 
 def _check_users(config: Config) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -10,31 +9,36 @@ from typing import Any
 
 import structlog
 
-from respkv import errors
+from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
+from respkv.cluster.map_store import MapStore
 from respkv.cluster.peers import Peers
-from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.keyspace.collections.encodings import LIMITS, Encodings
 from respkv.raft.journal import Journal
 from respkv.resp.limits import Limits
+from respkv.server.auth import users
 from respkv.server.auth.access import Access
-from respkv.server.auth.renaming import PLAIN, renamed, without
+from respkv.server.auth.renaming import PLAIN, RenamedCommands, renamed, without
 from respkv.server.auth.users import SharedUsers
 from respkv.server.clients import slow_path
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.clients.reply_writer import ReplyWriter
+from respkv.server.commands.backup import BackupSnapshots
 from respkv.server.commands.client_lines import client_line
 from respkv.server.dispatch.batched import BatchedRoute
+from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.general import GeneralRoute
+from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.dispatch.scripts import ScriptBridge
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
-from respkv.server.events.flushes import log_script_flush
+from respkv.server.events.flushes import ScriptFlushLog
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.notify import Notifier
 from respkv.server.events.outbox import Outbox
@@ -43,19 +47,25 @@ from respkv.server.events.pubsub import Messaging
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.endpoints import Endpoints
-from respkv.server.host.memory import process_memory
+from respkv.server.host.process import NodeControl, ProcessInfo
+from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.fairness import TimeSlices
 from respkv.server.limits.pause import Pause
+from respkv.server.membership.changes import Changes
 from respkv.server.metrics.readiness import Readiness
+from respkv.server.metrics.sources import MetricSources
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
+from respkv.server.sentinel.service import Sentinel
+from respkv.server.verification.verifier import Verifier
+from respkv.shard.cross_shard.cuts import Cuts
+from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
-from respkv.storage.engine import Snapshot
 
 log = structlog.get_logger()
 
@@ -63,20 +73,22 @@ log = structlog.get_logger()
 class Server:
     """Owns the components that all connections of a node share. No component imports this class.
 
-    `wake` schedules a loop iteration and `stop` shuts the node down. Raises UsersError and ConfigError.
+    `wake` schedules a loop iteration. The node calls `attach` next. Raises UsersError if the ACL users are invalid, and
+    ConfigError if the configuration is.
 
     Attributes:
-        shared_users: set by the node after construction.
-        sync_journal: set by the node; requests an fdatasync in the modes where writes do not wait for one.
         fault: handles an unexpected exception in a client's commands.
     """
 
     shared_users: SharedUsers
+    changes: Changes
+    verifier: Verifier
+    metric_sources: MetricSources
 
     def __init__(
         self,
         config: Live,
-        topology: Topology,
+        maps: MapStore,
         node: str,
         handles: Sequence[ShardHandle],
         replicas: Sequence[Replica],
@@ -84,39 +96,113 @@ class Server:
         peers: Peers,
         *,
         wake: Callable[[], None],
-        stop: Callable[[], None],
+        control: NodeControl,
     ) -> None:
         self.config = config
+        self.maps = maps
+        topology = maps.current.topology
         self.node = node
         self.handles = list(handles)
-        self.replicas = list(replicas)
+        self.replicas = LocalReplicas(replicas)
         self.journal = journal
         self.peers = peers
-        self.stop = stop
-        self.sync_journal: Callable[[], None] = lambda: None
+        self.control = control
         self.fault: Callable[[Connection, Exception], None] = drop_connection
-        self.run_id = secrets.token_hex(20)
-        self.started_at = time.time()
-        self.startup_bytes = process_memory().used
-        self.snapshots: dict[int, Snapshot] = {}  # open backup snapshots, by client ID
-        self.cron_paused = False  # set by DEBUG PAUSE-CRON
-        self.scripts_may_debug = False  # set by DEBUG SET-DISABLE-DENY-SCRIPTS
+        self.process = ProcessInfo()
+        self.snapshots = BackupSnapshots()
+        self.debug_flags = DebugFlags()
+        self._peer_versions: dict[str, int] = {}  # the cluster version that each peer supported when last connected
         self.stats = Stats()
         self.timekeeper = Timekeeper(self.stats)
         self.endpoints = Endpoints(topology, node, self._broadcast)
-        self.router = SlotRouter(topology, node, self.handles, peers.links, self.endpoints.moved)
+        self.router = SlotRouter(
+            topology, node, self.handles, peers.links, self.endpoints.moved, self._has_transactions
+        )
+        self.cross_shard = CrossShard(node, self.handles, self.router.ownership, peers.send, self.router.is_reachable)
         self.acks = Acks(node, self.handles, peers.send)
         self.evictor = Evictor(node, self.handles, self.replicas, self._broadcast, self.timekeeper.latency.note)
         self._build_clients(wake)
         self._build_events()
         self._build_dispatch(wake)
+        self.sentinel = Sentinel(
+            config,
+            maps=self.maps,
+            router=self.router,
+            endpoints=self.endpoints,
+            peers=peers,
+            readiness=self.readiness,
+            access=self.access,
+            data_clients=self.clients,
+        )
         for handle in self.handles:
             handle.hooks.on_slow = self.timekeeper.applied_slowly
-            handle.hooks.on_script_flush = partial(log_script_flush, handle.shard)
             handle.hooks.backlog = NodeBacklog(peers)
-        for replica in self.replicas:
-            replica.machine.settings.script_server = ScriptBridge(self, replica.handle.shard)
         config.watch(self._configure)
+
+    def attach(self, shared_users: SharedUsers, changes: Changes, verifier: Verifier) -> None:
+        """Adds the components that are built outside this class, and binds the command handlers to all components."""
+        self.shared_users, self.changes, self.verifier = shared_users, changes, verifier
+        self.metric_sources = MetricSources(
+            access=self.access,
+            acks=self.acks,
+            changes=self.changes,
+            channels=self.channels,
+            client_limits=self.client_limits,
+            clients=self.clients,
+            config=self.config,
+            cross_shard=self.cross_shard.stats,
+            evictor=self.evictor,
+            journal=self.journal,
+            pause=self.pause,
+            peers=self.peers,
+            handles=self.handles,
+            readiness=self.readiness,
+            replicas=self.replicas,
+            router=self.router,
+            stats=self.stats,
+            tracking=self.tracking,
+            traffic=self.traffic,
+            verifier=self.verifier,
+            node=self.node,
+            process=self.process,
+        )
+        self.handlers.bind(self._handler_components())
+
+    def _handler_components(self) -> dict[type, object]:
+        """Returns the components that a command handler may declare as parameters, by class."""
+        return {
+            Access: self.access,
+            Acks: self.acks,
+            BackupSnapshots: self.snapshots,
+            Changes: self.changes,
+            Channels: self.channels,
+            ClientRegistry: self.clients,
+            CrossShardRoute: self.cross_shard_route,
+            Cuts: self.cross_shard.cuts,
+            DebugFlags: self.debug_flags,
+            Endpoints: self.endpoints,
+            Feed: self.feed,
+            Hooks: self.hooks,
+            Journal: self.journal,
+            Live: self.config,
+            LocalReplicas: self.replicas,
+            MapStore: self.maps,
+            Messaging: self.messaging,
+            MetricSources: self.metric_sources,
+            Monitors: self.monitors,
+            NodeControl: self.control,
+            Outbox: self.outbox,
+            Pause: self.pause,
+            Peers: self.peers,
+            ProcessInfo: self.process,
+            RenamedCommands: self.renamed,
+            SharedUsers: self.shared_users,
+            SlotRouter: self.router,
+            Stats: self.stats,
+            Timekeeper: self.timekeeper,
+            Tracking: self.tracking,
+            Verifier: self.verifier,
+        }
 
     def _build_clients(self, wake: Callable[[], None]) -> None:
         self.limits = Limits()
@@ -135,26 +221,31 @@ class Server:
         self.access.subscriptions_of = self.channels.subscriptions_of
         self.peer_messages = messages = PeerMessages(self.peers)
         self.messaging = Messaging(self.channels, messages)
-        self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), self.run_id[:16])
+        run_id = self.process.run_id
+        self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
         self.feed = Feed(self.node, handles, messages, self.tracking)
         self.notifier = Notifier(
             handles, self.channels, messages, self.feed, partial(clients.set_slow_path, slow_path.MISS_EVENTS)
         )
         self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED))
+        self.script_flushes = ScriptFlushLog(self.node, handles, self.peers)
         self.pause = Pause(messages, self._pause_changed)
         clients.on_unsubscribe.append(self._unsubscribe)
         clients.on_remove.append(self.pause.forget)
 
     def _build_dispatch(self, wake: Callable[[], None]) -> None:
         config = self.config.config
-        self.renamed = renamed(config.rename_command)
+        self.renamed = RenamedCommands(renamed(config.rename_command))
         if not config.enable_scripts:
-            self.renamed |= without("scripting")
+            self.renamed.update(without("scripting"))
         self.clients.set_slow_path(slow_path.RENAMED, on=not self.renamed.keys().isdisjoint(PLAIN))
         self.readiness = Readiness(config, self.router.topology.shards, self.handles, self.peers.links, self.access)
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
+        self.handlers = Handlers(self.timekeeper)
+        self.cross_shard_route = CrossShardRoute(self.router, self.cross_shard.stats, self._is_version_2)
         general = GeneralRoute(
+            cross_shard=self.cross_shard_route,
             config=self.config,
             router=self.router,
             access=self.access,
@@ -162,7 +253,7 @@ class Server:
             timekeeper=self.timekeeper,
             readiness=self.readiness,
             renamed=self.renamed,
-            context=self,
+            handlers=self.handlers,
         )
         batched = BatchedRoute(self.router, self.timekeeper, self.renamed)
         self.runner = CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
@@ -177,12 +268,8 @@ class Server:
         self.tracking.evict()
         self.runner.pending_bytes_max = config.pending_bytes_max
         self.timekeeper.configure(config)
-        encodings = Encodings(*map(self.config.number, LIMITS))
         for replica in self.replicas:
-            replica.handle.state.set_encodings(encodings)
-            replica.machine.settings.slow_s = self.timekeeper.slow_s
-            replica.machine.settings.busy_s = config.busy_reply_threshold_ms / 1000
-            replica.engine.merge_dead_ratio = config.merge_dead_ratio
+            self._configure_replica(replica, config)
         for handle in self.handles:
             handle.timeout_s = config.cluster_timeout_ms / 1000
         self.clients.set_slow_path(slow_path.TIMED, self.timekeeper.exact)
@@ -190,32 +277,51 @@ class Server:
         self.endpoints.configure(config)
         self.client_limits.configure(config)
 
-    # -- for command handlers
+    def _configure_replica(self, replica: Replica, config: Config) -> None:
+        replica.handle.state.set_encodings(Encodings(*map(self.config.number, LIMITS)))
+        replica.machine.settings.script_server = ScriptBridge(
+            replica.handle.shard,
+            config=self.config,
+            router=self.router,
+            access=self.access,
+            renamed=self.renamed,
+            timekeeper=self.timekeeper,
+            monitors=self.monitors,
+            channels=self.channels,
+            messaging=self.messaging,
+            debug_flags=self.debug_flags,
+            handlers=self.handlers,
+        )
+        replica.machine.settings.cross_shard = self.cross_shard.hooks_for(replica.handle.shard)
+        replica.machine.settings.slow_s = self.timekeeper.slow_s
+        replica.machine.settings.busy_s = config.busy_reply_threshold_ms / 1000
+        replica.machine.settings.is_cluster_upgraded = self._is_cluster_upgraded
+        replica.store.config = config
+        replica.engine.merge_dead_ratio = config.merge_dead_ratio
 
-    def replica(self, shard: int) -> Replica:
-        """Returns this node's replica of a shard. Raises RespError if the node has none."""
-        for replica in self.replicas:
-            if replica.shard.id == shard:
-                return replica
-        raise errors.generic(f"this node holds no replica of shard {shard}")
+    # -- membership changes
 
-    @property
-    def lookups(self) -> tuple[int, int]:
-        """The numbers of keyspace hits and misses."""
-        counts = [replica.machine.lookups for replica in self.replicas]
-        hits, misses = sum(each.hits for each in counts), sum(each.misses for each in counts)
-        return self.stats.hits + hits, self.stats.misses + misses
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Passes a new cluster map (nodes and replica placement) to the components that depend on the topology."""
+        self.router.follow(cluster_map.topology)
+        self.endpoints.follow(cluster_map.topology)
+        self.readiness.follow(cluster_map)
+        if cluster_map.has_changed:
+            self.shared_users.keep_file()
 
-    def reset_stats(self) -> None:
-        """Resets the counters, as CONFIG RESETSTAT does."""
-        self.stats.reset()
-        self.traffic.reset()
-        self.evictor.reset_stats()
-        self.client_limits.evicted = 0
-        for handle in self.handles:
-            handle.expired = handle.expiry_limit_hits = 0
-        for replica in self.replicas:
-            replica.machine.lookups.hits = replica.machine.lookups.misses = 0
+    def replica_changed(self, shard: int, replica: Replica | None) -> None:
+        """Starts using a new local replica of `shard`, or with None stops using the one that is being dropped."""
+        replicas = [other for other in self.replicas if other.shard.id != shard]
+        if replica is None:
+            lookups = self.replicas.of(shard).machine.lookups  # the node's counters must not go backwards
+            self.stats.hits += lookups.hits
+            self.stats.misses += lookups.misses
+        else:
+            replicas.append(replica)
+            self._configure_replica(replica, self.config.config)
+        self.replicas[:] = sorted(replicas, key=lambda each: each.shard.id)
+        if shard == users.SHARD:
+            self.shared_users.use_replica(replica)
 
     # -- connections
 
@@ -240,10 +346,10 @@ class Server:
 
     def close_idle(self) -> None:
         """Disconnects the clients that have been idle for longer than `timeout`."""
-        self.clients.close_idle()
+        self.clients.close_idle(exempt=self.snapshots)  # an export reads its snapshots one after the other
 
     def close_surplus(self) -> None:
-        """Disconnects the longest-idle clients that exceed `maxclients`."""
+        """Disconnects the longest-idle clients until no more than `maxclients` remain."""
         self.clients.close_surplus()
 
     def _unsubscribe(self, connection: Connection) -> None:
@@ -257,19 +363,39 @@ class Server:
 
     def _release(self, connection: Connection) -> None:
         self.traffic.gone(connection.socket)
-        if connection.session.id in self.snapshots:
-            self.snapshots.pop(connection.session.id).close()
+        self.snapshots.release(connection.session.id)
 
     def _on_fault(self, connection: Connection, error: Exception) -> None:
         self.fault(connection, error)
 
     # -- peers
 
+    def link_up(self, peer: str) -> None:
+        """Handles a new link to a peer."""
+        self._peer_versions[peer] = self.peers.version_of(peer)
+
+    def _is_cluster_upgraded(self) -> bool:
+        """Whether all nodes are known to support cluster version 2 of the peer protocol and the disk formats."""
+        cluster_map = self.maps.current
+        versions = (self._peer_versions.get(node.id, 0) for node in cluster_map.topology.nodes if node.id != self.node)
+        return max(cluster_map.version, min(versions, default=MEMBERSHIP_VERSION)) >= MEMBERSHIP_VERSION
+
+    def _is_version_2(self) -> bool:
+        return self.maps.current.version >= MEMBERSHIP_VERSION
+
+    def _has_transactions(self) -> bool:
+        """Whether the cluster has version 2, which allows cross-shard transactions, or is new and about to adopt it."""
+        if self._is_version_2():
+            return True
+        return self.maps.is_new and all(map(self.router.is_reachable, self.maps.current.node_ids))
+
     def link_down(self, peer: str) -> None:
         """Handles the loss of the link to a peer."""
         self.peer_messages.link_down(peer)
+        self.cross_shard.link_down(peer)
         self.feed.link_down(peer)
         self.notifier.link_down(peer)
+        self.sentinel.link_down(peer)
 
     def _broadcast(self, message: Any) -> None:
         for peer in list(self.peers.links):
@@ -278,11 +404,13 @@ class Server:
     # -- periodic work
 
     def tick(self) -> None:
-        """Does the periodic work. The node calls this about ten times per second."""
+        """Runs timeouts, heartbeats, eviction and key expiry. The node calls this about ten times per second."""
         self.peer_messages.tick()
+        self.cross_shard.tick()
         self.feed.tick()
         self.pause.tick()
-        if not self.cron_paused:
+        self.sentinel.tick()
+        if not self.debug_flags.cron_paused:
             self.evictor.poll()
             self.tracking.evict()
             self.remove_expired()
@@ -303,7 +431,7 @@ class Server:
     # -- one loop iteration
 
     def begin_iteration(self) -> None:
-        """Resumes the clients that have yielded, then executes the commands that have arrived."""
+        """Resumes the clients that had used up their time slice, then executes the commands that have arrived."""
         self.shares.begin_iteration(self.fault)
         self.runner.run_arrived()
 
@@ -311,10 +439,11 @@ class Server:
         """Writes the replies that are ready, without the pending push messages."""
         self.writer.send_queued()
 
-    def send_answers(self) -> None:
+    def send_replies(self) -> None:
         """Writes the pending push messages and the replies that are ready.
 
-        The recipients of messages go first, so that cache invalidations are sent before the write is acknowledged.
+        The recipients of push messages are written to first, so that cache invalidations are sent before the write is
+        acknowledged.
         """
         self.tracking.end_iteration()
         notified = self.outbox.move_to_connections()
@@ -325,7 +454,7 @@ class Server:
     def end_iteration(self) -> None:
         """Writes all replies that this loop iteration has completed."""
         self.writer.flush_scheduled()
-        self.send_answers()
+        self.send_replies()
         self.shares.end_iteration()
 
 

@@ -2,20 +2,21 @@
 
 The handle creates these components and connects them. None of them calls the handle except through a callback.
 
-| component       | responsibility                                                    |
-| --------------- | ----------------------------------------------------------------- |
-| `Batcher`       | collects this node's writes into a batch                          |
-| `InFlightBatches`      | tracks each batch until it is applied or fails                    |
-| `LeaderHint`    | knows which node leads, and whether this one holds the lease      |
-| `LeaderRole`       | on the leader: executes batches and proposes their records        |
-| `ForwardClient` | on other nodes: sends batches and reads to the leader             |
-| `ForwardServer` | on the leader: accepts what other nodes forward                   |
-| `Applier`      | applies committed entries                                         |
-| `Reads`         | holds the reads that cannot be answered immediately               |
-| `BlockedClients`       | holds this node's clients that wait in BLPOP and similar commands |
-| `LocalState`    | selects the state machine that serves reads                       |
+| component         | responsibility                                                    |
+| ----------------- | ----------------------------------------------------------------- |
+| `Batcher`         | collects this node's writes into a batch                          |
+| `InFlightBatches` | tracks each batch until it is applied or fails                    |
+| `LeaderHint`      | knows which node leads, and whether this one holds the lease      |
+| `LeaderRole`      | on the leader: executes batches and proposes their records        |
+| `ForwardClient`   | on other nodes: sends batches and reads to the leader             |
+| `ForwardServer`   | on the leader: accepts what other nodes forward                   |
+| `Applier`         | applies committed entries                                         |
+| `Reads`           | holds the reads that cannot be answered immediately               |
+| `BlockedClients`  | holds this node's clients that wait in BLPOP and similar commands |
+| `LocalState`      | selects the state machine that serves reads                       |
 
-The batches of one node enter the log in the order in which they were created.
+A batch is a group of client commands that is proposed or forwarded as a unit; the *open* batch is the one that still
+collects commands. The batches of one node enter the Raft log in the order in which they were created.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
@@ -40,7 +42,7 @@ from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
-from respkv.shard.protocol.large_values import Offload, run_here
+from respkv.shard.protocol.large_values import Offload, run_inline
 from respkv.shard.protocol.messages import (
     ClientServed,
     Delayed,
@@ -49,6 +51,7 @@ from respkv.shard.protocol.messages import (
     ReadRequest,
     ReadResponse,
     Send,
+    SteppedDown,
     parse,
 )
 from respkv.shard.protocol.operations import EXPIRE_OP
@@ -87,59 +90,53 @@ class _Expiry(Caller):
 class ShardHandle:
     """Routes a node's reads and writes for one shard, and delivers their replies.
 
-    `group` and `machine` are None on a node without a replica of the shard. `wake` schedules a call of `pump`.
-    `offload` runs a job on another thread, and `fatal` stops the node if such a job fails.
+    A handle lives as long as the process. `attach` and `detach` add and remove the local replica while commands are in
+    flight. `wake` schedules a call of `pump`. `group` and `machine`, a replica's Raft group and state machine, are
+    attached at once if given.
+
+    Attributes:
+        group, machine, leader_role: None while there is no replica.
+        applier: exists only while there is a replica.
     """
+
+    applier: Applier
 
     def __init__(
         self,
         shard: Shard,
         node: str,
-        group: Group | None,
-        machine: Machine | None,
+        group: Group | None = None,
+        machine: Machine | None = None,
         *,
         send: Send,
         wake: Callable[[], None],
         now: Callable[[], float],
-        offload: Offload = run_here,
+        offload: Offload = run_inline,
         fatal: Callable[[BaseException], None] = _raise,
         pace: BatchPacer | None = None,
     ) -> None:
         self.shard = shard.id
-        self.group = group
-        self.wake = wake
+        self.group: Group | None = None
+        self.leader_role: LeaderRole | None = None
+        self.wake = self._wake_without_replica = wake
         self.hooks = hooks = ServerHooks()
         self.restriction: Restriction | None = None  # the strictest of `restrictions`
-        # Like `restriction`, but without a busy script's refusal, because later scripts in its run may still write.
+        # Like `restriction`, but without BUSY, because scripts executed with the busy one may still write.
         self.resource_restriction: Restriction | None = None
         self.restrictions: dict[Resource, Restriction | None] = {"disk": None, "memory": None, "shard": None}
+        self.value_bytes_max = 0  # a write that adds data is refused if it has a larger argument; 0 for no limit
         self.command_counts = [0, 0]  # commands of this node's clients: standalone view, cluster view
 
-        self.state = state = LocalState(machine)
+        self.state = state = LocalState(None)
         self.batcher = batcher = Batcher(now, self._on_first_write, owner=self)
-        self.leadership = leadership = LeaderHint(shard, group)
+        self.leadership = leadership = LeaderHint(shard, node)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
-        self.blocked = BlockedClients(shard.id, node, batcher, state, send=send)
-        self.applier = Applier(node, state, inflight, self.blocked, wake=wake, offload=offload, fatal=fatal)
+        self.blocked = BlockedClients(leadership, node, batcher, state, send=send)
         self.reads = reads = Reads(batcher, inflight, leadership, state, hooks, send=send, wake=wake)
         self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, send=send)
         self.requests = ForwardServer(
             batcher, inflight, reads, state, Responder(leadership, hooks, send), self.restrictions
         )
-        self.leader_role: LeaderRole | None = None
-        if group is not None:
-            self.leader_role = LeaderRole(
-                group,
-                batcher,
-                inflight,
-                reads,
-                state,
-                hooks=hooks,
-                pace=pace or BatchPacer(),
-                is_replicated=leadership.is_replicated,
-                wake=wake,
-                set_busy=partial(self.refuse, "shard"),
-            )
 
         # Bound directly, to keep a call layer off the per-command path.
         self.write, self.write_all = batcher.write, batcher.write_all
@@ -151,12 +148,88 @@ class ShardHandle:
         self._bind_read_path()
 
         self._node = node
-        self._preferred = shard.replicas[0]
+        self._send = send
         self.expired = 0
         self.expiry_limit_hits = 0  # how often more keys had expired than one operation removes
         self._expired_max = EXPIRED_MIN
         self.expiring = False
         self.expires_actively = True
+        if group is not None and machine is not None:
+            self.attach(group, machine, wake=wake, offload=offload, fatal=fatal, pace=pace)
+
+    # -- the local replica
+
+    def attach(
+        self,
+        group: Group,
+        machine: Machine,
+        *,
+        wake: Callable[[], None],
+        offload: Offload = run_inline,
+        fatal: Callable[[BaseException], None] = _raise,
+        pace: BatchPacer | None = None,
+    ) -> LeaderRole:
+        """Connects a local replica, and returns its `LeaderRole`. Requests in flight still get the leader's response.
+
+        `wake` schedules a call of `pump`, `offload` runs a job on another thread, and `fatal` stops the node if such a
+        job fails. `pace` decides whether a batch waits for more writes before it is proposed.
+        """
+        assert self.group is None
+        self._use(group, machine, wake)
+        state, inflight = self.state, self.inflight
+        self.applier = Applier(self._node, state, inflight, self.blocked, wake=wake, offload=offload, fatal=fatal)
+        self.leader_role = LeaderRole(
+            group,
+            self.batcher,
+            inflight,
+            self.reads,
+            state,
+            hooks=self.hooks,
+            pace=pace or BatchPacer(),
+            leadership=self.leadership,
+            wake=wake,
+            set_busy=partial(self.refuse, "shard"),
+            stepped_down=self._announce_step_down,
+        )
+        return self.leader_role
+
+    @property
+    def needs_replica(self) -> bool:
+        """Whether a batch in flight may still learn its outcome from the local Raft log, so `detach` should wait."""
+        inflight = self.inflight
+        if any(proposal.batches for proposal in inflight.proposals.values()):
+            return True
+        return any(not batch.outcome_only_at_target for batch in inflight.forwards.values())
+
+    def detach(self) -> None:
+        """Disconnects the local replica, which must be closed. Waiting commands are forwarded to the leader."""
+        self.blocked.keep_log_evidence()
+        del self.applier
+        self.leader_role = None
+        self._use(None, None, self._wake_without_replica)
+        self.track_usage(None)
+        for resource in ("disk", "files", "shard"):
+            self.refuse(resource, None)
+        self.inflight.refuse_stale(-1)
+        self.inflight.lose_log("this node's replica was removed")
+        self.blocked.register_again()
+        self.wake()
+
+    def _use(self, group: Group | None, machine: Machine | None, wake: Callable[[], None]) -> None:
+        self.group = group
+        self.wake = self.inflight.wake = self.reads.wake = wake
+        self.leadership.use(group)
+        self.leadership.review()
+        self.lease = self.leadership.lease
+        self.use(machine)
+
+    def _announce_step_down(self) -> None:
+        machine = self.state.writer
+        assert machine is not None
+        for peer in self.hooks.step_down_recipients():
+            self._send(peer, SteppedDown(self.shard, machine.applied, machine.wait_queues.numbers_of(peer)).wire())
+
+    # -- commands
 
     def _bind_read_path(self) -> None:
         self.machine, self.get_plain, self.get_cached = self.state.reader, self.state.get_plain, self.state.get_cached
@@ -181,7 +254,10 @@ class ShardHandle:
         return self.batcher.size + self.inflight.pending_bytes
 
     def refuse(self, resource: Resource, restriction: Restriction | None) -> None:
-        """Sets the refusal caused by `resource`, or lifts it with None. The strictest of all refusals applies."""
+        """Sets which commands are rejected because of `resource`, such as a full disk; None lifts the restriction.
+
+        If several resources have a restriction, the strictest one applies.
+        """
         self.restrictions[resource] = restriction
         self.restriction = strictest(self.restrictions.values())
         self.resource_restriction = strictest(
@@ -194,7 +270,7 @@ class ShardHandle:
 
     @property
     def serves_reads(self) -> bool:
-        """Whether a read may be answered from the applied state now: the lease holds and no earlier read waits."""
+        """Whether a read may be answered locally now: the leader lease holds and no earlier read waits."""
         return self.lease.lease_until > Clock.now() and not self.reads
 
     def _on_first_write(self) -> None:
@@ -203,6 +279,7 @@ class ShardHandle:
 
     def pump(self) -> None:
         """Proposes or forwards the open batch and serves pending reads. Call it once per loop iteration."""
+        self.leadership.review()
         leads = self.leader_role is not None and self.leader_role.pump()
         if not leads and (self.batcher.callers or self.inflight.queue or self.reads):
             self.forwarding.forward_all(self._node)
@@ -211,17 +288,29 @@ class ShardHandle:
     def tick(self) -> None:
         """Fails overdue batches and reads, and triggers retries. Call it a few times per second."""
         now = self.batcher.now()
+        self.leadership.review()
         if self.leader_role is not None:
             self.leader_role.tick()
+        if self.leadership.is_election_deferred:  # the timeout must leave time for the election
+            self.batcher.restart_timeout()
+            self.inflight.postpone(now + self.timeout_s)
+            self.reads.postpone(now + self.timeout_s)
         if self.batcher.is_overdue(now):
             self.inflight.close(self.batcher)
-        self.inflight.fail_overdue(now)
-        self.reads.tick(now)
+        self.inflight.fail_overdue(now, self._unavailable)
+        self.reads.tick(now, self._unavailable)
         self.blocked.retry_restores()
-        if self.group is None:
+        if not self.leadership.follows_log:
             self.blocked.tick(now)
         if self.inflight.queue or self.batcher.callers or self.reads:
             self.wake()
+
+    def _unavailable(self) -> RespError:
+        """Returns the error for a command that has waited in vain and was not applied."""
+        machine = self.state.writer
+        if machine is not None and machine.locks.are_held and self.leadership.leader() is not None:
+            return errors.cluster_down("the shard waits for shard 0 to report the outcome of a transaction")
+        return errors.cluster_down()
 
     def remove_expired(self) -> None:
         """Proposes the removal of expired keys if this node is the leader."""
@@ -265,6 +354,11 @@ class ShardHandle:
                 self.forwarding.on_delayed(message)
             case ClientServed():
                 self.blocked.served(message.number, message.reply)
+            case SteppedDown():
+                self.leadership.stepped_down(peer)
+                self.blocked.confirm_unserved(message.numbers, message.applied)
+                if not self.leadership.follows_log:
+                    self.blocked.register_again()
 
     def link_lost(self, peer: str) -> None:
         self.forwarding.link_lost(peer)
@@ -274,17 +368,22 @@ class ShardHandle:
         self.wake()
 
     def installed(self) -> None:
-        """Resolves in-flight batches and requeues blocked clients after a snapshot has replaced the state."""
+        """Handles a snapshot that has replaced the replica's state.
+
+        The local log no longer shows the outcome of batches in flight, and blocked clients are registered with the
+        leader again.
+        """
         self.inflight.installed()
         self.blocked.register_again()
 
     def take_command_counts(self) -> Counter[str]:
-        """Returns the number of commands that came through each node since the last call, for leader placement.
+        """Returns how many commands came through each node since the last call, to decide which node should lead.
 
-        Clients of the cluster view follow the leader wherever it is, so they count for the shard's preferred node.
+        Redis Cluster clients connect to the leader wherever it is, so they count for the shard's preferred leader,
+        which is its first replica.
         """
         demand, (standalone, cluster_view) = self.requests.counts, self.command_counts
         demand[self._node] += standalone
-        demand[self._preferred] += cluster_view
+        demand[self.leadership.replicas[0]] += cluster_view
         self.requests.counts, self.command_counts = Counter(), [0, 0]
         return demand

@@ -1,4 +1,8 @@
-"""A batch: a set of changes that is written as one frame and can be read before it is committed.
+"""A batch: a set of changes that is written as one atomic append, a *frame*, and can be read before it is committed.
+
+A *record* is one stored write: a key with its type, expiry and value, or a deletion. A *delta* is a record that changes
+only part of a value, or its expiry. A *bucket* is a numbered set of keys, such as a hash slot, and a *group* is a range
+of buckets. A *clear* is a record that deletes all keys, or those of one group.
 
 The batch holds one *state* per changed key:
 
@@ -7,7 +11,8 @@ The batch holds one *state* per changed key:
 - a `Patch` for a partial update of a large string;
 - a `LargeRecord` for a large string that is written in chunks.
 
-The states are encoded as records, column by column, when the batch is complete.
+When the batch is complete, the states are encoded as `Columns`: the concatenated records, with parallel lists of their
+buckets, keys and sizes.
 """
 
 from __future__ import annotations
@@ -41,19 +46,20 @@ EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # equal to GONE, but distingu
 _CLEAR: Final = Record(record.CLEAR, 0, b"")
 
 DELTAS_MAX: Final = 64
-"""A chain that reaches this many deltas has them replaced by one joined delta."""
+"""Once a string has this many deltas, its next partial update joins them into one or rewrites the string."""
 DELTA_COST: Final = 512
 """The cost of reading one record, expressed as the number of bytes that take as long to write."""
 PIECES_MAX: Final = 4096
 """A string with more changed ranges than this is rewritten in full."""
 REWRITTEN_BYTES_MAX: Final = 1 << 30
-"""The most existing data that one batch rewrites, because the batch must fit in one file."""
+"""The maximum bytes of patched strings that one batch rewrites in full, because the batch must fit in one file."""
 
 _FIELDS: Final = {record.TOMBSTONE: TOMBSTONE_FIELD, record.CLEAR: CLEAR_FIELD}
 
 
 class Patch:
-    """A batch's partial update of a large string: its expiry, its new `length`, and the changed `pieces` in order.
+    """A batch's partial update of a large string: its expiry, its new `length`, and the (offset, data) `pieces` in
+    order.
 
     `value` caches the complete string once it has been read.
     """
@@ -76,6 +82,7 @@ class Patch:
 
 Written = bytes | Record | LargeRecord
 State = Written | Patch
+_EXPIRING: Final = (Record, Patch)  # the states that have an expiry
 
 
 class Batch:
@@ -106,8 +113,8 @@ class Batch:
     ) -> None:
         """Sets `key`. `type` is 1 for strings or a caller-defined type (2..254), and `expire_ms` is 0 for no expiry.
 
-        `bucket` is the key's bucket, if the caller knows it. Raises `ValueError` if the key or value is too long for
-        the format, the expiry is before the epoch, or the type is reserved.
+        `bucket` is not used. Raises `ValueError` if the key or value is too long for the format, the expiry is before
+        the Unix epoch, or the type is reserved.
         """
         if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
             raise ValueError("key or value too long")
@@ -134,16 +141,17 @@ class Batch:
         self.changes.update(zip(keys, values, strict=True))
 
     def put_encoded(self, slots: list[int], keys: list[bytes], sizes: list[int], records: bytes) -> None:
-        """Sets keys to strings without expiry, given their buckets and the result of `record.encode_puts`."""
+        """Sets `keys` to strings without expiry. `records` is their concatenated records and `sizes` the length of
+        each, from `record.encode_puts`. `slots` is not used."""
         start = 0
         for key, size in zip(keys, sizes, strict=True):
             self.changes[key] = records[start + HEADER_BYTES + len(key) : start + size - TRAILER_BYTES]
             start += size
 
     def put_long(self, bucket: int, key: bytes, value: list[memoryview]) -> None:
-        """Sets `key` to the concatenation of `value`, without expiry.
+        """Sets `key` to a large string without expiry. `value` is the list of its chunks.
 
-        `commit_in_slices` writes it without joining the parts.
+        `Bitcask.commit_in_slices` writes it without joining the chunks. `bucket` is not used.
         """
         self.changes[key] = LargeRecord(key, value)
 
@@ -159,7 +167,8 @@ class Batch:
         self.changes[key] = EXPIRED if expired else GONE
 
     def clear(self, key: bytes = b"") -> None:
-        """Removes every key, or every key in the group of `key` (see `Bitcask`), including those put by this batch."""
+        """Removes every key or, if `key` is not empty, every key in the group that contains its bucket. This includes
+        keys that this batch has put."""
         if key:
             bucket_of, group = self._engine.bucket_of, self._engine.group_of(key)
             kept = {each: state for each, state in self.changes.items() if bucket_of(each) not in group}
@@ -179,14 +188,18 @@ class Batch:
         self.changes[key] = Record(record.STRING, delta.flagged(expire_ms, empty=True), b"")
 
     def patch(self, key: bytes) -> Patch:
-        """Starts a partial update of a large string (see `Bitcask.measure`) that this batch has not written yet."""
+        """Starts a partial update of a stored string of at least `engine.LARGE_BYTES`, whose value this batch has not
+        written yet."""
         found = self._engine.measure(key, self._engine.bucket_of(key))
         assert found is not None
         self.changes[key] = patch = Patch(self.expire_of(key), found.value_bytes)
         return patch
 
     def whole(self, key: bytes, patch: Patch) -> bytearray:
-        """Returns the complete value of a large string with `patch` applied. Raises `Damaged`."""
+        """Returns the complete value of a large string with `patch` applied.
+
+        Raises `Damaged` if a record is corrupt.
+        """
         if patch.value is None:
             found = self._engine.get(key)
             assert found is not None
@@ -196,7 +209,10 @@ class Batch:
         return patch.value
 
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
-        """Returns the record of `key` as of this batch, or None if it is absent. Raises `Damaged`."""
+        """Returns the record of `key` as of this batch, or None if it is absent.
+
+        Raises `Damaged` if a record is corrupt.
+        """
         state = self.changes.get(key)
         if state is None:
             return self._engine.get(key, bucket) if self._reads_through(key) else None
@@ -212,7 +228,7 @@ class Batch:
         return Record(record.STRING, 0, state)
 
     def fingerprint(self, key: bytes) -> bytes:
-        """Returns the key's `Bitcask.fingerprint` as of this batch, or a fixed marker for a pending `LargeRecord`."""
+        """Returns a checksum of the key's contents as of this batch, or a fixed marker for a pending `LargeRecord`."""
         if key not in self.changes:
             return self._engine.fingerprint(key) if self._reads_through(key) else b""
         if isinstance(self.changes[key], LargeRecord):
@@ -226,16 +242,28 @@ class Batch:
         bucket = self._engine.bucket_of(key) if bucket is None else bucket
         return self._engine.has(key, bucket) and not (self.cleared and self.is_cleared(bucket))
 
+    def is_live(self, key: bytes, now_ms: int) -> bool:
+        """Whether `key` exists as of this batch and has not expired at `now_ms`."""
+        state = self.changes.get(key)
+        if state is None:
+            return self._reads_through(key) and self._engine.is_live(key, now_ms)
+        if not isinstance(state, _EXPIRING):
+            return True
+        if state is GONE or state is EXPIRED:
+            return False
+        return not state.expire_ms or not 0 < delta.expiry_of(state.expire_ms) <= now_ms
+
     def _reads_through(self, key: bytes) -> bool:
-        """Whether an unchanged key is read from the engine, which is so unless this batch has cleared its bucket."""
+        """Whether an unchanged key is read from the engine, which holds unless this batch has cleared its bucket."""
         return not self.cleared or not self.is_cleared(self._engine.bucket_of(key))
 
     def expire_of(self, key: bytes) -> int:
         """Returns the expiry of `key` in Unix milliseconds; 0 if it has none or is absent."""
         state = self.changes.get(key)
         if state is None:
-            return (self._engine.expiry(key) or 0) if self._reads_through(key) else 0
-        return delta.expiry_of(state.expire_ms) if isinstance(state, Record | Patch) else 0
+            expire_ms = self._engine.expiry(key)
+            return expire_ms if expire_ms and self._reads_through(key) else 0
+        return delta.expiry_of(state.expire_ms) if isinstance(state, _EXPIRING) else 0
 
     def keys_in(self, bucket: int) -> Iterable[bytes]:
         """Returns the keys of one bucket as of this batch."""
@@ -243,7 +271,8 @@ class Batch:
         return keys if keys is not None else () if self.is_cleared(bucket) else self._engine.keys_in(bucket)
 
     def changed_in(self, buckets: range) -> dict[int, list[bytes]]:
-        """Returns the resulting keys of each of `buckets` in which this batch changes a key."""
+        """For each of `buckets` in which this batch changes a key, returns all the keys that it has as of this
+        batch."""
         found: dict[int, dict[bytes, None]] = {}
         for key, state in self.changes.items():
             bucket = self._engine.bucket_of(key)
@@ -282,13 +311,13 @@ class Batch:
         return count
 
     def __len__(self) -> int:
-        """The number of changes; 0 means that a commit would only advance the index."""
+        """The number of changes; 0 means that a commit would only advance the applied index."""
         return len(self.changes) + len(self._clears)
 
     # --- encoding ---
 
     def columns(self) -> Columns:
-        """Encodes the batch for `Engine.append`."""
+        """Encodes the batch as `Columns`, the form in which a storage engine appends it."""
         keys, states = self._resolved_states()
         buckets = list(map(self._engine.bucket_of, keys))
         if set(map(type, states)) <= {bytes}:
@@ -376,7 +405,8 @@ def _value(state: Written) -> bytes:
 
 
 def _fields(types: Sequence[int] = (), expiries: Sequence[int] = ()) -> Sequence[int]:
-    """Returns `Columns.fields` for records with these types and `expire_ms` values."""
+    """Returns `Columns.fields`: each record's `expire_ms`, or a marker for a tombstone or a clear. The result is empty
+    if all records are strings without expiry."""
     if _FIELDS.keys() & set(types):
         return [_FIELDS.get(one, expire_ms) for one, expire_ms in zip(types, expiries, strict=True)]
     return expiries if any(expiries) or set(types) != {record.STRING} else ()

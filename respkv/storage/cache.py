@@ -39,8 +39,8 @@ class ReadCache:
             self._free_bytes -= len(key) + len(value if isinstance(value, bytes) else value[1]) + ENTRY_BYTES
 
     def changed(self, keys: Iterable[bytes], written: Mapping[bytes, object]) -> None:
-        """Updates the cache after `keys` were written: a string in `written` replaces the entry; otherwise it is
-        evicted.
+        """Updates the cache after `keys` were written. A cached key gets its new value if `written` maps it to a
+        complete string, and is evicted otherwise.
         """
         values, free_bytes = self._values, self._free_bytes
         for key in filter(values.__contains__, keys):

@@ -1,6 +1,7 @@
 """Parses and verifies records in bulk, as columns, so that scanning a file costs no more than writing it.
 
-Hint generation, merges, verification and recovery all read their records through this module.
+*Columns* are parallel lists with one element per record. Hint generation, merges, verification and recovery all read
+their records through this module.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ Row = tuple[int, int, bytes, int, int]
 
 _LENGTHS = Struct("<II")
 _LENGTHS_AT = 9
+_TYPE_AND_EXPIRY = Struct("<Bq").unpack_from
 
 
 class Records(NamedTuple):
@@ -55,7 +57,11 @@ class Records(NamedTuple):
         return len(self.keys) == 1 and self.size >= LARGE_BYTES
 
     def extents(self) -> list[int]:
-        """Returns the *extent* of each record: `offset << 12 | size`, a keydir location without the file number."""
+        """Returns the *extent* of each record: its file offset and size as `offset << 12 | size`, with the size capped
+        at 4095.
+
+        This is an entry of Bitcask's in-memory index without the file number.
+        """
         sizes = list(map(sub, self.starts[1:], self.starts))
         if sizes and max(sizes) > SIZE_MASK:
             sizes = [min(size, SIZE_MASK) for size in sizes]
@@ -90,7 +96,10 @@ def read_records(buffer: Contents | bytes, start: int, end: int) -> Iterator[Rec
 
 
 def read_all(buffer: Contents | bytes, start: int, end: int) -> list[Records]:
-    """Returns the records that fill `buffer[start:end]`, all verified, including large ones. Raises `BadRecord`."""
+    """Returns the records that fill `buffer[start:end]`, all verified, including large ones.
+
+    Raises `BadRecord` if one is invalid.
+    """
     found = []
     for records in read_records(buffer, start, end):
         if records.is_large and not record.intact(buffer, records.starts[0], records.size):
@@ -100,7 +109,10 @@ def read_all(buffer: Contents | bytes, start: int, end: int) -> list[Records]:
 
 
 def _parse_chunk(data: bytes, at: int) -> Records:
-    """Parses the complete records at the start of `data`, whose file offset is `at`. Raises `BadRecord`."""
+    """Parses the complete records at the start of `data`, whose file offset is `at`.
+
+    Raises `BadRecord` if one is invalid.
+    """
     starts: list[int] = []
     key_ends: list[int] = []
     unpack, end, last = _LENGTHS.unpack_from, len(data), len(data) - OVERHEAD_BYTES
@@ -122,12 +134,12 @@ def _parse_chunk(data: bytes, at: int) -> Records:
     return Records(
         [one[HEADER_BYTES:key_end] for one, key_end in zip(records, key_ends, strict=True)],
         [at + start for start in starts],
-        {position: record.header_at(one, 0)[:2] for position, one in enumerate(records) if not one.startswith(PLAIN)},
+        {position: _TYPE_AND_EXPIRY(one) for position, one in enumerate(records) if not one.startswith(PLAIN)},
     )
 
 
 def row_at(buffer: Contents | bytes, at: int, offset: int, size: int) -> Row:
-    """Returns the row of the record at `buffer[at:]`, given its file `offset` and its `size`."""
+    """Returns (type, expire_ms, key, offset, size) for the record at `buffer[at:]`, given its file offset and size."""
     record_type, expire_ms, key_bytes, _ = record.header_at(buffer, at)
     return record_type, expire_ms, buffer[at + HEADER_BYTES : at + HEADER_BYTES + key_bytes], offset, size
 

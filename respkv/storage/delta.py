@@ -8,7 +8,7 @@ in its low 61 bits, and two flags:
 | 61  | joined | the delta replaces all earlier deltas and applies directly to the base                   |
 | 62  | empty  | the delta has no value and changes only the expiry; the next delta supersedes it         |
 
-A delta without flags applies to the preceding record, so all records of a chain stay live until the next base.
+A delta without flags applies to the preceding record, so the base and all such deltas stay live until the next base.
 
 The value of a string's delta:
 
@@ -28,6 +28,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from struct import Struct
+from typing import TypeVar
 
 EXPIRY_MAX = (1 << 61) - 1
 """The latest expiry that fits in a delta."""
@@ -38,6 +39,7 @@ EMPTY = 1 << 62
 Piece = tuple[int, bytes]
 """A changed range of a string: its offset and its new bytes."""
 
+_Buffer = TypeVar("_Buffer", bytes, memoryview)
 _LENGTH = Struct("<I")
 _PIECE = Struct("<II")
 _GROWTH_BYTES = 1 << 20
@@ -81,7 +83,7 @@ def length_of(value: bytes) -> int:
     return int.from_bytes(value[: _LENGTH.size], "little")
 
 
-def _pieces_of(value: bytes, length: int) -> Iterator[Piece]:
+def pieces_of(value: _Buffer, length: int) -> Iterator[tuple[int, _Buffer]]:
     """Yields the pieces of a delta in order. Raises `ValueError` unless they fit in `length` and fill `value`."""
     at, end = _LENGTH.size, len(value)
     while at + _PIECE.size <= end:
@@ -105,7 +107,7 @@ def combine(length: int, deltas: Iterable[bytes]) -> tuple[int, list[Piece]]:
         if value:
             before, length = length, length_of(value)
             try:
-                pieces += _pieces_of(value, length)
+                pieces += pieces_of(value, length)
             except ValueError:
                 raise BadDelta(position) from None
             if length < before:
@@ -134,7 +136,8 @@ def join(pieces: Iterable[Piece]) -> list[Piece]:
 
 
 def changed(parts: Iterable[bytes], length: int, pieces: list[Piece]) -> Iterator[bytes]:
-    """Applies the result of `combine` to a string that is given in chunks, and yields the new string in chunks."""
+    """Applies `length` and `pieces`, the result of `combine`, to the string whose chunks are `parts`. Yields the new
+    string in chunks."""
     at = 0
     for part in parts:
         yield _with_pieces(part, at, pieces)

@@ -8,15 +8,16 @@ Terms:
 
 - A *bucket* is a numbered set of keys; the caller supplies the function that maps a key to its bucket. Keys in *hidden*
   buckets belong to the caller's own bookkeeping and are left out of `len` and iteration. A *group* is a range of
-  buckets that can be cleared with one record.
+  buckets whose keys one record, a *clear*, can delete.
 - A value is a *base* record followed by any number of *deltas*. The engine applies the deltas of strings; for other
   types it returns them unchanged (`versions`).
-- A *stamp* is an opaque integer that identifies a stored record, for validating caches. Equal stamps mean that the key
-  was not written in between. A stamp may also change without a write, for example in a merge, and it is meaningless
-  to any other engine object.
+- A *record version* is an opaque integer that identifies a stored record, for validating caches. Equal versions mean
+  that the key was not written in between. A version may also change without a write, for example in a merge, and it is
+  meaningless to any other engine object.
 
 An engine never reads a clock and never removes a key by itself: expired keys are returned like any other. Every method
-that reads a value may raise `Damaged`. An engine is used by one thread, except where a docstring says otherwise.
+that reads a value raises `Damaged` if the value is corrupt. An engine is used by one thread, except where a docstring
+says otherwise.
 
 `tests/contract/test_engine.py` checks these rules for every implementation.
 """
@@ -30,12 +31,20 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, NamedTuple, Protocol, Self
 
+from xxhash import xxh3_64_intdigest
+
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, LargeRecord, Record
 
 LARGE_BYTES: Final = 1024
 """A string of at least this length is large: a partial update is written as a delta, not as a new base."""
+
+SCAN_KEYS_MAX: Final = 4096
+"""The maximum number of keys that `Engine.scan` yields at once."""
+
+hash_of: Final[Callable[[bytes], int]] = xxh3_64_intdigest
+"""The 64-bit hash that orders the parts of a large bucket. SCAN cursors depend on it, so it must never change."""
 
 
 class Measure(NamedTuple):
@@ -91,6 +100,29 @@ class LargeValueReader(Protocol):
     def close(self) -> None: ...
 
 
+class FrozenKey(NamedTuple):
+    """One key of a `FrozenView`. The concatenation of `chunks` is the value of a string or, for another type, the
+    values of its base and deltas. Reading one chunk takes a bounded time; chunks may be empty."""
+
+    key: bytes
+    type: int
+    expire_ms: int
+    chunks: Iterable[bytes]
+
+
+class FrozenView(Protocol):
+    """A range of buckets as it was at one index. Later writes, merges and closing the engine do not affect it."""
+
+    def __iter__(self) -> Iterator[FrozenKey]:
+        """Yields each key, in any order, and may be called only once.
+
+        Reading raises `Damaged` if a record is corrupt, and `OSError` if I/O fails.
+        """
+
+    def close(self) -> None:
+        """Releases the view. May run in any thread."""
+
+
 class PendingSync(Protocol):
     """The work that makes all entries up to `index` durable."""
 
@@ -100,20 +132,28 @@ class PendingSync(Protocol):
         """Blocks until the data is on disk. May run in any thread. If it raises `OSError`, the engine has failed."""
 
     def finish(self) -> None:
-        """Releases what the sync has held. `Engine.synced_to` calls this."""
+        """Releases the files that the sync kept open. `Engine.synced_to` calls this."""
 
 
 class ExpiryIndex(Protocol):
-    """The keys that have an expiry, ordered by time. Hidden keys are included."""
+    """Finds keys by their expiry. Hidden keys are included. A key is *due* if it expires at or before `now_ms`."""
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
-        """Up to `limit` keys that expire at or before `now_ms`. A key is returned again until it is deleted."""
+        """Up to `limit` due keys. A key is returned again until it is deleted.
 
-    def due_keys(self, now_ms: int) -> Iterable[bytes]:
-        """All keys that expire at or before `now_ms`. The result is valid until the next call."""
+        The work of a call is bounded, so it may miss due keys in a large index. Later calls then find them.
+        """
 
-    def sample(self, wanted: int, rng: random.Random) -> list[bytes]:
-        """Up to `wanted` random keys that have an expiry, possibly with duplicates."""
+    def due_in(self, buckets: range, now_ms: int) -> Iterator[list[bytes]]:
+        """Yields all due keys of `buckets`, in lists that may be empty and each take a bounded time to find. The
+        iterator is valid until the next write."""
+
+    def estimate_due(self, buckets: range, now_ms: int) -> int:
+        """The number of due keys in `buckets`. It takes a bounded time, so it may be an estimate if more than 500 keys
+        have an expiry."""
+
+    def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
+        """`sample_size` distinct keys that have an expiry, or all if there are fewer. Every key is equally likely."""
 
 
 class Engine(Protocol):
@@ -124,7 +164,7 @@ class Engine(Protocol):
     """The index of the last applied entry."""
     applied_term: int
     clock_ms: int
-    """The shard's time in the last applied entry."""
+    """The timestamp of the last applied entry, in milliseconds, as passed to `append`."""
     synced: int
     """The index up to which the data is known to be durable."""
     closed: bool
@@ -166,12 +206,16 @@ class Engine(Protocol):
         of the base."""
 
     def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
-        """The fast path of GET: the value of a small string without expiry, None if `key` is absent, or False if the
+        """A shortcut for GET: the value of a small string without expiry, None if `key` is absent, or False if the
         caller has to use `get`."""
 
-    def find(self, key: bytes) -> bytes | Record | Measure | None:
+    def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
         """Like `get`, but avoids loading large values: it may return their `Measure` instead. A string without expiry
-        may be returned as `bytes`."""
+        may be returned as `bytes`.
+
+        If measuring needs a read of a record that may be large, `before_read(key)` is called first. It may let
+        maintenance run, but no entry may be applied meanwhile.
+        """
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
         """The metadata of `key` if its value has at least `LARGE_BYTES`, otherwise None."""
@@ -180,8 +224,8 @@ class Engine(Protocol):
         """Whether `key` is stored as a single record of less than 4 KiB."""
 
     def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
-        """Starts a streaming read. Returns None if the value is smaller than `value_bytes_min` or than 4 KiB and has no
-        deltas, or if it has deltas and is not a string."""
+        """Starts a streaming read of `key`. Returns None if the value is smaller than `value_bytes_min`, if it is a
+        single record of less than 4 KiB, or if it has deltas and is not a string."""
 
     def base(self, key: bytes, bucket: int) -> Record | None:
         """The base record of `key`, without its deltas; None if it is absent."""
@@ -200,20 +244,22 @@ class Engine(Protocol):
 
     # --- detecting changes
 
-    def stamp(self, key: bytes) -> int | None:
-        """The stamp of the newest record of `key`; None if it is absent."""
+    def record_version(self, key: bytes) -> int | None:
+        """The version of the newest record of `key`; None if it is absent."""
 
-    def value_stamp(self, key: bytes) -> int | None:
-        """Like `stamp`, but a delta that changes only the expiry of a base leaves it unchanged."""
+    def value_version(self, key: bytes) -> int | None:
+        """Like `record_version`, but a delta that changes only the expiry of a base leaves it unchanged."""
 
-    def base_stamp(self, key: bytes) -> int | None:
-        """Like `stamp`, but no delta changes it."""
+    def base_version(self, key: bytes) -> int | None:
+        """Like `record_version`, but no delta changes it."""
 
-    def appended_stamps(self) -> Container[int]:
-        """Contains the `value_stamp` of each base record in the last applied entry, and that of no other entry."""
+    def appended_versions(self) -> Container[int]:
+        """A container that holds the `value_version` of each base record in the last applied entry, and no version from
+        any other entry."""
 
     def mark_time(self) -> None:
-        """Records that everything applied so far was written by `clock_ms`. Call it about once a second."""
+        """Records that everything applied so far was written at or before the timestamp of the last applied entry, for
+        the estimates of `written_ms`. Call it about once a second."""
 
     def written_ms(self, keys: Iterable[bytes]) -> list[int]:
         """For each of `keys`, which must be stored, a time at or after its last write (see `mark_time`)."""
@@ -234,15 +280,25 @@ class Engine(Protocol):
     def keys_in(self, bucket: int) -> list[bytes]:
         """A copy of the keys in one bucket."""
 
-    def scan(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
-        """Yields the number and the keys of each of `buckets` that is not empty. The keys are valid until the next
-        write."""
+    def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
+        """Yields the number and the keys of each of `buckets` that is not empty, in order. A large bucket is yielded in
+        several parts of at most `SCAN_KEYS_MAX` keys, which are ascending ranges of key hashes (`hash_of`). Parts that
+        lie entirely below `first_hash` are skipped.
+
+        The keys are valid until the next write. The scan may continue after a write: a key that is stored throughout is
+        yielded exactly once.
+        """
 
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position`, from 0 to `key_count(buckets) - 1`, in an order that holds until the next write."""
 
-    def sample(self, buckets: range, wanted: int, rng: random.Random) -> list[bytes]:
-        """About `wanted` random keys of `buckets`, possibly with duplicates."""
+    def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
+        """`sample_size` distinct keys of `buckets`, or all if there are fewer. Every key is equally likely, however the
+        keys are distributed over the buckets."""
+
+    def freeze(self, buckets: range) -> FrozenView:
+        """A view of the current keys of `buckets`, including hidden and expired ones. It reads no values yet, and
+        copies at most `SCAN_KEYS_MAX` index entries per bucket. Raises `OSError`."""
 
     def disk_order(self, key: bytes) -> int:
         """A sort key: reading keys in this order reads the disk sequentially."""
@@ -251,24 +307,25 @@ class Engine(Protocol):
 
     @property
     def deadlines(self) -> ExpiryIndex:
-        """The index of expiries. The object may be replaced by a write."""
+        """The index of expiries."""
 
     @property
     def expiring_count(self) -> int:
         """The number of keys that have an expiry, including hidden ones."""
 
-    def any_expiring(self, keys: Iterable[bytes]) -> bool:
-        """Whether at least one of `keys` has an expiry."""
+    def expiring_count_in(self, buckets: range) -> int:
+        """The number of keys in `buckets` that have an expiry."""
 
-    def expiring(self, keys: Iterable[bytes] | None = None) -> Iterator[bytes]:
-        """Yields those of `keys`, or of all keys, that have an expiry. The iterator is valid until the next write."""
+    def expiring(self, buckets: range) -> Iterator[bytes]:
+        """Yields the keys of `buckets` that have an expiry. The iterator is valid until the next write."""
 
     # --- writing
 
     def append(
         self, index: int, term: int, clock_ms: int, columns: Columns, written: Mapping[bytes, object] = ...
     ) -> None:
-        """Applies the records of entry `index` atomically. `written` holds new values (`Batch.changes`) for the cache.
+        """Atomically applies `columns`, the encoded records of the Raft entry with this `index`, `term` and timestamp
+        `clock_ms`. `written` maps keys to their new values, so that cached keys need not be evicted.
 
         Raises:
             ValueError: `index` is not above `applied`.
@@ -291,13 +348,23 @@ class Engine(Protocol):
         """Advances `synced` after `point.run` has returned."""
 
     def snapshot(self) -> Snapshot:
-        """The current state as open files, for `respkv.storage.opening.install_snapshot`. Raises `OSError`."""
+        """The current state as open files, copies of which form a directory that can be opened. Raises `OSError`."""
+
+    def move_to(self, path: Path) -> None:
+        """Moves the files of this newly opened engine to the directory `path`, and replaces the data there.
+
+        `path` must be on the same file system and must not be open. The replacement is atomic: after a crash or an
+        `OSError`, `path` opens with either the old or the new data. The engine stays open.
+        """
 
     def fail(self) -> None:
         """Marks the engine as failed: writes raise `Failed`, and `close` does not sync."""
 
     def close(self) -> None:
         """Syncs and closes the engine. May be called more than once."""
+
+    def free_index(self) -> Iterator[None]:
+        """Empties a closed engine's index of keys and its caches. It yields after each slice of a few milliseconds."""
 
     def __enter__(self) -> Self: ...
 
@@ -310,7 +377,7 @@ class Engine(Protocol):
     segment_bytes: int
     """The target size of a data file."""
     merge_dead_ratio: float
-    """The share of dead bytes above which a data file is compacted."""
+    """The fraction of overwritten or deleted bytes above which a data file is compacted."""
     reserve_bytes: int
     """The disk space that maintenance must leave free."""
     is_busy: bool
@@ -323,14 +390,15 @@ class Engine(Protocol):
         """
 
     def reclaim(self, *, wholly: bool = False) -> None:
-        """Asks `maintain` to free disk space even for a small gain: once or, with `wholly`, until none is left."""
+        """Asks `maintain` to compact data files even for a small gain: once or, with `wholly`, until nothing more can
+        be freed."""
 
     @property
     def reclaiming(self) -> bool:
         """Whether `maintain` has yet to complete a request of `reclaim`."""
 
     def verify(self) -> Iterator[Callable[[], None] | None]:
-        """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged`."""
+        """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged` if any of it is corrupt."""
 
     # --- statistics
 
@@ -349,6 +417,16 @@ class Engine(Protocol):
     def live_bytes(self) -> int:
         """An estimate of the part of `file_bytes` that compaction cannot free."""
 
+    def measure_data(self) -> int:
+        """The sum of `stored_bytes` over all keys, including hidden ones.
+
+        After the first call or a clear, each call counts a few milliseconds' worth of the stored keys, and the result
+        is too low until all are counted. From then on it is exact. Writes are slower until `stop_measuring_data`.
+        """
+
+    def stop_measuring_data(self) -> None:
+        """Stops keeping the total of `measure_data` up to date."""
+
     def stored_bytes(self, key: bytes) -> int:
         """The disk space used by the current records of `key`."""
 
@@ -360,4 +438,4 @@ class Engine(Protocol):
         """The memory used by the table of expiries."""
 
     def key_index_bytes(self, key: bytes) -> int:
-        """The memory used by `key`, including its share of both tables."""
+        """The memory used by `key`, including its share of the key index and of the table of expiries."""

@@ -12,11 +12,11 @@ class StorageError(Exception):
 class Damaged(StorageError):
     """Data that was durable is corrupt. The engine has not modified or truncated anything.
 
-    `file` is the corrupt file, and `offset` is the start of its first bad record or frame.
+    `file` is the corrupt file, and `offset` is the start of its first bad record or frame (batch of records).
     """
 
     def __init__(self, file: Path, offset: int, reason: str) -> None:
-        super().__init__(f"{file} is damaged at byte {offset}: {reason}")
+        super().__init__(f"{file} is corrupt at byte {offset}: {reason}")
         self.file = file
         self.offset = offset
         self.reason = reason
@@ -46,4 +46,5 @@ class Failed(StorageError):
 
 
 class UnknownGroup(StorageError):
-    """The log clears a group of keys, but the directory was opened without that group in `groups`."""
+    """The log clears a group of keys, such as one database, that is not among the `groups` the engine was opened
+    with."""

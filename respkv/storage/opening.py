@@ -1,4 +1,4 @@
-"""Opens and installs the storage engine of a shard. This is the only module that selects an implementation."""
+"""Opens a shard's storage engine. This is the only module that selects an implementation."""
 
 from __future__ import annotations
 
@@ -22,15 +22,19 @@ def open_engine(
     segment_bytes: int = 128 << 20,
     merge_dead_ratio: float = 0.5,
     cache_bytes: int = 0,
+    pause: Callable[[], None] = lambda: None,
 ) -> Engine:
-    """Opens the data in the directory `path`, which is created if it is missing. `Bitcask` describes the arguments.
+    """Opens the data in the directory `path`, which is created if it is missing.
+
+    `bucket_of` assigns each key to one of `buckets` partitions, such as hash slots. The `hidden` ones hold internal
+    keys, and each of `groups` is a range of them that can be flushed at once. `Bitcask` describes the other arguments.
 
     Raises:
         Locked: the directory is already open.
         Damaged: the data is corrupt.
         OSError: the files cannot be read or written.
     """
-    engine = Bitcask(
+    return Bitcask(
         path,
         buckets=buckets,
         bucket_of=bucket_of,
@@ -40,19 +44,10 @@ def open_engine(
         segment_bytes=segment_bytes,
         merge_dead_ratio=merge_dead_ratio,
         cache_bytes=cache_bytes,
+        pause=pause,
     )
-    engine.index_expiries()  # now, so that no command has to wait for it
-    return engine
 
 
 def refuse_newer(path: Path) -> None:
     """Raises `NewerFormat` if a newer version of respkv wrote the data in the directory `path`. Changes nothing."""
     formats.refuse_newer(path)
-
-
-def install_snapshot(path: Path, incoming: Path, disk: Disk) -> None:
-    """Replaces the data in `path`, which must not be open, with the snapshot files in the directory `incoming`.
-
-    The replacement is atomic: after a crash, `path` opens with either the old or the new data.
-    """
-    Bitcask.install(path, incoming, disk)

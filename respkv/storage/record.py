@@ -15,9 +15,10 @@ All integers are little endian.
 
 The checksum comes last so that one `crc32` call verifies a whole record: the CRC of any data followed by its own CRC is
 the constant `CRC_RESIDUE`. A clear with an empty key deletes every key written before it; a clear with a key deletes
-only the keys in that key's group (see `respkv.storage.Bitcask`).
+only the keys in that key's *group*, such as one database. A group is a range of *buckets*, the numbered partitions of
+the keys (see `respkv.storage.Bitcask`).
 
-This module only encodes and decodes records. It knows nothing of files or frames.
+This module only encodes and decodes records. The layout of data files is defined elsewhere.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ _CRC = Struct("<I")
 
 
 class Columns(NamedTuple):
-    """Encoded, concatenated records, with the bucket, key and size in bytes of each.
+    """Encoded, concatenated `records`, with parallel lists of the bucket, key and size in bytes of each.
 
     `fields` holds each record's `expire_ms`, or `TOMBSTONE_FIELD` or `CLEAR_FIELD`; clears must come first. It is empty
     if all records are strings without expiry.
@@ -229,7 +230,7 @@ def fingerprint_at(buffer: Contents | bytes, offset: int) -> bytes:
 
 
 def fingerprint_of(key: bytes, found: Record | None) -> bytes:
-    """Returns the fingerprint that `found` has when it is stored under `key`, or b"" for None."""
+    """Returns the fingerprint (header and checksum) that `found` has when stored under `key`, or b"" for None."""
     return b"" if found is None else fingerprint_at(encode(found.type, found.expire_ms, key, found.value), 0)
 
 

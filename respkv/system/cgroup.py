@@ -18,7 +18,8 @@ PROCESS: Final = platform.PROC / "self"
 def groups(controller: str, process: Path = PROCESS) -> Iterator[Path]:
     """Yields the directories of the process's cgroup and its ancestors in each hierarchy that may have `controller`.
 
-    `controller` is a name such as `cpu` or `memory`. Yields nothing on a system without cgroups.
+    `controller` is a name such as `cpu` or `memory`, and `process` is the process's directory in `/proc`. Yields
+    nothing on a system without cgroups.
     """
     for directory, mount in _innermost(controller, process):
         for group in (directory, *directory.parents):

@@ -17,17 +17,24 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
 PROC: Final = Path("/proc")
 _PR_SET_THP_DISABLE: Final = 41
+_SYNC_FILE_RANGE_WRITE: Final = 2
 _TCP_INFO_BYTES: Final = 136
 _TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received follows it
 _TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
 _STAT_ARG_START: Final = 45  # index in /proc/PID/stat, counted from the field after the command name
 _DARWIN_OPEN_MAX: Final = 10_240
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
 
 # -- time
 
@@ -74,6 +81,15 @@ def prefetch(fd: int, offset: int, size_bytes: int) -> None:
         os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_WILLNEED)
 
 
+def start_writeback(fd: int, offset: int, size_bytes: int) -> None:
+    """Asks the kernel to start writing part of a file to the disk, without waiting. The fallback does nothing.
+
+    It makes nothing durable, and leaves any error for the next sync to report.
+    """
+    with suppress(OSError, AttributeError):
+        _libc().sync_file_range(fd, ctypes.c_int64(offset), ctypes.c_int64(size_bytes), _SYNC_FILE_RANGE_WRITE)
+
+
 def data_ranges(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
     """Yields the parts of a file between `start` and `end` that are not holes, so that callers need not read holes.
 
@@ -95,7 +111,7 @@ def data_ranges(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
 
 
 def is_open_elsewhere(fd: int) -> bool:
-    """Whether any process has opened the file of `fd` another time. The fallback assumes so."""
+    """Whether the file of `fd` is also open separately, in this or another process. The fallback returns True."""
     try:
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # a write lease is granted only to the sole opener
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
@@ -112,14 +128,14 @@ def path_of(fd: int) -> str | None:
         return None
 
 
-def raise_descriptor_limit(wanted: int) -> int:
-    """Raises the soft limit on open files toward `wanted`, and returns the limit that is then in force.
+def raise_descriptor_limit(requested: int) -> int:
+    """Raises the soft limit on open files toward `requested`, and returns the limit that is then in force.
 
     macOS reports no hard limit, yet may refuse a soft limit above OPEN_MAX.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
-    for limit in (wanted, min(wanted, _DARWIN_OPEN_MAX)):
+    requested = requested if hard == resource.RLIM_INFINITY else min(hard, requested)
+    for limit in (requested, min(requested, _DARWIN_OPEN_MAX)):
         if soft < limit:
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
@@ -156,7 +172,7 @@ def tcp_bytes(sock: Any) -> tuple[int, int]:
 
 
 def has_listener(port: int) -> bool:
-    """Whether any process listens on a TCP port. Without /proc it assumes so."""
+    """Whether any process listens on a TCP port. Without /proc it returns True."""
     try:
         tables = [file.read_text() for file in (PROC / "self/net").glob("tcp*")]
     except OSError:
@@ -218,10 +234,10 @@ def trim_heap() -> None:
     It takes 0.1 to 0.2 ms per MiB and blocks large allocations meanwhile, so call it on a thread when the node is idle.
     """
     with suppress(OSError, AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)
+        _libc().malloc_trim(0)
 
 
 def disable_huge_pages() -> None:
     """Turns transparent huge pages off for this process and its children. The fallback does nothing."""
     with suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)
+        _libc().prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)

@@ -1,7 +1,7 @@
 """Runs blocking disk operations in threads and delivers their results on the event loop.
 
-A round trip to a thread costs 50-150 us, so only fdatasync and similar calls use one. Even a sync runs on the loop when
-the disk is about as fast as that round trip.
+A round trip to a thread costs 50-150 us, so only fdatasync and similar calls use one. If the disk syncs about as fast
+as that round trip, syncs run on the event loop too.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Final
 
@@ -31,7 +32,7 @@ SAMPLES = 32
 
 THREADS: Final = 6
 """The threads that a node needs besides its main thread: a `Worker`, a `Syncer`, and the four of libuv's pool. libuv
-aborts if it cannot start those.
+aborts the process if it cannot start its pool.
 """
 
 
@@ -64,7 +65,8 @@ def _start_thread(run: Callable[[], object], name: str) -> threading.Thread:
 class Worker:
     """A thread that runs jobs in order and then calls `done(error or None)` on the event loop.
 
-    Jobs must not touch state that the loop owns. Such work runs on the loop in slices, with a `pause` after each.
+    Jobs must not touch state that the loop owns. Background work on such state runs on the loop in short slices
+    instead, and awaits `pause` after each.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
@@ -72,6 +74,8 @@ class Worker:
         self._jobs: deque[tuple[Job, Done, threading.Event] | None] = deque()
         self._ready = threading.Semaphore(0)
         self._pacing = asyncio.Lock()
+        self._slow_worker: Worker | None = None
+        self._stopping = threading.Event()
         self._thread = _start_thread(self._run, name)
 
     def submit(self, job: Job, done: Done) -> Wait:
@@ -80,6 +84,19 @@ class Worker:
         self._jobs.append((job, done, ended))
         self._ready.release()
         return ended.wait
+
+    def submit_slow(self, job: Job, done: Done) -> Wait:
+        """Like `submit`, for a job that takes seconds. Such jobs run in order in a second thread, so that they delay no
+        others. If that thread cannot be started, they share the first.
+        """
+        if self._slow_worker is None:
+            with suppress(ConfigError):
+                self._slow_worker = Worker(self._loop, f"{self._thread.name}-slow")
+        return (self._slow_worker or self).submit(job, done)
+
+    def sleep(self, seconds: float) -> None:
+        """Sleeps within a `submit_slow` job. Returns early once `stop` has been called."""
+        self._stopping.wait(seconds)
 
     async def run(self, job: Job) -> None:
         """Runs `job` in the thread and waits for it. Raises the job's exception."""
@@ -96,12 +113,18 @@ class Worker:
         await future
 
     async def pause(self) -> None:
-        """Yields the loop to clients after a slice of background work. Concurrent callers pause one after another."""
+        """Sleeps for `SLICE_PAUSE_S` after a slice of background work, so that the event loop can serve clients.
+
+        Concurrent callers sleep one after another, so that their slices do not run back to back.
+        """
         async with self._pacing:
             await asyncio.sleep(SLICE_PAUSE_S)
 
     def stop(self) -> None:
-        """Finishes the jobs submitted so far and ends the thread."""
+        """Finishes the jobs submitted so far and ends the threads."""
+        self._stopping.set()
+        if self._slow_worker is not None:
+            self._slow_worker.stop()
         self._jobs.append(None)
         self._ready.release()
         self._thread.join()
@@ -126,15 +149,16 @@ class Worker:
 
 
 class Syncer:
-    """Group commit for the journal: syncs the newest request, which covers all earlier ones.
+    """Group commit for the journal (the Raft log): syncs the newest request, which covers all earlier ones.
 
-    Syncs normally run in a thread. With `request_at_once` they run on the loop, at the end of its iteration, as long as
+    Syncs normally run in a thread. With `request_inline` they run on the loop, at the end of its iteration, as long as
     the disk is fast: more than a quarter of the last `SAMPLES` syncs took less than `FAST_SYNC_S` (the others may have
     waited for the CPU or for other I/O), and none since took `STALL_S`. A stalled sync therefore blocks the loop only
-    once. Sampling then resumes after `BACKOFF_FACTOR` times the duration in excess of `STALL_S`.
+    once. Syncs then stay in the thread, and are not sampled for `BACKOFF_FACTOR` times the time by which the stall
+    exceeded `STALL_S`.
 
-    Once everything up to `sequence` is on disk, the loop calls `observe(seconds)` and then `done(sequence, error or
-    None)`.
+    A request names the descriptors to sync and the `sequence` number of the last write that it covers. When the sync
+    ends, the loop calls `observe(seconds)` and then `done(sequence, error or None)`.
     """
 
     def __init__(
@@ -161,9 +185,9 @@ class Syncer:
         self._requested = sequence
         self._requests.put((descriptors, sequence))
 
-    def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """Requests a sync at the next `end_iteration` if the disk is fast and the thread is idle,
-        otherwise in the thread.
+    def request_inline(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        """Requests a sync on the event loop, at the end of this iteration, if the disk is fast and the thread is idle.
+        Otherwise the sync runs in the thread.
         """
         if self._is_fast and self._completed == self._requested:
             self._due = (descriptors, sequence)

@@ -8,6 +8,7 @@ import json
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,26 +16,106 @@ from statistics import median
 from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
-from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
+from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory, ResolvedExistingFile, ResolvedPath
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import collections, machine, maintenance
+from tests.bench import application_report, catchup, collections, machine, maintenance
 from tests.bench import large as large_values
+from tests.bench.applications import ApplicationBench, choose_workloads
 from tests.bench.collections import KINDS
 from tests.bench.driver import DriverError, Load, find_driver
 from tests.bench.peers import REPOSITORY
-from tests.bench.plan import CELLS, COMMANDS, ROWS, SIDES, Row, Turn, choose_cells, one_by_one, side_by_side
+from tests.bench.plan import (
+    CELLS,
+    COMMANDS,
+    ROWS,
+    SIDES,
+    Row,
+    RowGroup,
+    choose_cells,
+    one_by_one,
+    parse_options,
+    side_by_side,
+)
+from tests.bench.processes import PeerError
 from tests.bench.runs import Bench, Results
-from tests.bench.table import build_command_table, build_report, build_table
+from tests.bench.sharding import ShardingBench, choose_parts
+from tests.bench.table import build_command_table, build_report, build_table, summarize_cpu
+from tests.bench.wire import ServerError
 
 WIDTH_WITHOUT_TERMINAL = 130
+BUILD = REPOSITORY / "build"
 
 app = App(name="python -m tests.bench", help="Benchmarks of respkv.")
 
 
 @app.default
-def compare(
+def applications(
+    *,
+    rounds: PositiveInt = 5,
+    seconds: PositiveFloat = 0.8,
+    keys: PositiveInt = 100_000,
+    only: str = "",
+    tools: ResolvedPath = BUILD / "bench-tools",
+    json_file: Annotated[Path, Parameter(name="--json")] = BUILD / "bench.json",
+) -> int:
+    """Compare application workloads with Redis and etcd, and print Markdown tables: about 5 minutes on 2 cores.
+
+    Parameters
+    ----------
+    rounds
+        Number of measurements per workload and system; the medians are printed.
+    seconds
+        Duration of each run. Job queues run twice as long.
+    keys
+        Number of keys, hashes or sorted set members.
+    only
+        Names of workloads, separated by commas. One node: get, setex, hgetall, incr, hset, xadd, zrange, limit, zadd,
+        bullmq, rq, celery. Three nodes: cluster-put, cluster-get, cluster-lock.
+    tools
+        Directory into which .ci/bench has installed etcd and the job queue libraries.
+    json_file
+        Write the report, with every sample, to this file. It is updated after each workload.
+    """
+    try:
+        workloads = choose_workloads(only, keys)
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+    began, load = time.monotonic(), Load("", pipeline=1, seconds=seconds, keyspace=keys)
+    with _prepared(load) as (base, facts):
+        if base.driver.binary is None:
+            raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+        if not json_file.parent.is_dir() or json_file.is_dir():
+            raise SystemExit(f"--json {json_file}: give the path of a file in an existing directory")
+        bench = ApplicationBench(base.driver, load, base.directory, base.progress, tools=tools)
+        measured = []
+        for results in bench.compare(workloads, rounds):
+            measured.append(results)
+            report = application_report.build_report(measured, facts, time.monotonic() - began)
+            json_file.write_text(json.dumps(report, indent=2) + "\n")
+    print(application_report.to_markdown(report))
+    return 0 if all(workload["complete"] for workload in report["workloads"].values()) else 1
+
+
+@app.command
+def tables(json_file: ResolvedExistingFile = BUILD / "bench.json", /) -> int:
+    """Print the Markdown tables of an earlier run of the application workloads.
+
+    Parameters
+    ----------
+    json_file
+        The report that the run wrote.
+    """
+    try:
+        print(application_report.to_markdown(json.loads(json_file.read_text())))
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise SystemExit(f"{json_file} is not a report of `python -m tests.bench`: {error!r}") from error
+    return 0
+
+
+@app.command(name="set-get")
+def compare_set_and_get(
     *,
     rounds: PositiveInt = 3,
     seconds: PositiveFloat = 4.0,
@@ -42,7 +123,7 @@ def compare(
     only: str = "",
     json_file: Annotated[Path | None, Parameter(name="--json")] = None,
 ) -> int:
-    """Measure respkv against redis-server and print the table: about 7 minutes on 2 cores.
+    """Compare plain SET and GET, also pipelined, with redis-server: about 7 minutes on 2 cores.
 
     Parameters
     ----------
@@ -74,8 +155,10 @@ def compare_commands(
     pipelines: str = "1,16",
     nodes: Literal[1, 3] | None = None,
     against: ResolvedExistingDirectory | None = None,
-    rounds: PositiveInt = 5,
-    seconds: PositiveFloat = 0.5,
+    against_options: str = "",
+    redis: bool = True,
+    rounds: PositiveInt = 11,
+    seconds: PositiveFloat = 0.2,
     json_file: Annotated[Path | None, Parameter(name="--json")] = None,
 ) -> int:
     """Compare any commands with redis-server and with another version of respkv: 5 to 10 minutes.
@@ -93,29 +176,38 @@ def compare_commands(
         WAIT 1 after writes. The default is both.
     against
         Folder with another version of respkv, to be measured side by side.
+    against_options
+        Options for the other version, separated by commas: "intake no,huge-pages no".
+    redis
+        Whether to measure redis-server too.
     rounds
-        Number of interleaved measurements; the medians are printed.
+        Number of interleaved measurements; the medians are printed. Many short rounds cancel drift in machine speed
+        better than a few long ones, because each ratio compares two consecutive runs.
     seconds
         Duration of each run.
     json_file
         Write every sample to this file.
     """
     try:
-        cells = choose_cells(commands, pipelines)
+        cells, options = choose_cells(commands, pipelines), parse_options(against_options)
     except ValueError as error:
         raise SystemExit(str(error)) from error
+    if options and against is None:
+        raise SystemExit("--against-options applies to another version; give its folder with --against")
     if against is not None and not (against / "respkv/__main__.py").is_file():
         raise SystemExit(f"--against {against}: this folder has no respkv/__main__.py")
     load = Load(COMMANDS["set"], pipeline=1, seconds=seconds)
     status, reports = 0, []
     with _prepared(load) as (bench, facts):
         for count in [nodes] if nodes else SIDES:
-            rows = side_by_side(count, against)
+            rows = [row for row in side_by_side(count, against, **options) if redis or row.name != "redis"]
             results = Results(rows, cells, rounds, load, bench.driver.name)
-            bench.measure([Turn(rows, range(1, rounds + 1))], results)
+            bench.measure([RowGroup(rows, range(1, rounds + 1))], results)
             reports.append(build_report(results, facts))
-            title = SIDES[count] if against is None else f"{SIDES[count]}; other: {against}"
+            title = SIDES[count] if against is None else f"{SIDES[count]}; other: {against} {against_options}"
             status |= _print(results, build_command_table(results, facts, title))
+            for line in summarize_cpu(results, "respkv", "other"):
+                print(line)
     if json_file is not None:
         json_file.write_text(json.dumps(reports, indent=2) + "\n")
     return status
@@ -140,6 +232,69 @@ def latency(*, gib: float = 1.0) -> int:
     return 0
 
 
+@app.command(name="sharding")
+def measure_sharding(
+    *,
+    against: ResolvedExistingDirectory | None = None,
+    only: str = "",
+    rounds: PositiveInt = 7,
+    seconds: PositiveFloat = 0.2,
+    tools: ResolvedPath = BUILD / "bench-tools",
+) -> int:
+    """Measure commands within and across three shards, and print Markdown tables: under 5 minutes.
+
+    Parameters
+    ----------
+    against
+        Directory with another version of respkv, with which single-shard commands are compared.
+    only
+        Names of parts, separated by commas: single (needs --against), crossing, jobs, interference.
+    rounds
+        Number of alternating measurements; the medians are printed. `single` runs twice as many, `jobs` at most three.
+    seconds
+        Duration of each run. Runs of `interference` last twice as long, and those of `jobs` six times.
+    tools
+        Directory into which .ci/bench has installed the job queue libraries.
+    """
+    try:
+        parts = choose_parts(only, against)
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+    with _prepared(Load("", pipeline=1, seconds=seconds, keyspace=10_000)) as (base, facts):
+        if base.driver.binary is None:
+            raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+        bench, printed = ShardingBench(base, rounds, against, tools), []
+        try:
+            for table in bench.tables(parts):
+                printed.append(table)  # the tables before a failure are kept
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    print(*printed, ", ".join(f"{name}: {value}" for name, value in facts.items()), sep="\n")
+    for problem in sorted(bench.problems):
+        print(f"Note: {problem}")
+    return 1 if bench.problems else 0
+
+
+@app.command(name="catchup")
+def measure_catchup(*, gib: PositiveFloat = 1.0, seconds: PositiveFloat = 15.0) -> int:
+    """Compare the latency at a third of peak load before and while a new replica is copied: about two minutes.
+
+    Parameters
+    ----------
+    gib
+        Size of the data, in values of 1000 bytes.
+    seconds
+        How long the latency is measured before the copy.
+    """
+    with _scratch() as directory:
+        try:
+            result = catchup.measure(directory / "cluster", find_driver(directory), gib, seconds)
+        except DriverError as error:
+            raise SystemExit(str(error)) from error
+    print("\n".join(result.lines()))
+    return 1 if result.problems() else 0
+
+
 @app.command
 def sustained(*, seconds: int = 60, only: str = "respkv-1n,redis,respkv-3n1s") -> int:
     """Measure sustained SET throughput while files fill up, get hint files and are merged: a minute per row.
@@ -149,7 +304,7 @@ def sustained(*, seconds: int = 60, only: str = "respkv-1n,redis,respkv-3n1s") -
     seconds
         How long each row is loaded, with SETs at pipeline 16.
     only
-        Names of rows, as for the table.
+        Names of rows, as for set-get.
     """
     with _scratch() as directory:
         driver = find_driver(directory)
@@ -235,14 +390,14 @@ def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) 
 @contextmanager
 def _prepared(load: Load) -> Iterator[tuple[Bench, dict[str, str]]]:
     """Yields a `Bench` in its own directory, and a description of the machine."""
-    with _scratch() as directory, Console(stderr=True).status("prepares") as status:
+    with _scratch() as directory, Console(stderr=True).status("preparing") as status:
         if machine.filesystem(directory) in machine.MEMORY_FILESYSTEMS:
-            raise SystemExit(f"{directory} is in memory: its fdatasync says nothing")
+            raise SystemExit(f"{directory} is in memory, where fdatasync does nothing; use a checkout on a disk")
         try:
             driver = find_driver(directory)
         except DriverError as error:
             raise SystemExit(str(error)) from error
-        yield Bench(driver, load, directory / "turn", status.update), machine.describe(directory)
+        yield Bench(driver, load, directory / "servers", status.update), machine.describe(directory)
 
 
 def _print(results: Results, table: Table) -> int:
@@ -256,9 +411,8 @@ def _print(results: Results, table: Table) -> int:
 
 @contextmanager
 def _scratch() -> Iterator[Path]:
-    build = REPOSITORY / "build"
-    build.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=build) as name:
+    BUILD.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="bench-", dir=BUILD) as name:
         yield Path(name)
 
 

@@ -129,7 +129,7 @@ def measure(directory: Path, name: str, items: int) -> Iterator[str]:
         started = time.monotonic() - started
         time.sleep(SETTLE_S)
         idle = (private_bytes(target) - empty) / items
-        latency = _meanwhile(target, partial(_read, target.port, name, "key", items))
+        latency = _latency_during(target, partial(_read, target.port, name, "key", items))
         used = (private_bytes(target) - empty) / items
         yield (
             f"{items} {name}: bytes of memory an item: redis-server {redis:.0f}; written {written:.0f} "
@@ -157,7 +157,7 @@ def _shown(latency: Latency) -> str:
     return f"p99 {latency.p99_ms:.1f} ms, longest {latency.max_ms:.0f} ms, over {latency.seconds:.1f} s"
 
 
-def _meanwhile(target: Target, work: partial[None]) -> Latency:
+def _latency_during(target: Target, work: partial[None]) -> Latency:
     thread = Thread(target=work)
     thread.start()
     try:

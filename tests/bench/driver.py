@@ -1,8 +1,8 @@
 """Python wrapper for the load generator: compiles load.c, runs it and returns its results as a `Sample`.
 
-Without a C compiler, redis-benchmark is the fallback. It can neither send a WAIT after each batch nor use each key
-exactly once, so those cells are skipped. It does not count misses, and it has no time limit, so a short calibration run
-determines the number of requests.
+Without a C compiler, redis-benchmark is the fallback. It sends only single commands with random keys and no WAIT, so
+other cells are skipped. It does not count misses, and it has no time limit, so a short calibration run determines the
+number of requests.
 """
 
 import csv
@@ -11,13 +11,14 @@ import re
 import shlex
 import shutil
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.bench import wire
 
-SOURCE = Path(__file__).with_name("load.c")
+SOURCES = [Path(__file__).with_name(name) for name in ("load.c", "grpc.c")]
 CALIBRATION_BATCHES = 500
 GRACE_S = 60.0
 
@@ -28,7 +29,11 @@ class DriverError(Exception):
 
 @dataclass(frozen=True)
 class Load:
-    """A workload: a command with load.c's placeholders, limited by `seconds` or `requests` (0 means no limit)."""
+    """A workload: a command with load.c's placeholders, limited by `seconds` or `requests` (0 means no limit).
+
+    With a `rate` in commands per second, the load is open-loop. With `wait_aof`, WAITAOF replaces WAIT. With `etcd`,
+    the command is a gRPC call.
+    """
 
     command: str
     pipeline: int
@@ -40,6 +45,9 @@ class Load:
     requests: int = 0
     wait_replicas: int = 0
     seed: int = 1
+    rate: float = 0.0
+    wait_aof: bool = False
+    etcd: bool = False
 
 
 @dataclass(frozen=True)
@@ -63,13 +71,13 @@ class Sample:
     misses: int = 0
     short_waits: int = 0
 
-    def complaints(self) -> list[str]:
+    def problems(self) -> list[str]:
         """Returns the reasons why the sample is unreliable; empty for a clean run."""
         found = []
         if self.errors:
             found.append(f"{self.errors} errors, the first: {self.first_error}")
         if self.misses:
-            found.append(f"{self.misses} of {self.commands} commands found nothing (nil or 0)")
+            found.append(f"{self.misses} of {self.commands} commands found nothing (nil, 0 or empty)")
         if self.short_waits:
             found.append(f"{self.short_waits} WAITs timed out")
         return found
@@ -77,11 +85,32 @@ class Sample:
 
 @dataclass(frozen=True)
 class Driver:
-    """A load generator: its `name` in the report, `run` against a loopback port, and which loads it supports."""
+    """A load generator: its `name` in the report, `run` against a loopback port, and which loads it supports.
+
+    `binary` is the compiled load.c, which `running` needs.
+    """
 
     name: str
     run: Callable[[int, Load], Sample]
     can_send: Callable[[Load], bool]
+    binary: Path | None = None
+
+    @contextmanager
+    def running(self, port: int, load: Load) -> Iterator[list[Sample]]:
+        """Runs `load` until the block ends, and then appends its sample to the yielded list."""
+        if self.binary is None:
+            raise DriverError("a load in the background needs a C compiler")
+        samples: list[Sample] = []
+        command = [str(self.binary), *_arguments(port, load)]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                yield samples
+            finally:
+                process.terminate()
+            output, errors = process.communicate()
+        if process.returncode != 0:
+            raise DriverError(errors.strip() or f"exit status {process.returncode}")
+        samples.append(Sample(**json.loads(output)))
 
 
 def find_driver(build_dir: Path) -> Driver:
@@ -96,12 +125,12 @@ def find_driver(build_dir: Path) -> Driver:
 
 
 def _compiled_driver(compiler: str, binary: Path) -> Driver:
-    _output([compiler, "-O2", "-o", str(binary), str(SOURCE)], timeout_s=GRACE_S)
+    _output([compiler, "-O2", "-o", str(binary), *map(str, SOURCES)], timeout_s=GRACE_S)
 
     def run(port: int, load: Load) -> Sample:
         return Sample(**json.loads(_output([str(binary), *_arguments(port, load)], timeout_s=load.seconds + GRACE_S)))
 
-    return Driver("load.c", run, can_send=lambda load: True)
+    return Driver("load.c", run, can_send=lambda load: True, binary=binary)
 
 
 def _arguments(port: int, load: Load) -> list[str]:
@@ -116,8 +145,10 @@ def _arguments(port: int, load: Load) -> list[str]:
         "seconds": load.seconds,
         "wait-replicas": load.wait_replicas,
         "seed": load.seed,
+        "rate": load.rate,
     }
-    return [*(f"--{name}={value}" for name, value in options.items()), *shlex.split(load.command)]
+    flags = [flag for flag, is_set in (("--wait-aof", load.wait_aof), ("--etcd", load.etcd)) if is_set]
+    return [*(f"--{name}={value}" for name, value in options.items()), *flags, *shlex.split(load.command)]
 
 
 def _benchmark_driver(benchmark: str) -> Driver:
@@ -135,7 +166,10 @@ def _benchmark_driver(benchmark: str) -> Driver:
             requests = max(1, int(calibration.rps * load.seconds))
         return run_requests(port, load, requests)
 
-    return Driver("redis-benchmark", run, can_send=lambda load: not load.wait_replicas and "%n" not in load.command)
+    def can_send(load: Load) -> bool:
+        return not (load.wait_replicas or load.rate or load.etcd or re.search("%[ncrx]| ; ", load.command))
+
+    return Driver("redis-benchmark", run, can_send)
 
 
 def _benchmark_sample(text: str, requests: int) -> Sample:

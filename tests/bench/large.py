@@ -71,32 +71,32 @@ class Pauses:
 @contextmanager
 def bystanders(cluster: TestCluster, pauses: Pauses, shards: list[int]) -> Iterator[None]:
     """Sends small writes to each of `shards`, and PINGs, through every node until the block ends."""
-    over = threading.Event()
+    stop = threading.Event()
     threads = []
     for node in cluster.nodes:
-        threads.append(threading.Thread(target=_ask, args=(node, "ping", ["PING"], pauses, over)))
+        threads.append(threading.Thread(target=_ask, args=(node, "ping", ["PING"], pauses, stop)))
         for shard in shards:
             key = cluster.keys_of_shard(shard, 1, f"small-{node.name}-")[0]
             threads.append(
-                threading.Thread(target=_ask, args=(node, f"shard {shard}", ["SET", key, "v"], pauses, over))
+                threading.Thread(target=_ask, args=(node, f"shard {shard}", ["SET", key, "v"], pauses, stop))
             )
     for thread in threads:
         thread.start()
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         for thread in threads:
             thread.join()
 
 
-def _ask(node: NodeProcess, what: str, command: list[str], pauses: Pauses, over: threading.Event) -> None:
+def _ask(node: NodeProcess, what: str, command: list[str], pauses: Pauses, stop: threading.Event) -> None:
     name = f"{what} at {node.name}"
     line = b"*%d\r\n" % len(command) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word.encode()) for word in command)
     longest = 0.0
     try:
         with node.connect(TIMEOUT_S) as sock, sock.makefile("rb") as replies:
-            while not over.is_set():
+            while not stop.is_set():
                 started = time.monotonic()
                 sock.sendall(line)
                 answer = replies.readline()
@@ -112,10 +112,10 @@ def _ask(node: NodeProcess, what: str, command: list[str], pauses: Pauses, over:
 @contextmanager
 def watched_memory(cluster: TestCluster, peaks: dict[str, int]) -> Iterator[None]:
     """Records the peak memory of each process during the block, excluding file-backed pages."""
-    over = threading.Event()
+    stop = threading.Event()
 
     def watch() -> None:
-        while not over.is_set():
+        while not stop.is_set():
             for node in cluster.nodes:
                 peaks[node.name] = max(peaks.get(node.name, 0), node.memory_bytes())
             time.sleep(WATCH_S)
@@ -125,7 +125,7 @@ def watched_memory(cluster: TestCluster, peaks: dict[str, int]) -> Iterator[None
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         thread.join()
 
 

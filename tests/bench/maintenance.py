@@ -54,10 +54,10 @@ def _data_bytes(port: int) -> int:
     return sum(int(size) for size in re.findall(r"[,]bytes=(\d+)", str(ask_info(port, "raft"))))
 
 
-def ping(port: int, over: Callable[[], bool], seconds: float) -> Latency:
-    """Sends sequential PINGs, about a thousand per second, until `over()` is true or the time is up."""
+def ping(port: int, should_stop: Callable[[], bool], seconds: float) -> Latency:
+    """Sends sequential PINGs, about a thousand per second, until `should_stop()` is true or the time is up."""
     taken: list[float] = []
-    started = looked = time.monotonic()
+    started = polled_at = time.monotonic()
     with socket.create_connection(("127.0.0.1", port)) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         while time.monotonic() - started < seconds:
@@ -66,9 +66,9 @@ def ping(port: int, over: Callable[[], bool], seconds: float) -> Latency:
             sock.recv(64)
             taken.append((time.perf_counter() - asked) * 1000)
             time.sleep(0.001)
-            if time.monotonic() - looked > 0.5:
-                looked = time.monotonic()
-                if over():
+            if time.monotonic() - polled_at > 0.5:
+                polled_at = time.monotonic()
+                if should_stop():
                     break
     taken.sort()
     duration = time.monotonic() - started

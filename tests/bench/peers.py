@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from tests.bench.processes import PeerError, running, wait_until_ready
@@ -18,6 +19,7 @@ from tests.bench.wire import ServerError, ask, ask_info, fields
 from tests.support.cluster import environment, free_ports
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+REDIS_8 = REPOSITORY / ".redis-8/bin/redis-server"
 NODES = 3
 REDIS_REPLICAS = 2
 # Leadership returns to the preferred node after three seconds elsewhere. A run begins once no leader has moved for this
@@ -27,12 +29,12 @@ STEADY_S = 4.5
 
 @dataclass(frozen=True)
 class Target:
-    """A running system: its address, processes and properties. `complaints` is rechecked after the load."""
+    """A running system: its address, processes and properties. `problems` is rechecked after the load."""
 
     port: int
     processes: list[int]
     facts: dict[str, str]
-    complaints: Callable[[], list[str]]
+    problems: Callable[[], list[str]]
 
 
 # ---- redis-server ----
@@ -47,24 +49,39 @@ def start_redis(directory: Path) -> Iterator[Target]:
 
 
 @contextmanager
-def start_redis_replicated(directory: Path) -> Iterator[Target]:
+def start_redis_replicated(directory: Path, program: str = "redis-server") -> Iterator[Target]:
     """Starts a redis-server with two replicas, all with fdatasync enabled."""
     with ExitStack() as servers:
-        master = _start_redis_server(servers, directory / "master")
-        replicas = [_start_redis_server(servers, directory / f"replica{i}", master) for i in range(REDIS_REPLICAS)]
+        start = partial(_start_redis_server, servers, program=program)
+        master = start(directory / "master")
+        replicas = [start(directory / f"replica{i}", master) for i in range(REDIS_REPLICAS)]
 
-        def complaints() -> list[str]:
+        def problems() -> list[str]:
             online = _online_replicas(master)
             found = [] if online == REDIS_REPLICAS else [f"{online} replicas online at the end, not {REDIS_REPLICAS}"]
             return found + _wrong_appendfsync([master, *replicas], "always")
 
-        yield Target(master, _processes([master, *replicas]), _redis_facts(master), complaints)
+        yield Target(master, _processes([master, *replicas]), _redis_facts(master), problems)
 
 
-def _start_redis_server(servers: ExitStack, directory: Path, master: int | None = None) -> int:
-    binary = shutil.which("redis-server")
+@contextmanager
+def start_redis_with_waitaof(directory: Path) -> Iterator[Target]:
+    """Starts replicated Redis 7.2 or newer: the one that .ci/redis installs, or else the one on PATH."""
+    with start_redis_replicated(directory, shutil.which(REDIS_8) or "redis-server") as target:
+        if ask(target.port, "COMMAND", "INFO", "WAITAOF") == [None]:
+            raise PeerError(
+                f"redis-server {target.facts['version']} has no WAITAOF; put Redis 7.2 or newer on PATH, "
+                "or install micromamba and run .ci/redis"
+            )
+        yield target
+
+
+def _start_redis_server(
+    servers: ExitStack, directory: Path, master: int | None = None, program: str = "redis-server"
+) -> int:
+    binary = shutil.which(program)
     if binary is None:
-        raise PeerError("redis-server was not found")
+        raise PeerError("redis-server was not found; install it, for example with .ci/redis")
     directory.mkdir()
     port = free_ports(1)
     command = [binary, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
@@ -117,13 +134,16 @@ def start_respkv_single(
 
 
 @contextmanager
-def start_respkv_cluster(directory: Path, shards: int, appendfsync: str, code: Path = REPOSITORY) -> Iterator[Target]:
+def start_respkv_cluster(
+    directory: Path, shards: int, appendfsync: str, code: Path = REPOSITORY, **options: str
+) -> Iterator[Target]:
     """Starts three nodes that each replicate every shard. The target is the leader with one shard, else node one."""
     first = free_ports(NODES)
     ports = [first + i for i in range(NODES)]
     arguments = ["cluster", str(directory / "data"), "--nodes", str(NODES), "--shards", str(shards)]
     arguments += ["--replicas", str(NODES), "--port", str(first)]
-    with _start_respkv(code, directory, arguments, {"APPENDFSYNC": appendfsync}, ports, shards) as leaders:
+    options |= {"APPENDFSYNC": appendfsync}
+    with _start_respkv(code, directory, arguments, options, ports, shards) as leaders:
         port = leaders["shard0"] if shards == 1 else first
         yield _respkv_target(port, ports, leaders, shards, appendfsync)
 
@@ -137,7 +157,7 @@ def _start_respkv(
     leaders: dict[str, int] = {}
     steady_since = time.monotonic()
 
-    def why_not() -> str | None:
+    def not_ready_reason() -> str | None:
         nonlocal leaders, steady_since
         found = _leaders(ports, shards)
         if found != leaders:
@@ -151,7 +171,7 @@ def _start_respkv(
     command = [sys.executable, "-m", "respkv", *arguments]
     variables = environment(options) | {"PYTHONPATH": str(code)}
     with running(command, code, log, signal.SIGINT, variables) as process:
-        wait_until_ready(process, log, why_not)
+        wait_until_ready(process, log, not_ready_reason, timeout_s=300)  # it may load millions of keys
         yield leaders
 
 
@@ -177,18 +197,18 @@ def _respkv_target(port: int, ports: list[int], leaders: dict[str, int], shards:
     led = ", ".join(f"{shard} at n{ports.index(at) + 1}" for shard, at in sorted(leaders.items()))
     facts = {"leaders": led, "client": f"n{ports.index(port) + 1}"}
 
-    def complaints() -> list[str]:
+    def problems() -> list[str]:
         moved = [] if _leaders(ports, shards) == leaders else ["a leader moved during the load"]
         return moved + _wrong_appendfsync(ports, appendfsync)
 
-    return Target(port, _processes(ports), facts, complaints)
+    return Target(port, _processes(ports), facts, problems)
 
 
 def _processes(ports: list[int]) -> list[int]:
     return [int(ask_info(port, "server")["process_id"]) for port in ports]
 
 
-def _wrong_appendfsync(ports: list[int], wanted: str) -> list[str]:
+def _wrong_appendfsync(ports: list[int], expected: str) -> list[str]:
     found = []
     for port in ports:
         try:
@@ -196,6 +216,6 @@ def _wrong_appendfsync(ports: list[int], wanted: str) -> list[str]:
         except ServerError as error:
             found.append(f"appendfsync could not be checked: {error}")
             continue
-        if reply != ["appendfsync", wanted]:
-            found.append(f"CONFIG GET appendfsync says {reply}, not {wanted}")
+        if reply != ["appendfsync", expected]:
+            found.append(f"CONFIG GET appendfsync says {reply}, not {expected}")
     return sorted(set(found))

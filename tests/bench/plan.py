@@ -17,7 +17,7 @@ SCRIPTS = {
     "extend": _IF_OWNER + "return redis.call('pexpire', KEYS[1], ARGV[2])",
     "limit": "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('pexpire', KEYS[1], 60000) end return n",
 }
-_SHAS = {name: sha1(text.encode(), usedforsecurity=False).hexdigest() for name, text in SCRIPTS.items()}
+SHAS = {name: sha1(text.encode(), usedforsecurity=False).hexdigest() for name, text in SCRIPTS.items()}
 
 # Other commands use prefixed keys, so the keys that GET reads keep the values that SET wrote.
 COMMANDS = {
@@ -30,9 +30,9 @@ COMMANDS = {
     "del": "DEL %o",
     "append": "APPEND log:%k x",
     "mset10": "MSET" + 10 * " %k %v",
-    "unlock": f"EVALSHA {_SHAS['unlock']} 1 %o %v",
-    "extend": f"EVALSHA {_SHAS['extend']} 1 %o %v 3600000",
-    "limit": f"EVALSHA {_SHAS['limit']} 1 rate:%k",
+    "unlock": f"EVALSHA {SHAS['unlock']} 1 %o %v",
+    "extend": f"EVALSHA {SHAS['extend']} 1 %o %v 3600000",
+    "limit": f"EVALSHA {SHAS['limit']} 1 rate:%k",
 }
 
 
@@ -65,12 +65,18 @@ def choose_cells(commands: str, pipelines: str) -> list[Cell]:
 
 @dataclass(frozen=True)
 class Row:
-    """One system under test. With `wait_replicas`, each batch of writes is followed by a WAIT."""
+    """One system under test.
+
+    With `wait_replicas`, each batch of writes is followed by a WAIT, or by a WAITAOF with `wait_aof` too. `etcd` means
+    that the system takes etcd's gRPC calls instead of commands.
+    """
 
     name: str
     title: str
     start: Callable[[Path], AbstractContextManager[peers.Target]]
     wait_replicas: int = 0
+    wait_aof: bool = False
+    etcd: bool = False
 
 
 # The rows that `side_by_side` returns, by number of nodes.
@@ -80,8 +86,21 @@ SIDES = {
 }
 
 
-def side_by_side(nodes: int, against: Path | None) -> list[Row]:
-    """Returns rows for respkv, the respkv version in the folder `against` if given, and redis-server.
+def parse_options(text: str) -> dict[str, str]:
+    """Parses "name value, name value" into environment variables without the RESPKV_ prefix. Raises ValueError."""
+    options = {}
+    for option in filter(None, map(str.strip, text.split(","))):
+        found = re.fullmatch(r"([a-z][a-z0-9-]*) +(.+)", option)
+        if found is None:
+            raise ValueError(f'an option is a name and a value, such as "intake no"; not "{option}"')
+        options[found[1].upper().replace("-", "_")] = found[2]
+    if fixed := options.keys() & {"APPENDFSYNC", "CLUSTER_SHARDS", "CLUSTER_REPLICAS", "DIR", "PORT"}:
+        raise ValueError(f"the benchmark sets {min(fixed).lower().replace('_', '-')} itself; leave this option out")
+    return options
+
+
+def side_by_side(nodes: int, against: Path | None, **options: str) -> list[Row]:
+    """Returns rows for respkv, the respkv version in the folder `against` if given, with `options`, and redis-server.
 
     Three nodes have one shard, and the client connects to its leader, because leadership would otherwise move to the
     client's node.
@@ -92,21 +111,21 @@ def side_by_side(nodes: int, against: Path | None) -> list[Row]:
     else:
         start = partial(peers.start_respkv_cluster, shards=1, appendfsync="always")
         redis = Row("redis", "redis", peers.start_redis_replicated, wait_replicas=1)
-    other = [] if against is None else [Row("other", "other", partial(start, code=against))]
+    other = [] if against is None else [Row("other", "other", partial(start, code=against, **options))]
     return [Row("respkv", "respkv", start), *other, redis]
 
 
 @dataclass(frozen=True)
-class Turn:
+class RowGroup:
     """Rows whose servers run at the same time, and the rounds in which they are measured."""
 
     rows: Sequence[Row]
     rounds: Sequence[int]
 
 
-def one_by_one(rows: Sequence[Row], rounds: int) -> list[Turn]:
-    """Returns turns in which each row runs alone and is restarted for every round."""
-    return [Turn([row], [number]) for number in range(1, rounds + 1) for row in in_order(rows, number)]
+def one_by_one(rows: Sequence[Row], rounds: int) -> list[RowGroup]:
+    """Returns groups in which each row runs alone and is restarted for every round."""
+    return [RowGroup([row], [number]) for number in range(1, rounds + 1) for row in in_order(rows, number)]
 
 
 def in_order(rows: Sequence[Row], round_number: int) -> Sequence[Row]:

@@ -75,24 +75,27 @@ def running(
 
 
 def wait_until_ready(
-    process: subprocess.Popen[bytes], log: Path, why_not: Callable[[], str | None], timeout_s: float = 40.0
+    process: subprocess.Popen[bytes], log: Path, not_ready_reason: Callable[[], str | None], timeout_s: float = 40.0
 ) -> None:
-    """Polls until `why_not` returns None. Raises PeerError with its last reason, or the log if the process exited."""
+    """Polls until `not_ready_reason` returns None.
+
+    Raises PeerError with its last reason, or the log if the process exited.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         if process.poll() is not None:
-            raise PeerError(f"ended with status {process.returncode}: {_last_line(log)}")
+            raise PeerError(f"ended with status {process.returncode}: {last_line(log)}")
         try:
-            reason = why_not()
+            reason = not_ready_reason()
         except ServerError as error:
             reason = str(error)
         if reason is None:
             return
         if time.monotonic() > deadline:
-            raise PeerError(f"not ready after {timeout_s:.0f} s: {reason}; its log ends: {_last_line(log)}")
+            raise PeerError(f"not ready after {timeout_s:.0f} s: {reason}; its log ends: {last_line(log)}")
         time.sleep(POLL_S)
 
 
-def _last_line(log: Path) -> str:
+def last_line(log: Path) -> str:
     lines = log.read_text(errors="replace").strip().splitlines()
     return lines[-1][:300] if lines else "(nothing)"

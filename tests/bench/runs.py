@@ -1,6 +1,6 @@
 """Schedules the measurements and computes the ratios.
 
-A turn starts one or more rows (systems), loads the keys, and measures the rows in one or more rounds. A round visits
+The rows (systems) of a group are started together, filled with keys and measured in one or more rounds. A round visits
 every cell (workload) and, within a cell, every row; only one row is under load at a time. Every second round visits the
 rows in reverse, so that drift in machine speed affects all of them equally. Ratios are computed per round, and their
 median is reported.
@@ -19,7 +19,7 @@ from statistics import median
 
 from tests.bench.driver import Driver, DriverError, Load, Sample
 from tests.bench.peers import Target
-from tests.bench.plan import SCRIPTS, Cell, Row, Turn, in_order
+from tests.bench.plan import SCRIPTS, Cell, Row, RowGroup, in_order
 from tests.bench.processes import PeerError, cpu_seconds
 from tests.bench.wire import ServerError, ask, fill_keys
 
@@ -46,12 +46,12 @@ class Results:
         if text not in self.notes:
             self.notes.append(text)
 
-    def sound(self, rows: Iterable[Row]) -> Iterator[Row]:
+    def not_failed(self, rows: Iterable[Row]) -> Iterator[Row]:
         """Lazily yields the rows that have not failed yet."""
         return (row for row in rows if row.name not in self.failed)
 
     @contextmanager
-    def noting_failure(self, row: Row, when: str) -> Iterator[None]:
+    def recording_failure(self, row: Row, when: str) -> Iterator[None]:
         """Records a failure inside the block and marks the row as failed."""
         try:
             yield
@@ -75,7 +75,7 @@ class Results:
 
 @dataclass(frozen=True)
 class Bench:
-    """Runs measurements. `load` is the base that each cell overrides; `directory` exists only during a turn."""
+    """Runs measurements. `load` is the base that each cell overrides; `directory` exists only while a group runs."""
 
     driver: Driver
     load: Load
@@ -83,17 +83,40 @@ class Bench:
     progress: Callable[[str], None]
     new_keys: Iterator[int] = field(default_factory=lambda: count(2 * KEYS_OF_RUN, KEYS_OF_RUN))
 
-    def measure(self, turns: Sequence[Turn], results: Results) -> None:
-        """Runs the turns in order. A row that fails is recorded and skipped from then on."""
-        for turn in turns:
+    def measure(self, groups: Sequence[RowGroup], results: Results) -> None:
+        """Runs the groups in order. A row that fails is recorded and skipped from then on."""
+        for group in groups:
             with self._scratch(), ExitStack() as servers:
-                self._measure_turn(turn, results, servers)
+                self._measure_group(group, results, servers)
 
     def sustain(self, row: Row, runs: int) -> list[Sample]:
         """Runs `load` `runs` times back to back without restarting `row`."""
         with self._scratch(), row.start(self.directory) as target:
             fill_keys(target.port, range(self.load.keyspace), self.load.value_bytes)
             return [self.driver.run(target.port, replace(self.load, seed=run)) for run in range(runs)]
+
+    def prepare(self, results: Results, row: Row, target: Target, cleanup: ExitStack) -> None:
+        """Loads the scripts and keys that the cells need into a new system. `cleanup` is closed with the group."""
+        if any("EVALSHA" in cell.command for cell in results.cells):  # version 0.1.0 has no scripts
+            load_scripts(target.port)
+        self._set_keys(target.port, {cell.command for cell in results.cells})
+
+    def sample(self, results: Results, row: Row, cell: Cell, round_number: int, target: Target) -> Sample | None:
+        """Measures one cell once. Adds a note and returns None if the driver cannot send it."""
+        wait_replicas = row.wait_replicas if row.wait_replicas and _writes(target.port, cell.command) else 0
+        load = replace(self.load, command=cell.command, pipeline=cell.pipeline, seed=round_number)
+        load = replace(load, wait_replicas=wait_replicas, wait_aof=row.wait_aof, first=next(self.new_keys))
+        load = self._set_old_keys(target.port, load)
+        if not self.driver.can_send(load):
+            results.note(f"{row.name} {cell.name} is left out: {self.driver.name} cannot send it")
+            return None
+        return self.run(target, load)
+
+    def run(self, target: Target, load: Load) -> Sample:
+        """Runs `load` and adds the server's CPU time to its sample."""
+        cpu_before = cpu_seconds(target.processes)
+        sample = self.driver.run(target.port, load)
+        return replace(sample, server_cpu_us=(cpu_seconds(target.processes) - cpu_before) / sample.commands * 1e6)
 
     @contextmanager
     def _scratch(self) -> Iterator[None]:
@@ -102,32 +125,29 @@ class Bench:
             yield
         finally:
             shutil.rmtree(self.directory)
-            # Dirty pages must not be written back during the next turn.
+            # Dirty pages must not be written back while the next group is measured.
             os.sync()
 
-    def _measure_turn(self, turn: Turn, results: Results, servers: ExitStack) -> None:
-        first, last = turn.rounds[0], turn.rounds[-1]
+    def _measure_group(self, group: RowGroup, results: Results, servers: ExitStack) -> None:
+        first, last = group.rounds[0], group.rounds[-1]
         targets: dict[str, Target] = {}
-        for row in results.sound(turn.rows):
-            with results.noting_failure(row, f"before round {first}"):
-                self.progress(f"round {first}: {row.name} starts")
+        for row in results.not_failed(group.rows):
+            with results.recording_failure(row, f"before round {first}"):
+                self.progress(f"starting {row.name}")
                 directory = self.directory / row.name
                 directory.mkdir()
                 target = targets[row.name] = servers.enter_context(row.start(directory))
                 results.facts.setdefault(row.name, {})[first] = target.facts
-                if any("EVALSHA" in cell.command for cell in results.cells):  # version 0.1.0 has no scripts
-                    for script in SCRIPTS.values():
-                        ask(target.port, "SCRIPT", "LOAD", script)
-                self._set_keys(target.port, {cell.command for cell in results.cells})
-        for number in turn.rounds:
+                self.prepare(results, row, target, servers)
+        for number in group.rounds:
             for cell in results.cells:
-                for row in results.sound(in_order(turn.rows, number)):
-                    with results.noting_failure(row, f"in round {number}"):
+                for row in results.not_failed(in_order(group.rows, number)):
+                    with results.recording_failure(row, f"in round {number}"):
                         self._measure_cell(results, row, cell, number, targets[row.name])
-        for row in results.sound(turn.rows):
-            with results.noting_failure(row, f"after round {last}"):
-                for complaint in targets[row.name].complaints():
-                    results.note(f"{row.name} in round {last}: {complaint}")
+        for row in results.not_failed(group.rows):
+            with results.recording_failure(row, f"after round {last}"):
+                for problem in targets[row.name].problems():
+                    results.note(f"{row.name} in round {last}: {problem}")
 
     def _set_keys(self, port: int, commands: Iterable[str]) -> None:
         """Creates every key that %k can expand to. Prefixed keys such as counter:%k are created by their command."""
@@ -146,22 +166,15 @@ class Bench:
         if round_number > 1 and not results.values(row.name, cell):
             return  # skipped in the first round
         self.progress(f"round {round_number}: {row.name} {cell.name}")
-        wait_replicas = row.wait_replicas if row.wait_replicas and _writes(target.port, cell.command) else 0
-        load = replace(self.load, command=cell.command, pipeline=cell.pipeline, wait_replicas=wait_replicas)
-        load = self._set_old_keys(target.port, replace(load, seed=round_number, first=next(self.new_keys)))
-        if not self.driver.can_send(load):
-            results.note(f"{row.name} {cell.name} is left out: {self.driver.name} cannot send it")
+        sample = self.sample(results, row, cell, round_number, target)
+        if sample is None:
             return
-        cpu_before = cpu_seconds(target.processes)
-        sample = self.driver.run(target.port, load)
-        cpu_us = (cpu_seconds(target.processes) - cpu_before) / sample.commands * 1e6
         if sample.errors == sample.commands:
             results.note(f"{row.name} {cell.name} is left out: {sample.first_error}")
             return
-        samples = results.samples.setdefault(row.name, {}).setdefault(cell, {})
-        samples[round_number] = replace(sample, server_cpu_us=cpu_us)
-        for complaint in sample.complaints():
-            results.note(f"{row.name} {cell.name} in round {round_number}: {complaint}")
+        results.samples.setdefault(row.name, {}).setdefault(cell, {})[round_number] = sample
+        for problem in sample.problems():
+            results.note(f"{row.name} {cell.name} in round {round_number}: {problem}")
 
     def _set_old_keys(self, port: int, load: Load) -> Load:
         """Creates keys for %o for as long as one run lasts, and returns a load that consumes them."""
@@ -171,6 +184,11 @@ class Bench:
         load = replace(load, first=KEYS_OF_RUN)
         keys = self._fill(port, replace(load, command="SET %n %v"))
         return replace(load, command=load.command.replace("%o", "%n"), requests=keys // marks)
+
+
+def load_scripts(port: int) -> None:
+    for script in SCRIPTS.values():
+        ask(port, "SCRIPT", "LOAD", script)
 
 
 def _writes(port: int, command: str) -> bool:

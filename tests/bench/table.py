@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import asdict
-from statistics import median
+from statistics import median, quantiles
 from typing import Any
 
 from rich.table import Table
@@ -10,6 +10,8 @@ from rich.text import Text
 
 from tests.bench.plan import RATIOS, Cell, Ratio, Row
 from tests.bench.runs import Results
+
+CPU_RATIO_MAX = 1.1  # the goal for CPU time per command, relative to another version
 
 
 def build_table(results: Results, machine: dict[str, str]) -> Table:
@@ -45,6 +47,28 @@ def build_command_table(results: Results, machine: dict[str, str], title: str) -
         ]
         table.add_row(cell.name, *figures, *ratios)
     return table
+
+
+def summarize_cpu(results: Results, row: str, peer: str) -> list[str]:
+    """Returns lines on the CPU time per command of `row` relative to `peer`: a summary, then each cell above the goal.
+
+    A cell's ratio is the median of its paired runs, so drift in machine speed cancels out and outliers have no weight.
+    """
+    paired = {cell.name: found for cell in results.cells if (found := results.ratios(row, peer, cell, "server_cpu_us"))}
+    if not paired:
+        return []
+    ratios = {name: median(found) for name, found in paired.items()}
+    above = [name for name, ratio in ratios.items() if ratio > CPU_RATIO_MAX]
+    summary = (
+        f"CPU per command, {row} / {peer}: median {median(ratios.values()):.2f}, "
+        f"range {min(ratios.values()):.2f} to {max(ratios.values()):.2f}; "
+        f"{len(above)} of {len(ratios)} workloads above {CPU_RATIO_MAX:.2f}"
+    )
+    lines = [summary]
+    for name in above:
+        low, _, high = quantiles(paired[name], method="inclusive") if len(paired[name]) > 1 else 3 * paired[name]
+        lines.append(f"  {name}: {ratios[name]:.2f} (quartiles {low:.2f} and {high:.2f})")
+    return lines
 
 
 def build_report(results: Results, machine: dict[str, str]) -> dict[str, Any]:

@@ -7,13 +7,12 @@ from collections.abc import Iterator
 import pytest
 
 from tests.compat.targets import LocalTarget, SocketTarget, StringsTarget
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster, running_redis
+from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, running_cluster, running_redis
 
 
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.wait_preferred_leaders()
+    with running_cluster(tmp_path_factory.mktemp("cluster"), **STABLE_LEADERS) as cluster:
         yield cluster
         assert all(node.running for node in cluster.nodes), "a node exited during the tests"
         for node in cluster.nodes:
@@ -25,7 +24,7 @@ def cluster(shared_cluster: TestCluster) -> TestCluster:
     """Three empty nodes with three shards, each led by a different node."""
     with shared_cluster.nodes[0].client() as client:
         client.flushall()
-    shared_cluster.wait_preferred_leaders()  # leaders may have followed the clients of the previous test
+    shared_cluster.wait_preferred_leaders()  # the previous test may have restarted a node
     return shared_cluster
 
 

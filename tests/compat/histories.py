@@ -26,9 +26,9 @@ from respkv.storage.bitcask.bitcask import Bitcask
 from tests.compat.targets import Command, comparable, plain
 
 TYPES: Final = "hlsztx"
-"""Keys begin with a letter for what they have as a rule: hash, list, set, sorted set, text; those with `x` anything."""
+"""A key's first letter gives its usual type: hash, list, set, sorted set, text, or `x` for any type."""
 LAST: Final = frozenset((b"PEXPIRE", b"PSETEX"))
-"""They let a key expire at once: nothing may follow them in their step."""
+"""Commands that expire a key immediately. Each must be the last command of its step."""
 
 
 class History:
@@ -195,7 +195,7 @@ class ReplicasTarget:
     def _open(self, path: Path) -> Machine:
         file_bytes = self.rng.choice((40_000, 1 << 22))
         machine = Machine(Bitcask(path, **LAYOUT, segment_bytes=file_bytes, cache_bytes=1 << 14))
-        machine.db.pages.memory_bytes = self.rng.choice((1, 1 << 14, 1 << 28))
+        machine.db.pages.limit(self.rng.choice((1, 1 << 14, 1 << 28)))
         return machine
 
     def run(self, commands: list[Command]) -> list[Any]:

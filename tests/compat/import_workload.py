@@ -143,11 +143,12 @@ _INNERMOST = re.compile(r"\[([^][()]*)\]|\(([^][()]*)\)")
 
 class Workload:
     """Works on one generation of keys at a time, so that later writes do not hide a wrong result. All keys of a
-    generation have the same hash tag."""
+    generation have the same prefix, which is a hash tag if `has_tags` is true."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, has_tags: bool = True) -> None:
         self.random = Random(seed)
         self.tag = ""
+        self._has_tags = has_tags
         self._generation = 0
         self._templates = TEMPLATES
         self._has_short_ttls = False
@@ -155,7 +156,8 @@ class Workload:
 
     def next_generation(self) -> None:
         self._generation += 1
-        self.tag, self._last_id = f"{{{self._generation}}}", 0
+        self.tag = f"{{{self._generation}}}" if self._has_tags else f"{self._generation}."
+        self._last_id = 0
         self._has_short_ttls = self.random.random() < 0.4
         family = self.random.choice(_FAMILIES)
         self._templates = [each for each in TEMPLATES if family in each or "<any>" in each.partition(" (")[0]]

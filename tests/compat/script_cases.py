@@ -474,6 +474,41 @@ return redis.pcall('debug','error','NONSENSE x')
 $ DEBUG | SET-DISABLE-DENY-SCRIPTS | 0
 return redis.call('debug','protocol','string')
 
+# keys of several shards: b is on shard 0 of three, c on shard 1 and a on shard 2
+$ EVAL | for i,k in ipairs(KEYS) do redis.call('set',k,i) end return redis.call('mget',unpack(KEYS)) | 3 | a | b | c
+$ EVAL | redis.call('incr',KEYS[1]) return redis.call('incr','c') | 1 | a
+$ EVAL | redis.call('incr',KEYS[1]) redis.call('incr','b') error('boom') | 1 | a
+$ EVAL | redis.call('incr',KEYS[1]) return redis.call('lpush',KEYS[2],1) | 2 | a | c
+$ EVAL_RO | return redis.call('mget','a','b','c') | 1 | a
+$ EVAL_RO | return redis.call('set',KEYS[2],1) | 2 | a | c
+$ EVAL_RO | return redis.call('rename','a','c') | 0
+$ SCRIPT | LOAD | return redis.call('mget',unpack(KEYS))
+$ EVALSHA | 9b1cdc7c089548e606118b2abd0cc08a955fbb53 | 3 | a | b | c
+$ EVALSHA_RO | 9b1cdc7c089548e606118b2abd0cc08a955fbb53 | 2 | a | c
+$ EVALSHA | ffffffffffffffffffffffffffffffffffffffff | 2 | a | c
+$ EVAL | return 1 | 3 | a | c
+$ EVAL | #!lua␤return {redis.call('incr',KEYS[1]),redis.call('incr','b')} | 2 | a | c
+$ EVAL | #!lua flags=no-writes␤return redis.call('mget','a','b','c') | 1 | c
+$ EVAL | #!lua flags=no-cluster␤return redis.call('mget','a','b','c') | 1 | c
+$ EVAL | pcall(redis.call,'incr','b') return redis.pcall('incr','c') | 1 | a
+$ EVAL | redis.call('incr','a') return coroutine.wrap(function() return redis.call('incr','c') end)() | 1 | a
+$ EVAL | local t={'a','b','c'} table.sort(t,function(x,y) return redis.call('get',x)<redis.call('get',y) end) return #t | 0
+$ EVAL | return (('abc'):gsub('.',function(k) return redis.call('get',k) end)) | 1 | a
+$ EVAL | redis.call('hset','l','f',1) redis.call('zadd','z',1.5,'m') redis.setresp(3) return {redis.call('hgetall','l'),redis.call('zscore','z','m'),redis.call('get','k')} | 0
+$ EVAL | local k=redis.call('keys','*') table.sort(k) return {k,redis.call('dbsize'),#redis.call('randomkey')} | 1 | a
+$ EVAL | local c,n='0',0 repeat local r=redis.call('scan',c,'count',2) c,n=r[1],n+#r[2] until c=='0' return n | 0
+$ EVAL | redis.call('select',2) redis.call('mset','a','x','c','y') return redis.call('swapdb',0,2) | 0
+$ MGET | a | b | c
+$ EVAL | redis.call('flushdb') redis.call('select',2) return redis.call('dbsize') | 1 | a
+$ EVAL | redis.call('flushall') redis.call('set','c',1) redis.call('select',2) return redis.call('dbsize') | 1 | a
+$ FUNCTION | LOAD | #!lua name=across␤redis.register_function('move',function(k) return redis.call('rename',k[1],k[2] or 'b') end) redis.register_function{function_name='read',callback=function() return redis.call('mget','a','b','c') end,flags={'no-writes'}}
+$ FCALL | move | 2 | c | a
+$ FCALL | move | 1 | a
+$ FCALL | move | 1 | a
+$ FCALL_RO | read | 1 | c
+$ FCALL_RO | read | 2 | a | c
+$ FCALL_RO | move | 2 | b | a
+$ FCALL | nosuch | 2 | b | a
 # FUNCTION
 $ FUNCTION | LOAD | #!lua name=lib␤redis.register_function('f1',function(keys,args) return {keys[1],args[1],#args} end)␤redis.register_function{function_name='ro',callback=function() return redis.call('get','k') end,flags={'no-writes'},description='reads'}␤redis.register_function('w',function() return redis.call('set','k','v') end)
 $ FCALL | f1 | 1 | k | a | b

@@ -7,11 +7,9 @@ from typing import Any
 from hypothesis import strategies as st
 
 import respkv.commands  # noqa: F401  (fills the table)
-from respkv.cluster.slots import slot_of
-from respkv.commands.core.table import COMMANDS, resolve, spec_keys
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STRING
-from respkv.reply import RespError
 from tests.compat.targets import LIST_KEY, Command
 from tests.support.packed import intset, listpack, payload, plain, ziplist, zipmap
 
@@ -287,19 +285,4 @@ commands = st.one_of(
 )
 
 
-def is_atomic_over_shards(args: Command) -> bool:
-    """Whether the command must be atomic across shards (MSETNX, RENAME, BITOP), which a node rejects with CROSSSLOT."""
-    try:
-        spec = resolve(args)
-    except RespError:
-        return False
-    return spec.fan_out is None and len(set(map(slot_of, spec_keys(spec, args)))) > 1
-
-
-def in_one_slot(args: Command) -> Command:
-    """Returns the command with every test key, in any position, moved into one slot."""
-    return [args[0], *(b"{one}" + arg if arg in KEYS else arg for arg in args[1:])]
-
-
 node_commands = st.one_of(commands, sort_commands)
-one_slot_commands = st.one_of(string_commands, key_commands, list_commands, sort_commands).map(in_one_slot)

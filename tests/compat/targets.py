@@ -36,7 +36,7 @@ _IN_NO_ORDER = frozenset(
 )
 _TIME_MIN = 1 << 40
 _LATER_FIELDS = frozenset((b"inactive", b"active-time"))  # XINFO fields added in Redis 7.2
-_LAG_FIELDS = (b"entries-read", b"lag")  # Redis 7.0 miscounts them; test_later_versions.py compares them
+_LAG_FIELDS = (b"entries-read", b"lag")  # Redis 7.0 miscounts them; test_redis_8.py compares them
 LIST_KEY = b"list"  # holds a non-string value on both targets
 
 

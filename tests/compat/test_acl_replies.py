@@ -19,7 +19,8 @@ from respkv.acl.user import default_user
 from respkv.acl.users import Users
 from respkv.commands.core.table import CATEGORIES, all_specs, resolve
 from respkv.reply import RespError
-from tests.support.running import Wire, redis
+from tests.support.cluster import running_redis
+from tests.support.running import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -56,7 +57,7 @@ CALLS = ["GET a", "GET b", "GET x:1", "SET a 1", "SET a 1 GET", "SET abc 1 EX 10
 
 @pytest.fixture(scope="module")
 def theirs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
-    with redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as wire:
+    with running_redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as wire:
         yield wire
 
 
@@ -71,8 +72,8 @@ def described(line: bytes) -> list[list[bytes]]:
     found = []
     for words in selectors:
         single = [word for word in words if word[1:].split(b"|")[0].decode() in known]
-        told = [word for word in single if word[1:].decode() not in newer]
-        found.append([word for word in words if word not in single] + sorted(told))
+        supported = [word for word in single if word[1:].decode() not in newer]
+        found.append([word for word in words if word not in single] + sorted(supported))
     return found
 
 
@@ -141,7 +142,7 @@ def verdict(users: Users, args: list[bytes]) -> str:
         spec = resolve(args)
     except RespError as error:
         return "not known" if "unknown" in error.text else error.text
-    denial = users[b"u"].check(spec, args)
+    denial = users[b"u"].check(spec, args, database=0)
     if denial is None:
         return "OK"
     if denial.reason == COMMAND:

@@ -13,17 +13,21 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
+import msgspec
 import pytest
 
 from respkv.cluster.codec import encode
 from respkv.cluster.handshake import Handshake
-from respkv.cluster.messages import HELLO
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.cluster.messages import ACKNOWLEDGED, HELLO, MAP, PING, STATUS, Greeting, Status
 from respkv.cluster.topology import Topology
 from respkv.config import load
 from respkv.fileio.checksum import crc32
+from respkv.node import manifest
+from respkv.node.claims import Claim, State
 from respkv.node.node import agreement
 from tests.bench.processes import cpu_seconds
-from tests.support.cluster import START_S, NodeProcess, TestCluster, wait_until
+from tests.support.cluster import REPLY_S, START_S, NodeProcess, TestCluster, environment, wait_until
 
 needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -55,19 +59,19 @@ BAD_FRAMES = [
 GOOD = b"*1\r\n$4\r\nPING\r\n*2\r\n$4\r\nECHO\r\n$2\r\nhi\r\n"
 
 
-def until_closed(port: int, data: bytes, last: bytes = b"\r\nQUIT\r\n", timeout_s: float = 3.0) -> bytes:
+def until_closed(port: int, data: bytes, last: bytes = b"\r\nQUIT\r\n", timeout_s: float = REPLY_S) -> bytes:
     """Sends `data` and then `last`, and returns the server's output until it closes the connection."""
-    said = b""
+    output = b""
     with socket.create_connection(("127.0.0.1", port), timeout_s) as raw:
         try:
             raw.sendall(data + last)
             while part := raw.recv(65536):
-                said += part
+                output += part
         except ConnectionError:
             pass  # closed with unread data
         except TimeoutError:
-            said += b"(and waits)"
-    return said
+            output += b"(and waits)"
+    return output
 
 
 def ping(node: NodeProcess) -> None:
@@ -98,8 +102,8 @@ def test_an_unterminated_line_is_rejected_with_the_redis_error(
 @pytest.mark.parametrize("frame", [b"*1048577\r\n", b"*1000000000\r\n"])
 def test_commands_have_at_most_1048576_arguments(single: NodeProcess, frame: bytes) -> None:
     """Stricter than Redis, which allows 2,147,483,647."""
-    said = until_closed(single.port, GOOD + frame, b"")
-    assert said == b"+PONG\r\n$2\r\nhi\r\n-ERR Protocol error: invalid multibulk length\r\n"
+    output = until_closed(single.port, GOOD + frame, b"")
+    assert output == b"+PONG\r\n$2\r\nhi\r\n-ERR Protocol error: invalid multibulk length\r\n"
     ping(single)
 
 
@@ -293,10 +297,10 @@ def test_clients_that_trickle_partial_commands_block_no_other_client(
 def drain(raw: socket.socket, left: bytes, command: bytes, count: int, value_bytes: int) -> int:
     """Sends the rest, reads all replies, and returns how many there were."""
     one = len(b"$%d\r\n" % value_bytes) + value_bytes + 2 if command.startswith(b"GET") else 0
-    wanted = one * count if one else sum(len(b":%d\r\n" % number) for number in range(1, count + 1))
+    expected_bytes = one * count if one else sum(len(b":%d\r\n" % number) for number in range(1, count + 1))
     received, deadline = 0, time.monotonic() + 2 * START_S
     raw.setblocking(False)
-    while received < wanted and time.monotonic() < deadline:
+    while received < expected_bytes and time.monotonic() < deadline:
         moved = False
         if left:
             try:
@@ -311,7 +315,7 @@ def drain(raw: socket.socket, left: bytes, command: bytes, count: int, value_byt
             pass
         if not moved:
             time.sleep(0.001)
-    assert received == wanted
+    assert received == expected_bytes
     return count
 
 
@@ -389,7 +393,7 @@ def test_clients_over_maxclients_get_an_error_and_are_disconnected(single: NodeP
     ],
 )
 def test_unauthenticated_clients_are_restricted_as_in_redis(single: NodeProcess, redis_port: int, data: bytes) -> None:
-    with socket.create_connection(("127.0.0.1", redis_port), 5) as theirs:
+    with socket.create_connection(("127.0.0.1", redis_port), REPLY_S) as theirs:
         theirs.sendall(b"CONFIG SET requirepass secret\r\n")
         assert theirs.recv(100) == b"+OK\r\n"
         try:
@@ -428,7 +432,7 @@ def test_a_full_disk_refuses_writes_and_serves_reads(cluster: TestCluster) -> No
 def test_garbage_on_the_peer_port_is_disconnected_without_a_reply(cluster: TestCluster) -> None:
     node = cluster.nodes[1]
     for noise in (b"PING\r\n" * 10, b"\xff" * 5000, b"GET / HTTP/1.1\r\n\r\n", b"RKV2" + b"x" * 64):
-        with socket.create_connection(("127.0.0.1", node.peer_port), 5) as raw:
+        with socket.create_connection(("127.0.0.1", node.peer_port), REPLY_S) as raw:
             raw.sendall(noise)
             try:
                 assert raw.recv(1000) == b""
@@ -440,9 +444,9 @@ def test_garbage_on_the_peer_port_is_disconnected_without_a_reply(cluster: TestC
 
 def test_a_peer_with_a_wrong_secret_is_refused(cluster: TestCluster) -> None:
     node = cluster.nodes[1]
-    shake = Handshake(b"wrong", dialer=True)
-    with socket.create_connection(("127.0.0.1", node.peer_port), 5) as raw:
-        raw.sendall(shake.take_output())
+    handshake = Handshake(b"wrong", dialer=True)
+    with socket.create_connection(("127.0.0.1", node.peer_port), REPLY_S) as raw:
+        raw.sendall(handshake.take_output())
         read_exactly(raw, 64)
         raw.sendall(bytes(32) + b"\x10\0\0\0" + bytes(100))
         try:
@@ -461,7 +465,7 @@ def test_random_bytes_on_every_port_break_only_their_own_connection(cluster: Tes
         for number in range(150):
             port = (node.port, node.cluster_port, node.peer_port)[number % 3]
             start = chance.choice((b"", b"RKV1", b"*3\r\n$3\r\nSET\r\n", b"\x00\x00\x00\x80"))
-            with socket.create_connection(("127.0.0.1", port), 5) as raw, suppress(ConnectionError):
+            with socket.create_connection(("127.0.0.1", port), REPLY_S) as raw, suppress(ConnectionError):
                 raw.sendall(start + chance.randbytes(chance.randrange(3000)))
                 raw.shutdown(socket.SHUT_WR)
                 while raw.recv(65536):
@@ -472,16 +476,21 @@ def test_random_bytes_on_every_port_break_only_their_own_connection(cluster: Tes
 
 def test_a_peer_that_sends_garbage_is_disconnected_and_stops_no_node(cluster: TestCluster) -> None:
     """The peer is authenticated but sends messages that no correct node would. The link closes with one log line."""
-    node = cluster.nodes[1]
+    absent, node, _ = cluster.nodes
+    wait_until(lambda: manifest.read(absent.directory).cluster, "the cluster has an id")
+    assert absent.stop() == 0
     garbage: list[Any] = [
         [[0, 0, "term"]], [[0, 99, 1, 0, 0, 0, 1.0, []]], [[0, -1]], [[77, 0]], [5], [[]], [[20, 1, 1, -1, b"\xff"]],
         [[21, 0, 1, 0, b"x"]], [[23, 0, 1, 7, None]], [[8, 0, 1, 0, 0, 0, "no bytes"]], {"a": 1}, b"x",
+        [[STATUS, 1]], [[MAP, b"\xc1"]], [[ACKNOWLEDGED]],
     ]  # fmt: skip
     for messages in garbage:
-        said_before = complaints(node)
-        pose(node, "n1", messages)
-        wait_until(lambda said=said_before: complaints(node) > said, f"{messages} is noticed")
+        warnings_before = warning_count(node)
+        send_as_peer(node, absent, messages)
+        wait_until(lambda output=warnings_before: warning_count(node) > output, f"{messages} is noticed")
         assert node.running
+    assert node.log().count("a bad message") >= 10
+    cluster.start()
     wait_until(lambda: all(other.info()["peers_connected"] == "2" for other in cluster.nodes), "the real n1 is back")
     cluster.wait_ready()
     cluster.wait_preferred_leaders()
@@ -491,20 +500,35 @@ def frame(payload: bytes) -> bytes:
     return len(payload).to_bytes(4, "little") + crc32(payload).to_bytes(4, "little") + payload
 
 
-def complaints(node: NodeProcess) -> int:
+def warning_count(node: NodeProcess) -> int:
     return node.log().count("peer_link_broken")
 
 
-def pose(node: NodeProcess, name: str, messages: Any) -> None:
-    """Connects to `node` as the peer `name` and sends `messages` until it closes the link."""
-    config = load(node.directory / "respkv.toml", {})
+def introduction(absent: NodeProcess, topology: Topology) -> list[Any]:
+    """Returns the messages with which the stopped node `absent` would pass vetting."""
+    stored = manifest.read(absent.directory)
+    assert stored is not None
+    claim = Claim(
+        state=State.MEMBER, cluster=stored.cluster, directory=stored.directory, incarnation="", runs=stored.runs,
+        restored_from="", contents="", applied={}, is_empty=False, is_replacement=False, your_run=None,
+        your_incarnation=None,
+    )  # fmt: skip
+    pack = msgspec.msgpack.encode
+    status = Status(0, stored.cluster, topology.fingerprint, is_new=True)
+    return [[PING, 0, None, pack(Greeting(NEWEST_VERSION, "test"))], [STATUS, pack(status)], [PING, 0, pack(claim)]]
+
+
+def send_as_peer(node: NodeProcess, absent: NodeProcess, messages: Any) -> None:
+    """Connects to `node` in place of the stopped peer `absent`, and sends `messages` until it closes the link."""
+    config = load(node.directory / "respkv.toml", environment(node.options))
     topology = Topology.from_config(config)
-    shake = Handshake(config.cluster.secret.encode(), dialer=True)
-    with socket.create_connection(("127.0.0.1", node.peer_port), 5) as raw, suppress(ConnectionError):
-        raw.sendall(shake.take_output())
-        shake.feed(read_exactly(raw, 64))
-        hello = [HELLO, name, topology.cluster_id, topology.fingerprint, agreement(config)]
-        raw.sendall(shake.take_output() + frame(encode([hello])) + frame(encode(messages)))
+    handshake = Handshake(config.cluster.secret.encode(), dialer=True)
+    with socket.create_connection(("127.0.0.1", node.peer_port), REPLY_S) as raw, suppress(ConnectionError):
+        raw.sendall(handshake.take_output())
+        handshake.feed(read_exactly(raw, 64))
+        hello = [HELLO, absent.name, topology.cluster_id, topology.fingerprint, agreement(config)]
+        opening = frame(encode([hello, *introduction(absent, topology)]))
+        raw.sendall(handshake.take_output() + opening + frame(encode(messages)))
         while raw.recv(65536):
             pass
 
@@ -512,33 +536,33 @@ def pose(node: NodeProcess, name: str, messages: Any) -> None:
 @contextmanager
 def flooded(nodes: Sequence[NodeProcess], count: int) -> Iterator[None]:
     """Keeps `count` unauthenticated connections on each node's peer port, reconnecting whenever one is closed."""
-    over = threading.Event()
+    stop = threading.Event()
     strangers: dict[socket.socket, int] = {}
 
-    def come(port: int) -> None:
+    def connect_idle(port: int) -> None:
         with suppress(OSError):
             raw = socket.create_connection(("127.0.0.1", port), 1)
             raw.sendall(b"RKV1" + bytes(10))
             raw.setblocking(False)
             strangers[raw] = port
 
-    def come_back() -> None:
-        while not over.wait(0.05):
+    def keep_reconnecting() -> None:
+        while not stop.wait(0.05):
             closed, _, _ = select.select(strangers, [], [], 0)
             for raw in closed:
                 port = strangers.pop(raw)
                 raw.close()
-                come(port)
+                connect_idle(port)
 
     for node in nodes:
         for _ in range(count):
-            come(node.peer_port)
-    thread = threading.Thread(target=come_back, daemon=True)
+            connect_idle(node.peer_port)
+    thread = threading.Thread(target=keep_reconnecting, daemon=True)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         thread.join()
         for raw in strangers:
             raw.close()
@@ -563,7 +587,7 @@ def test_half_open_handshakes_use_bounded_memory_and_cause_no_election(cluster: 
     half = Handshake(b"no matter", dialer=True).take_output()
     with ExitStack() as stack, node.client() as client:
         for number in range(5000):
-            raw = stack.enter_context(closing(socket.create_connection(("127.0.0.1", node.peer_port), 5)))
+            raw = stack.enter_context(closing(socket.create_connection(("127.0.0.1", node.peer_port), REPLY_S)))
             with suppress(ConnectionError):
                 raw.sendall((b"", half[:20], half, b"RKV2" + bytes(60))[number % 4])
             if number % 500 == 0:

@@ -1,14 +1,20 @@
-"""Tests the benchmark's load generator against a stub server. Building it requires a C compiler."""
+"""Tests the benchmark's load generator against stub servers, and runs the benchmark briefly. Needs a C compiler."""
 
 from __future__ import annotations
 
+import shutil
 import socketserver
+import struct
 import threading
+from pathlib import Path
 
 import hiredis
 import pytest
 
+from tests.bench import etcd
+from tests.bench.applications import ApplicationBench, choose_workloads
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
+from tests.support.cluster import wait_until
 
 
 class Listener(socketserver.ThreadingTCPServer):
@@ -75,6 +81,7 @@ def test_random_keys_stay_within_the_keyspace(driver: Driver) -> None:
         (b"$-1\r\n", "misses"),
         (b":0\r\n", "misses"),
         (b"*2\r\n$1\r\nx\r\n$-1\r\n", "misses"),
+        (b"*0\r\n", "misses"),
         (b"-ERR no\r\n", "errors"),
     ],
 )
@@ -82,5 +89,94 @@ def test_misses_and_errors_are_counted(driver: Driver, answer: bytes, figure: st
     load = Load("GET %k", 5, connections=1, seconds=0, requests=20, wait_replicas=1)
     found, commands = send(driver, answer, load)
     assert getattr(found, figure) == found.commands == 20
-    assert len(found.complaints()) == 1
+    assert len(found.problems()) == 1
     assert commands[5] == ["WAIT", "1", "1000"]
+
+
+def test_each_step_of_an_operation_is_followed_by_its_own_waitaof(driver: Driver) -> None:
+    load = Load("A %c %r ; B %c %x41", 1, 2, keyspace=1, seconds=0, requests=2, wait_replicas=1, wait_aof=True)
+    found, commands = send(driver, b"+OK\r\n", load)
+    assert found.commands == 2
+    assert commands.count(["WAITAOF", "1", "1", "5000"]) == 4
+    for key in ("key:000000000000", "key:000000000001"):
+        assert [command for command in commands if key in command] == [["A", key, "000000000000"], ["B", key, "A"]]
+
+
+def test_an_open_loop_load_keeps_to_its_rate_and_can_be_ended_early(driver: Driver) -> None:
+    sample, commands = send(driver, b"+OK\r\n", Load("X", 1, connections=4, seconds=0, requests=50, rate=500))
+    assert sample.commands == len(commands) == 50
+    assert sample.elapsed_s >= 49 / 500
+    with Listener(b"+OK\r\n") as listener:
+        threading.Thread(target=listener.serve_forever, args=[0.01], daemon=True).start()
+        with driver.running(listener.server_address[1], Load("X", 1, connections=4, seconds=3600, rate=500)) as samples:
+            wait_until(lambda: listener.commands, "the load has begun")
+        listener.shutdown()
+    assert samples[0].commands == len(listener.commands)
+
+
+# ---- gRPC ----
+
+DATA, HEADERS, SETTINGS, PING = 0, 1, 4, 6
+END_STREAM = ACK = 1
+ETCD_HEADER = b"\x0a\x02\x18\x07"
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    return len(payload).to_bytes(3) + struct.pack(">BBI", kind, flags, stream) + payload
+
+
+class GrpcStub(socketserver.TCPServer):
+    """Records HTTP/2 frames, and answers each call with a PING and `response`, or with an error if that is None."""
+
+    def __init__(self, response: bytes | None) -> None:
+        super().__init__(("127.0.0.1", 0), GrpcHandler)
+        self.response = response
+        self.frames: list[tuple[int, int, bytes]] = []
+
+
+class GrpcHandler(socketserver.StreamRequestHandler):
+    server: GrpcStub
+
+    def handle(self) -> None:
+        self.rfile.read(len(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))
+        self.wfile.write(frame(SETTINGS, 0, 0))
+        while header := self.rfile.read(9):
+            kind, flags, stream = struct.unpack(">BBI", header[3:])
+            self.server.frames.append((kind, flags, self.rfile.read(int.from_bytes(header[:3]))))
+            if kind == DATA:
+                reply = frame(PING, 0, 0, b"12345678")
+                if (response := self.server.response) is not None:
+                    reply += frame(DATA, 0, stream, struct.pack(">BI", 0, len(response)) + response)
+                self.wfile.write(reply + frame(HEADERS, END_STREAM, stream))
+
+
+@pytest.mark.parametrize(
+    ("response", "misses", "errors"), [(ETCD_HEADER + b"\x20\x01", 0, 0), (ETCD_HEADER, 3, 0), (None, 0, 3)]
+)
+def test_etcd_calls_are_encoded_and_their_misses_and_errors_counted(
+    driver: Driver, response: bytes | None, misses: int, errors: int
+) -> None:
+    load = Load(etcd.calls(64)["get"], 1, connections=1, keyspace=1, seconds=0, requests=3, etcd=True)
+    with GrpcStub(response) as stub:
+        server = threading.Thread(target=stub.handle_request, daemon=True)
+        server.start()
+        found = driver.run(stub.server_address[1], load)
+        server.join()
+    assert (found.commands, found.misses, found.errors) == (3, misses, errors)
+    assert stub.frames.count((DATA, END_STREAM, b"\0\0\0\0\x12" + b"\x0a\x10key:000000000000")) == 3
+    assert (SETTINGS, ACK, b"") in stub.frames
+    assert (PING, ACK, b"12345678") in stub.frames
+
+
+# ---- the application benchmark ----
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
+def test_a_workload_is_measured_and_a_missing_library_is_reported(driver: Driver, tmp_path: Path) -> None:
+    load = Load("", 1, keyspace=100, seconds=0, requests=200)
+    bench = ApplicationBench(driver, load, tmp_path / "servers", lambda _: None, tools=tmp_path)
+    hgetall, rq = bench.compare(choose_workloads("hgetall,rq", load.keyspace), rounds=2)
+    assert hgetall.notes == []
+    assert len(hgetall.ratios("respkv", "redis", hgetall.cells[0])) == 2
+    assert rq.notes == [f"rq was not found; install it with: .ci/bench python3 {tmp_path}"]
+    assert not rq.samples

@@ -69,8 +69,8 @@ def test_set_options(client: redis.Redis) -> None:
 
 
 def test_the_cluster_timeout_is_shorter_than_the_redis_py_socket_timeout() -> None:
-    patience_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]  # None (no timeout) before version 8
-    assert patience_s is None or load(environ={}).cluster_timeout_ms / 1000 <= patience_s - 0.5
+    timeout_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]  # None (no timeout) before version 8
+    assert timeout_s is None or load(environ={}).cluster_timeout_ms / 1000 <= timeout_s - 0.5
 
 
 def test_multi_key_commands_span_shards(client: redis.Redis) -> None:
@@ -165,11 +165,10 @@ def test_gets_are_answered_and_counted_the_same_on_every_path(
 def test_a_pipeline_continues_after_a_rejected_command(client: redis.Redis) -> None:
     pipeline = client.pipeline(transaction=False)
     pipeline.set("key", "text").incr("key").execute_command("NOSUCH", "x").execute_command("GET").get("key")
-    pipeline.execute_command("MSETNX", "a", "1", "b", "2").get("key")
+    pipeline.execute_command("MSETNX", "a", "1", "key", "2").get("key")
     replies = pipeline.execute(raise_on_error=False)
     assert [type(reply).__name__ for reply in replies[1:4]] == ["ResponseError"] * 3
-    assert "CROSSSLOT" in str(replies[5]) or "hash to the same slot" in str(replies[5])
-    assert (replies[0], replies[4], replies[6]) == (True, b"text", b"text")
+    assert [replies[0], *replies[4:]] == [True, b"text", False, b"text"]
 
 
 @pytest.mark.parametrize("size", [0, 1, 64 << 10, 5 << 20, 64 << 20])
@@ -372,5 +371,4 @@ def test_the_cluster_view_redirects_and_rejects_like_a_redis_cluster_node(cluste
         assert client.get(key) is None
         assert forwarded.set(key, "x")
         assert client.get(key) == b"x"
-        with pytest.raises(redis.ResponseError, match="hash to the same slot"):
-            forwarded.execute_command("MSETNX", "a", "1", "b", "2")
+        assert forwarded.msetnx({"a": 1, "b": 2})

@@ -14,7 +14,7 @@ import hiredis
 import pytest
 import trustme
 
-from tests.support.cluster import TestCluster, free_ports, running_cluster, running_redis, wait_until
+from tests.support.cluster import STABLE_LEADERS, TestCluster, free_ports, running_cluster, running_redis, wait_until
 from tests.support.running import Wire
 
 HOST = "127.0.0.1"
@@ -54,6 +54,7 @@ def original(tmp_path_factory: pytest.TempPathFactory, authority: Path) -> Itera
             plain = stack.enter_context(running_redis(
                 tmp_path_factory.mktemp(name), "--cluster-enabled", "yes", "--cluster-node-timeout", "1000",
                 "--tls-port", str(tls), "--cluster-port", str(tls + 10_000), "--tls-cluster", "yes",
+                "--repl-ping-replica-period", "1",  # a replica is listed once its offset is above 0
                 "--tls-replication", "yes", "--tls-auth-clients", "no", "--tls-cert-file", str(authority / "cert"),
                 "--tls-key-file", str(authority / "key"), "--tls-ca-cert-file", str(authority / "ca"),
             ))  # fmt: skip
@@ -66,6 +67,11 @@ def original(tmp_path_factory: pytest.TempPathFactory, authority: Path) -> Itera
             wait_until(lambda: replica([b"CLUSTER", b"REPLICATE", known]) == b"OK", "the replica knows its master")
             wait_until(lambda: len(first_row(master)) == 4, "the replica has caught up")
             wait_until(lambda: b"one.test" in bytes(replica("CLUSTER NODES")), "the name is known")  # type: ignore[call-overload]
+            for wire in (master, replica):  # the short timeout sped up gossip, but would make a slow node fail
+                wire("CONFIG SET cluster-node-timeout 3600000")
+            for wire in (master, replica):
+                wait_until(lambda wire=wire: b"cluster_state:ok" in wire("CLUSTER INFO"), "the cluster is up")
+            wait_until(lambda: b"fail" not in master("CLUSTER NODES"), "the replica is online")
         yield ports[0], ports[1]
 
 
@@ -73,7 +79,9 @@ def original(tmp_path_factory: pytest.TempPathFactory, authority: Path) -> Itera
 def cluster(tmp_path_factory: pytest.TempPathFactory, authority: Path) -> Iterator[TestCluster]:
     """Three nodes with one shard."""
     files = {"TLS_CERT_FILE": "cert", "TLS_KEY_FILE": "key", "TLS_CA_CERT_FILE": "ca"}
-    options = {name: str(authority / file) for name, file in files.items()} | {"TLS_AUTH_CLIENTS": "no"}
+    options = (
+        {name: str(authority / file) for name, file in files.items()} | {"TLS_AUTH_CLIENTS": "no"} | STABLE_LEADERS
+    )
     with running_cluster(tmp_path_factory.mktemp("respkv"), shards=1, start=False, **options) as cluster:
         for node in cluster.nodes:
             node.options["TLS_CLUSTER_PORT"] = str(node.cluster_port + 500)
@@ -82,17 +90,16 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, authority: Path) -> Iterat
         yield cluster
 
 
-@pytest.fixture
-def ours(cluster: TestCluster) -> Iterator[Pair]:
+@pytest.fixture(scope="module")
+def ours(cluster: TestCluster) -> Pair:
     leader = cluster.leader(0)
     follower = cluster.followers(0)[0]
     leader.call("CONFIG", "SET", "cluster-announce-hostname", "one.test")
     wait_until(lambda: b"one.test" in follower.call("CLUSTER", "NODES"), "the name is known")
-    yield (
+    return (
         Ports(leader.cluster_port, leader.cluster_port + 500),
         Ports(follower.cluster_port, follower.cluster_port + 500),
     )
-    leader.call("CONFIG", "SET", "cluster-announce-hostname", "")
 
 
 def first_row(wire: Wire) -> Any:
@@ -127,7 +134,7 @@ def connected(ports: Ports, authority: Path | None, protocol: int) -> Iterator[W
         yield wire
 
 
-def told(ports: Pair, kind: str, protocol: int, authority: Path | None) -> list[Any]:
+def map_replies(ports: Pair, kind: str, protocol: int, authority: Path | None) -> list[Any]:
     """Returns the CLUSTER SLOTS and SHARDS entries of leader and follower, and the follower's redirection."""
     with connected(ports[0], authority, protocol) as leader, connected(ports[1], authority, protocol) as follower:
         for wire in (leader, follower):
@@ -150,8 +157,8 @@ def told(ports: Pair, kind: str, protocol: int, authority: Path | None) -> list[
 def test_endpoints_are_reported_as_in_redis(
     original: Pair, ours: Pair, authority: Path, kind: str, protocol: int, secure: bool
 ) -> None:
-    theirs = told(original, kind, protocol, authority if secure else None)
-    assert told(ours, kind, protocol, authority if secure else None) == theirs
+    theirs = map_replies(original, kind, protocol, authority if secure else None)
+    assert map_replies(ours, kind, protocol, authority if secure else None) == theirs
 
 
 def test_a_failed_replica_is_reported_as_in_redis(cluster: TestCluster) -> None:

@@ -97,7 +97,7 @@ class Docs:
                 data = data.replace(_bulk(text), _bulk(fact))
             return data
         skipped = DIFFERENT.get(name, {b"subcommands"})
-        return [(field, _told(field, value, facts)) for field, value in fields if field not in skipped]
+        return [(field, _normalized(field, value, facts)) for field, value in fields if field not in skipped]
 
     def tokens(self, name: str, version: Version) -> set[bytes]:
         """Returns the command's literal keywords in upper case."""
@@ -142,7 +142,7 @@ def _facts(fields: Fields) -> dict[bytes, bytes]:
     return found
 
 
-def _told(field: bytes, value: Any, facts: dict[bytes, bytes]) -> Any:
+def _normalized(field: bytes, value: Any, facts: dict[bytes, bytes]) -> Any:
     """Reduces the descriptive text in a field's value to its facts."""
     if field == b"history":
         return [since for since, _ in value]

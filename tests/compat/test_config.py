@@ -146,12 +146,15 @@ def test_config_set_accepts_and_rejects_the_same_values_as_redis(both: Both) -> 
         values = [] if name in NOT_COMPARED else [value for value in VALUES if value not in LEFT_OUT.get(name, ())]
         for value in values + SPECIAL.get(name, []):
             theirs, ours = both.ask("SET", name, value)
+            is_changed = ("+", b"OK") in (theirs, ours)
             if theirs == ours == ("+", b"OK"):
                 theirs, ours = both.ask("GET", name)
             if theirs != ours:
                 differ.append((name, value, theirs, ours))
-            if name not in IMMUTABLE:
+            if is_changed:
                 both.restore(name)
+        if values and name not in IMMUTABLE:
+            both.restore(name)
     assert differ == []
 
 

@@ -17,9 +17,10 @@ import redis
 
 import respkv
 from respkv.admin.client import Address
-from respkv.admin.overview import sample_cluster
+from respkv.admin.overview import Watcher
+from respkv.admin.sample import sample_cluster
 from respkv.cli.top import _command_deltas
-from tests.support.cluster import ROOT, TestCluster, free_ports
+from tests.support.cluster import ROOT, TestCluster, free_ports, running_cluster
 
 HOSTILE = "<img src=x onerror=\"document.title='run'\">"
 
@@ -109,16 +110,34 @@ def test_users_see_only_what_their_permissions_allow(site: Site, client: redis.R
         client.execute_command("ACL SETUSER default nopass")
 
 
-@pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium")
+needs_chromium = pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium")
+
+
+def rendered(port: int, profile: Path) -> str:
+    """Returns the dashboard's HTML after Chromium has run its script for a few refreshes."""
+    command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
+    command += ["--disable-background-networking", f"--user-data-dir={profile}", "--virtual-time-budget=5000"]
+    command += ["--dump-dom", f"http://127.0.0.1:{port}/"]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
+
+
+@needs_chromium
+def test_a_browser_shows_cross_shard_rates_if_there_are_several_shards(tmp_path: Path) -> None:
+    port = free_ports(1)
+    with running_cluster(tmp_path / "data", nodes=1, shards=2, METRICS_PORT=str(port)):
+        page = rendered(port, tmp_path / "profile")
+    assert "<section><h2>Cross-shard transactions</h2>" in page
+    assert "<th>lock waits/s</th></tr><tr><td>0.0 %</td><td>0</td><td>0</td><td>0.0</td><td>0</td></tr>" in page
+
+
+@needs_chromium
 def test_a_browser_renders_the_page_and_executes_no_user_content(
     site: Site, client: redis.Redis, tmp_path: Path
 ) -> None:
     client.set(HOSTILE, "1")
     client.config_set("slowlog-log-slower-than", -1)  # keeps the entry among the newest
-    command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
-    command += ["--disable-background-networking", f"--user-data-dir={tmp_path}", "--virtual-time-budget=5000"]
-    command += ["--dump-dom", f"http://127.0.0.1:{site.port}/"]
-    page = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
+    page = rendered(site.port, tmp_path)
+    assert '<section hidden=""><h2>Cross-shard transactions</h2>' in page
     assert "1 node, 1 shard, healthy" in page
     assert "&lt;img src=x onerror=" in page
     assert "<img" not in page
@@ -128,7 +147,7 @@ def test_a_browser_renders_the_page_and_executes_no_user_content(
 def test_a_returning_node_causes_no_spike_in_command_rates() -> None:
     def seen(at: float, **changes: object) -> dict[str, Any]:
         calls = {"get": {"calls": 1_000_000 + at, "us": 0, "p99_us": 0}}
-        node = {"node": "n1", "error": "", "uptime": at, "by_command": calls} | changes
+        node = {"node": "n1", "error": "", "uptime": at, "by_command": calls, "polling": ["info"]} | changes
         return {"time": at, "nodes": [node]}
 
     assert _command_deltas(seen(2), seen(1))["get"]["calls"] == 1
@@ -138,6 +157,8 @@ def test_a_returning_node_causes_no_spike_in_command_rates() -> None:
 
 
 def test_all_nodes_are_listed_with_the_port_of_the_same_view(cluster: TestCluster) -> None:
-    seen = sample_cluster(Address(cluster.nodes[1].host, cluster.nodes[1].port))
+    seen = sample_cluster(Watcher(Address(cluster.nodes[1].host, cluster.nodes[1].port)))
     addresses = {node["address"] for node in seen["nodes"]}
     assert addresses == {f"{node.host}:{node.cluster_port}" for node in cluster.nodes}
+    shown = {node["client_address"] for node in seen["nodes"]}
+    assert shown == {f"{node.host}:{node.port}" for node in cluster.nodes}

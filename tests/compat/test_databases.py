@@ -27,8 +27,9 @@ from respkv.keyspace.system import (
 )
 from respkv.reply import OK
 from respkv.shard.protocol.runs import Ops, sent_by
+from tests.support.cluster import running_redis, wait_until
 from tests.support.one_leader import Leader, leading
-from tests.support.running import Wire, eventually, redis, respkv
+from tests.support.running import Wire, respkv
 
 databases = st.integers(0, DATABASES_MAX - 1)
 
@@ -128,9 +129,9 @@ def test_reserved_keys_are_rejected_on_every_path(tmp_path: Path) -> None:
 CONVERSATION = """
 SELECT 1|SET a 1|SET b 2|INCR a|DBSIZE|SELECT 2|DBSIZE|GET a|SET a other|SELECT 0|GET a|SET a zero|DBSIZE|INFO keyspace
 SELECT 1|MOVE a 2|MOVE a 3|MOVE a 3|GET a|MOVE none 2|MOVE b 1|MOVE b 16|MOVE b x|SELECT 3|GET a|KEYS *|RANDOMKEY|SCAN 0
-COPY a a|COPY a a DB 3|COPY a a DB 2|COPY a a DB 2 REPLACE|COPY a {a}z DB 0 REPLACE|COPY a {a}z DB 16|COPY a {a}z DB
-COPY a {a}z x DB 99|COPY a {a}z DB 99 x|KEYS *|SELECT 0|GET {a}z|DEL a {a}z|DBSIZE
-SELECT 2|GET a|MSET x 1 y 2|MGET a x y none|EXISTS a x none|PEXPIRE x 100000|TTL x|TYPE a|RENAME x {x}z|DEL y|KEYS *
+COPY a a|COPY a a DB 3|COPY a a DB 2|COPY a a DB 2 REPLACE|COPY a az DB 0 REPLACE|COPY a az DB 16|COPY a az DB
+COPY a az x DB 99|COPY a az DB 99 x|KEYS *|SELECT 0|GET az|DEL a az|DBSIZE
+SELECT 2|GET a|MSET x 1 y 2|MGET a x y none|EXISTS a x none|PEXPIRE x 100000|TTL x|TYPE a|RENAME x xz|DEL y|KEYS *
 ZADD sorted 1 a 2 b|MOVE sorted 4|COPY sorted sorted DB 5|MOVE sorted 5|SELECT 4|ZRANGE sorted 0 -1|TYPE sorted
 SELECT 5|ZSCORE sorted a|ZADD sorted 1 a 2 b|ZCARD sorted|SELECT 4|ZCARD sorted|OBJECT ENCODING none|INFO keyspace
 MULTI|SET in 4|SELECT 6|SET in 6|GET in|SELECT 99|SELECT 7|SET in 7|MOVE in 6|MOVE in 8|MOVE in 99|EXEC|SET new 1|KEYS *
@@ -152,7 +153,12 @@ def lines(text: str) -> list[str]:
 def test_database_commands_match_redis(tmp_path: Path, options: tuple[str, ...]) -> None:
     """Runs the commands both unpipelined and as one pipeline."""
     commands = lines(CONVERSATION)
-    with redis(tmp_path) as theirs, respkv(tmp_path, *options) as ours, Wire(theirs) as redis_wire, Wire(ours) as wire:
+    with (
+        running_redis(tmp_path) as theirs,
+        respkv(tmp_path, *options) as ours,
+        Wire(theirs) as redis_wire,
+        Wire(ours) as wire,
+    ):
         for command in commands:
             replies = [sorted_keys(command, each(command)) for each in (wire, redis_wire)]
             assert str(replies[0]) == str(replies[1]), command
@@ -172,7 +178,7 @@ def sorted_keys(command: str, reply: Any) -> Any:
     return re.sub(rb"avg_ttl=\d+", b"", reply) if command.startswith("INFO") else reply
 
 
-def told(port: int) -> list[object]:
+def received(port: int) -> list[object]:
     """Returns what other clients observe of clients that are not in database 0."""
     with Wire(port) as wire, Wire(port) as subscriber, Wire(port) as monitor, Wire(port) as caching:
         wire("CONFIG SET notify-keyspace-events KEA")
@@ -185,16 +191,16 @@ def told(port: int) -> list[object]:
         wire.send(*lines("SELECT 1|SET a 1|MOVE a 3|MULTI|SET b 1|SELECT 2|SET b 1|SELECT 1|EXEC|GET b|CLIENT LIST"))
         replies = [wire.reply() for _ in range(11)]
         assert b" db=1 " in replies[-1]  # type: ignore[operator]
-        heard = [subscriber.reply() for _ in range(10)]
+        received = [subscriber.reply() for _ in range(10)]
         seen = [str(monitor.reply()) for _ in range(10)]
         # Redis shows EXEC after the queued commands.
         seen = sorted(re.sub(r"[\d.]+ \[(\d+) .*?\]", r"\1", line) for line in seen)
-        return [replies[:-1], heard, seen, caching.reply()]
+        return [replies[:-1], received, seen, caching.reply()]
 
 
 def test_what_other_clients_observe_of_databases_matches_redis(tmp_path: Path) -> None:
-    with redis(tmp_path) as theirs, respkv(tmp_path) as ours:
-        assert str(told(ours)) == str(told(theirs))
+    with running_redis(tmp_path) as theirs, respkv(tmp_path) as ours:
+        assert str(received(ours)) == str(received(theirs))
 
 
 def test_a_blocked_client_waits_for_the_key_in_its_own_database(tmp_path: Path) -> None:
@@ -202,7 +208,7 @@ def test_a_blocked_client_waits_for_the_key_in_its_own_database(tmp_path: Path) 
         first.send("BLPOP a 0")
         second.send("SELECT 1", "BLPOP a b 0")
         wire("SELECT 1")
-        eventually(lambda: b"blocked_clients:2" in wire.raw("INFO clients"))
+        wait_until(lambda: b"blocked_clients:2" in wire.raw("INFO clients"))
         assert [wire("RPUSH a x"), second.reply(), second.reply()] == [1, b"OK", [b"a", b"x"]]
         assert [wire("EXISTS a"), wire("SELECT 0"), wire("RPUSH a y"), first.reply()] == [0, b"OK", 1, [b"a", b"y"]]
 

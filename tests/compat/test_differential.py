@@ -31,9 +31,7 @@ from tests.compat.strategies import (
     commands,
     compressible,
     floats,
-    is_atomic_over_shards,
     node_commands,
-    one_slot_commands,
     spliced,
     values,
     words,
@@ -112,7 +110,7 @@ def test_replicas_end_in_the_same_state_as_redis(redis: Target, tmp_path: Path, 
 
 
 def _keep_pages(self: Pages) -> None:
-    self._open, self._changed, self._outlasting = {}, {}, {}
+    self._open, self.changed, self._expiry_changed = {}, {}, {}
 
 
 def _show_open_pages(self: Pages, key: bytes) -> Any:
@@ -213,17 +211,9 @@ def node(shared_single: NodeProcess, protocol: int) -> Iterator[StringsTarget]:
     target.close()
 
 
-@settings(max_examples=40, suppress_health_check=list(HealthCheck))
-@given(script=st.lists(node_commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
+@settings(max_examples=80, suppress_health_check=list(HealthCheck))
+@given(script=st.lists(node_commands, max_size=40))
 def test_a_node_with_three_shards_matches_redis(
-    strings_redis: StringsTarget, node: StringsTarget, script: list[Command]
-) -> None:
-    assert_same(strings_redis, node, script)
-
-
-@settings(max_examples=40, suppress_health_check=list(HealthCheck))
-@given(script=st.lists(one_slot_commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
-def test_single_slot_commands_on_a_node_match_redis(
     strings_redis: StringsTarget, node: StringsTarget, script: list[Command]
 ) -> None:
     assert_same(strings_redis, node, script)
@@ -240,7 +230,7 @@ def one_shard(tmp_path_factory: pytest.TempPathFactory, protocol: int) -> Iterat
 @settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(node_commands, max_size=40))
 @example(script=[[b"MSETNX", b"a", b"1", b"b", b"2"], [b"RENAME", b"a", b"c"], [b"BITOP", b"OR", b"a", b"b", b"c"]])
-def test_a_node_with_one_shard_matches_redis_for_any_keys(
+def test_a_node_with_one_shard_matches_redis(
     strings_redis: StringsTarget, one_shard: StringsTarget, script: list[Command]
 ) -> None:
     assert_same(strings_redis, one_shard, script)
@@ -256,7 +246,7 @@ def members(shared_cluster: TestCluster, protocol: int) -> Iterator[list[Strings
 
 @settings(max_examples=10, suppress_health_check=list(HealthCheck))
 @given(
-    script=st.lists(node_commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=30),
+    script=st.lists(node_commands, max_size=30),
     which=st.integers(0, 2),
 )
 def test_every_node_of_a_cluster_matches_redis(

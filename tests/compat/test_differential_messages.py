@@ -1,6 +1,6 @@
 """Compares Pub/Sub with a real redis-server step by step: all subscription types, publishing and keyspace events.
 
-After each step, every client must have received the same messages in the same order.
+After each step, every client must have received the same messages, and those about one key in the same order.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 import respkv.server.commands  # noqa: F401  (fills the table)
-from tests.compat.strategies import commands, is_atomic_over_shards, key_commands, string_commands, words
+from tests.compat.strategies import commands, key_commands, string_commands, words
 from tests.compat.targets import Command, SocketTarget, comparable
 from tests.support.cluster import NodeProcess
 
@@ -31,9 +31,7 @@ LATE_S = 20.0
 clients = st.integers(0, CLIENTS - 1)
 channels = st.lists(st.sampled_from([b"news", b"{one}weather", b"", b"n*", b"__keyevent@0__:set"]), max_size=3)
 patterns = st.lists(st.sampled_from([b"news", b"n*", b"*", b"?ews", b"[mn]ews", b"__key*__:*"]), max_size=3)
-anything = st.one_of(string_commands, key_commands, commands).filter(
-    lambda args: not is_atomic_over_shards(args) and args[0].upper() != b"DBSIZE"
-)
+anything = st.one_of(string_commands, key_commands, commands).filter(lambda args: args[0].upper() != b"DBSIZE")
 
 
 class Messages(RuleBasedStateMachine):
@@ -116,13 +114,21 @@ def comparable_all(args: Command, replies: list[Any]) -> list[Any]:
     if args[0].upper() in (b"PUBSUB", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"SUNSUBSCRIBE"):
         return sorted(repr(word) for reply in replies for word in flat(reply))  # Redis does not order channels
     messages: list[Any] = []
-    for _, run in groupby(filter(is_message, replies), key=lambda message: of_message(message)[-2:]):
+    for _, run in groupby(
+        sorted(filter(is_message, replies), key=by_key), key=lambda message: of_message(message)[-2:]
+    ):
         messages += sorted(run, key=by_pattern)
     return messages + [comparable(args, reply) for reply in replies if not is_message(reply)]
 
 
 def of_message(reply: Any) -> list[Any]:
     return list(reply[1] if isinstance(reply, tuple) else reply)
+
+
+def by_key(message: Any) -> bytes:
+    """Sort key that groups keyspace events by key, because the events of different shards have no common order."""
+    *_, channel, payload = of_message(message)
+    return bytes(channel.partition(b":")[2] if channel.startswith(b"__keyspace") else payload)
 
 
 def by_pattern(message: Any) -> bytes:

@@ -16,10 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 import respkv.server.commands  # noqa: F401  (fills the table)
-from respkv.cluster.slots import slot_of
-from respkv.commands.core.table import resolve, spec_keys
-from respkv.reply import RespError
-from tests.compat.strategies import commands, in_one_slot, key_commands, string_commands, values
+from tests.compat.strategies import commands, key_commands, string_commands, values
 from tests.compat.targets import Command, SocketTarget, comparable
 from tests.support.cluster import NodeProcess, TestCluster
 
@@ -31,24 +28,14 @@ pytestmark = [
 
 CLIENTS = 3
 clients = st.integers(0, CLIENTS - 1)
-some_keys = st.lists(st.sampled_from([b"{one}a", b"{one}b", b"{one}c"]), min_size=1, max_size=3)
-
-
-def is_in_one_slot(args: Command) -> bool:
-    """Whether all keys of the command are in the shared slot, so that it can be part of a transaction."""
-    try:
-        return {slot_of(key) for key in spec_keys(resolve(args), args)} <= {slot_of(b"{one}")}
-    except RespError:
-        return True
-
-
-anything = st.one_of(string_commands, key_commands, commands).map(in_one_slot).filter(is_in_one_slot)
-writes = st.builds(lambda key, value: [b"SET", key, value], st.sampled_from([b"{one}a", b"{one}b"]), values)
+some_keys = st.lists(st.sampled_from([b"a", b"b", b"c"]), min_size=1, max_size=3)  # one on each shard
+anything = st.one_of(string_commands, key_commands, commands)
+writes = st.builds(lambda key, value: [b"SET", key, value], st.sampled_from([b"a", b"b"]), values)
 
 databases = st.sampled_from([
     line.split() for line in (
-        b"SELECT 0", b"SELECT 1", b"SELECT 1", b"SELECT 16", b"MOVE {one}a 1", b"MOVE {one}a 0", b"FLUSHDB",
-        b"SWAPDB 0 1", b"COPY {one}a {one}a DB 1", b"COPY {one}a {one}b DB 0 REPLACE",
+        b"SELECT 0", b"SELECT 1", b"SELECT 1", b"SELECT 16", b"MOVE a 1", b"MOVE a 0", b"FLUSHDB",
+        b"SWAPDB 0 1", b"COPY a a DB 1", b"COPY a b DB 0 REPLACE",
     )
 ])  # fmt: skip
 
@@ -140,16 +127,16 @@ class Sessions(RuleBasedStateMachine):
         self.pairs[client].queued = None
 
     @rule(
-        client=clients, other=clients, watched=some_keys, meddling=st.lists(writes, max_size=1),
+        client=clients, other=clients, watched=some_keys, interference=st.lists(writes, max_size=1),
         queue=st.lists(st.one_of(anything, writes), min_size=1, max_size=5), between=st.lists(writes, max_size=2),
     )  # fmt: skip
     def transaction(
-        self, client: int, other: int, watched: list[bytes], meddling: list[Command], queue: list[Command],
+        self, client: int, other: int, watched: list[bytes], interference: list[Command], queue: list[Command],
         between: list[Command],
     ) -> None:  # fmt: skip
         """Runs a complete transaction, so that few steps are spent on partial ones. Another client may interleave."""
         self.watch(client, watched)
-        for args in meddling:
+        for args in interference:
             self.command(other, args)
         if self.pairs[client].queued is None:
             self.multi(client)

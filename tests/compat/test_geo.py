@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="re
 
 NAMES = sorted(name for name, spec in COMMANDS.items() if spec.group == "geo")
 
-keys = st.sampled_from([b"{t}a", b"{t}a", b"{t}a", b"{t}b", b"{t}none", b"{t}scores", LIST_KEY])
+keys = st.sampled_from([b"a", b"a", b"a", b"b", b"none", b"scores", LIST_KEY])
 members = st.sampled_from([b"a", b"b", b"c", b"d", b"e", b"f", b"none"])
 longitudes = st.one_of(
     st.floats(-180, 180).map(b"%f".__mod__), st.sampled_from([b"180", b"-180", b"-0", b"180.1", b"1e3", b"inf", b"x"])
@@ -49,7 +49,7 @@ commands = st.one_of(
     call(words(b"GEOADD"), keys, points),
     call(words(b"GEOADD"), keys, points),
     call(words(b"GEOADD"), keys, st.lists(words(b"NX", b"XX", b"CH"), max_size=3), points),
-    call(words(b"ZADD"), st.just(b"{t}scores"), st.sampled_from([b"1", b"-1", b"1.5", b"1e15", b"1e18"]), members),
+    call(words(b"ZADD"), st.just(b"scores"), st.sampled_from([b"1", b"-1", b"1.5", b"1e15", b"1e18"]), members),
     call(words(b"GEOPOS", b"GEOHASH"), keys, st.lists(members, max_size=3)),
     call(words(b"GEODIST"), keys, members, members, st.lists(units, max_size=1)),
     call(words(b"GEOSEARCH"), keys, center, area, options),
@@ -72,9 +72,9 @@ def test_replies_match_redis(redis: Target, ours: Target, script: list[Command])
 def test_node_replies_match_redis(redis_port: int, shared_single: NodeProcess, protocol: int) -> None:
     lines = [
         b"GEOADD k 13.361389 38.115556 Palermo 15.087269 37.502669 Catania", b"GEOPOS k Palermo none",
-        b"GEODIST k Palermo Catania", b"GEOHASH k Palermo none", b"COMMAND GETKEYS GEORADIUS k 1 2 3 m STORE {k}to",
+        b"GEODIST k Palermo Catania", b"GEOHASH k Palermo none", b"COMMAND GETKEYS GEORADIUS k 1 2 3 m STORE to",
         b"GEOSEARCH k FROMLONLAT 15 37 BYRADIUS 200 km ASC WITHCOORD WITHDIST WITHHASH",
-        b"GEORADIUS k 15 37 200 km STORE {k}to", b"ZCARD {k}to",
+        b"GEORADIUS k 15 37 200 km STORE to", b"ZCARD to",
         b"EVAL return_redis.call('GEOPOS',KEYS[1],'Palermo') 1 k",
     ]  # fmt: skip
     both = [StringsTarget(port, protocol) for port in (redis_port, shared_single.port)]

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from respkv.commands.core.table import COMMANDS
-from tests.compat.strategies import call, floats, integers, is_atomic_over_shards, odd_numbers, spliced, values, words
+from tests.compat.strategies import call, floats, integers, odd_numbers, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, SocketTarget, StringsTarget, Target, assert_same
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
@@ -21,9 +21,9 @@ NAMES = sorted(name for name, spec in COMMANDS.items() if spec.group in ("hash",
 # These commands return random results, so the tests request all elements or use invalid arguments.
 RANDOM = (b"SPOP", b"SRANDMEMBER", b"HRANDFIELD")
 
-hash_keys = st.sampled_from([b"{t}h", b"{t}g"])
-set_keys = st.sampled_from([b"{t}s", b"{t}r", b"{t}q"])
-keys = st.one_of(hash_keys, set_keys, st.sampled_from([b"{t}string", LIST_KEY]))
+hash_keys = st.sampled_from([b"h", b"g"])
+set_keys = st.sampled_from([b"s", b"r", b"q"])
+keys = st.one_of(hash_keys, set_keys, st.sampled_from([b"string", LIST_KEY]))
 members = st.one_of(st.sampled_from([b"a", b"b", b"c", b"1", b"2", b"30", b""]), values)
 cursors = st.sampled_from([b"0", b"0", b"0", b"", b"x"])
 scan_options = spliced(
@@ -81,7 +81,7 @@ def test_replies_match_redis(redis: Target, ours: Target, script: list[Command])
 
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
-@given(script=st.lists(commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
+@given(script=st.lists(commands, max_size=40))
 def test_node_replies_match_redis_in_both_protocols(both: list[StringsTarget], script: list[Command]) -> None:
     assert_same(*both, script)
 
@@ -122,7 +122,7 @@ expiring = st.one_of(
     call(words(b"HSCAN"), hash_keys, st.just(b"0"), st.just([b"COUNT", b"1000", b"NOVALUES"])),
     call(words(b"COPY", b"RENAME"), hash_keys, hash_keys),
     call(words(b"HGETALL", b"HLEN", b"TTL", b"EXISTS"), hash_keys),
-    call(words(b"SET"), st.just(b"{t}h"), st.just(b"1")),
+    call(words(b"SET"), st.just(b"h"), st.just(b"1")),
 )
 
 

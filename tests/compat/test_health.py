@@ -89,9 +89,11 @@ def test_unsafe_settings_are_reported_at_startup_and_by_status(
 ) -> None:
     with running_cluster(tmp_path, nodes=2, shards=1, replicas=1, CLUSTER_SECRET=EXAMPLE_SECRET) as cluster:
         wait_until(lambda: cli.main(["status", "--url", f"127.0.0.1:{cluster.port}"]) == 0, "status passes")
-        for text in (capsys.readouterr().out, cluster.nodes[0].log()):
-            assert "keeps one replica" in text
-            assert "example secret" in text
+        output, log = " ".join(capsys.readouterr().out.split()), cluster.nodes[0].log()
+        assert "only one replica, so losing a disk loses keys" in output
+        assert "keeps one replica" in log
+        assert "example secret" in output
+        assert "example secret" in log
 
 
 def test_nothing_after_the_request_line_is_executed(single: NodeProcess) -> None:

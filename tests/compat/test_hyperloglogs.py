@@ -14,7 +14,7 @@ from tests.support.cluster import NodeProcess
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
-keys = st.sampled_from([b"{t}a", b"{t}a", b"{t}b", b"{t}b", b"{t}c", b"{t}d", b"{t}none", b"{t}string", LIST_KEY])
+keys = st.sampled_from([b"a", b"a", b"b", b"b", b"c", b"d", b"none", b"string", LIST_KEY])
 few = st.lists(values, max_size=4)
 many = st.builds(
     lambda start, count: [b"%d" % number for number in range(start, start + count)],
@@ -28,7 +28,7 @@ commands = st.one_of(
     call(words(b"PFCOUNT", b"GET", b"GET", b"DEL"), keys),
     call(words(b"PFCOUNT", b"PFMERGE"), st.lists(keys, max_size=4)),
     call(words(b"PFDEBUG"), words(b"ENCODING", b"DECODE", b"GETREG", b"TODENSE", b"nonsense"), keys),
-    call(words(b"SET"), st.just(b"{t}string"), values),
+    call(words(b"SET"), st.just(b"string"), values),
     call(words(b"SETRANGE"), keys, st.integers(0, 15).map(b"%d".__mod__), st.binary(min_size=1, max_size=1)),
 )
 
@@ -42,10 +42,10 @@ def test_replies_match_redis(redis: Target, ours: Target, script: list[Command])
 def test_node_replies_match_redis(redis_port: int, shared_single: NodeProcess) -> None:
     """This includes the cached cardinality in transactions, scripts and reads."""
     lines = [
-        b"PFADD {t}a 1 2 3", b"PFCOUNT {t}a", b"GET {t}a", b"PFADD {t}a 4", b"MULTI", b"PFCOUNT {t}a", b"EXEC",
-        b"GET {t}a", b"PFADD {t}a 5", b"EVAL return_redis.call('PFCOUNT',KEYS[1]) 1 {t}a", b"GET {t}a",
-        b"PFADD {t}a 6", b"EVAL_RO return_redis.call('PFCOUNT',KEYS[1]) 1 {t}a", b"PFCOUNT {t}a {t}b",
-        b"GET {t}a", b"PFSELFTEST x",
+        b"PFADD a 1 2 3", b"PFCOUNT a", b"GET a", b"PFADD a 4", b"MULTI", b"PFCOUNT a", b"EXEC",
+        b"GET a", b"PFADD a 5", b"EVAL return_redis.call('PFCOUNT',KEYS[1]) 1 a", b"GET a",
+        b"PFADD a 6", b"EVAL_RO return_redis.call('PFCOUNT',KEYS[1]) 1 a", b"PFCOUNT a b",
+        b"GET a", b"PFSELFTEST x",
     ]  # fmt: skip
     both = [StringsTarget(port) for port in (redis_port, shared_single.port)]
     assert_same(*both, [[word.replace(b"_redis", b" redis") for word in line.split()] for line in lines])

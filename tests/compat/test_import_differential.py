@@ -39,8 +39,13 @@ def sources(tmp_path: Path) -> Iterator[Sources]:
 
 
 @pytest.fixture
-def target() -> Iterator[Connection]:
-    with respkv.Server() as server, Connection(server.port) as connection:
+def shards() -> int:
+    return 1
+
+
+@pytest.fixture
+def target(shards: int) -> Iterator[Connection]:
+    with respkv.Server(cluster_shards=shards) as server, Connection(server.port) as connection:
         yield connection
 
 
@@ -137,12 +142,12 @@ def write_generation(workload: Workload, master: Connection) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("program", import_sources.PROGRAMS)
+@pytest.mark.parametrize(("program", "shards"), [("redis", 3), ("redis-8", 1), ("redis-8", 3), ("valkey", 1)])
 def test_an_import_equals_a_replica(sources: Sources, target: Connection, program: str, seed: int) -> None:
-    """With an odd seed, the import reads from the replica."""
+    """The keys have no hash tags. With an odd seed, the import reads from the replica."""
     master = sources.server(*SMALL_NODES, program=program)
     replica = sources.replica(master, program)
-    workload = Workload(seed)
+    workload = Workload(seed, has_tags=False)
     for _ in range(GENERATIONS // 6):
         write_generation(workload, master)
     importer = sources.importer((replica if seed % 2 else master).url, target.url)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import time
@@ -267,3 +268,66 @@ def test_compare_ignores_what_a_master_does_not_replicate(sources: Sources, targ
 
     atomically(target, "XCLAIM s z bob 0 2-0", "PFADD hll c")
     assert "2 keys differ" in compare(source.url, target.url)
+
+
+# --- a failover of the source ---
+
+
+def wait_for_replica(master: Connection, replica: Connection) -> None:
+    def has_caught_up() -> bool:
+        own, other = replica.info("replication"), master.info("replication")
+        return all(own[field] == other[field] for field in ("master_replid", "master_repl_offset"))
+
+    wait_until(has_caught_up, "the replica", WAIT_S)
+
+
+@pytest.mark.parametrize("follows_replica", [False, True], ids=["the old master", "the promoted replica"])
+def test_an_import_stays_exact_across_a_planned_failover(
+    sources: Sources, target: Connection, follows_replica: bool
+) -> None:
+    old = sources.server()
+    new = sources.replica(old)
+    importer = sources.importer((new if follows_replica else old).url, target.url).following()
+    old.checked([("INCR", "count")] * 100)
+    old("FAILOVER", "TO", "127.0.0.1", new.port)
+    wait_until(lambda: new.info("replication")["role"] == "master", "the failover", WAIT_S)
+    new.checked([("INCR", "count")] * 100)
+    wait_for_replica(new, old)
+    importer.finish()
+    assert target("GET", "count") == b"200"
+
+
+def test_an_import_fails_if_a_failover_discards_writes_that_it_has_applied(
+    sources: Sources, target: Connection
+) -> None:
+    old = sources.server()
+    new = sources.replica(old)
+    importer = sources.importer(old.url, target.url).following()
+    new("REPLICAOF", "NO", "ONE")
+    old("SET", "discarded", 1)
+    wait_until(lambda: target("EXISTS", "discarded"), "the write", WAIT_S)
+    old("REPLICAOF", "127.0.0.1", new.port)
+    assert "has failed over" in importer.ended(1)
+
+
+def test_an_import_fails_if_its_source_is_replaced_by_a_replica(sources: Sources, target: Connection) -> None:
+    old = sources.server()
+    new = sources.replica(old)
+    importer = sources.importer(old.url, target.url).following()
+    os.kill(int(old.info("server")["process_id"]), signal.SIGKILL)
+    new.checked([("REPLICAOF", "NO", "ONE"), ("SET", "missed", 1)])
+    assert old.url in importer.finish(1)
+
+
+def test_an_import_fails_after_a_failover_in_a_source_cluster(sources: Sources, target: Connection) -> None:
+    masters = sources.cluster(2)
+    old, new = masters[1], sources.join(masters)
+    new("CLUSTER", "REPLICATE", old("CLUSTER", "MYID"))
+    wait_for_replica(old, new)
+    for master in masters:
+        wait_until(lambda each=master: "slave" in each.text("CLUSTER", "NODES"), "the gossip", WAIT_S)
+    importer = sources.importer(masters[0].url, target.url).following()
+    new("CLUSTER", "FAILOVER", "TAKEOVER")
+    for master in masters:
+        wait_until(lambda each=master: max(each("CLUSTER", "SLOTS"))[2][1] == new.port, "the failover", WAIT_S)
+    assert f"{new.url} became a master" in importer.finish(1)

@@ -19,6 +19,7 @@ import pytest
 import redis
 
 import respkv
+from tests.compat.import_sources import WAIT_S
 from tests.support.cluster import ROOT, free_ports, running_redis, wait_until
 
 LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
@@ -53,9 +54,18 @@ def respkv_command(*words: object) -> subprocess.Popen[str]:
     return subprocess.Popen(command, cwd=ROOT, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
 
+def read_until(process: subprocess.Popen[str], text: str) -> None:
+    assert process.stdout is not None
+    output = ""
+    while text not in output:
+        line = process.stdout.readline()
+        assert line, f"the command exited without printing {text!r}:\n{output}"
+        output += line
+
+
 def run(*words: object, status: int = 0) -> str:
     process = respkv_command(*words)
-    output, _ = process.communicate(timeout=60)
+    output, _ = process.communicate(timeout=WAIT_S)
     assert process.returncode == status, output
     return output
 
@@ -72,8 +82,10 @@ def fill(client: redis.Redis) -> None:
         client.sadd(f"numbers {count}", *range(count))
         client.hset(f"hash {count}", mapping=dict.fromkeys(names, "value"))
         client.zadd(f"zset {count}", {name: place / 3 for place, name in enumerate(names)})
+        pipeline = client.pipeline(transaction=False)
         for number in range(count):
-            client.xadd(f"stream {count}", {"number": number}, id=f"{number + 1}-0")
+            pipeline.xadd(f"stream {count}", {"number": number}, id=f"{number + 1}-0")
+        pipeline.execute()
     client.xgroup_create("stream 3", "group", 0)
     client.xreadgroup("group", "consumer", {"stream 3": ">"}, count=2)
     client.function_load(LIBRARY)
@@ -118,7 +130,7 @@ def test_import_and_export_work_through_pipes(server: respkv.Server, ours: redis
     fill(ours)
     command = [sys.executable, "-m", "respkv"]
     done = subprocess.run([*command, "export", "--url", server.url], cwd=ROOT, capture_output=True, check=True)
-    assert done.stderr == b"16 keys written\n"
+    assert done.stderr.endswith(b"--users includes them\n16 keys written\n")
     with respkv.Server() as other:
         for data, status in ((done.stdout[:-100], 1), (done.stdout, 0)):
             copying = subprocess.run([*command, "import", "--url", other.url], cwd=ROOT, input=data, check=False)
@@ -193,7 +205,7 @@ def test_writes_during_the_import_are_replicated(
         writer.join()
     wait_until(lambda: int(ours.get("counter") or 0) == written, "the last write")
     process.send_signal(signal.SIGINT)
-    output, _ = process.communicate(timeout=30)
+    output, _ = process.communicate(timeout=WAIT_S)
     assert process.returncode == 0, output
     assert "clients can now switch to the new server" in output
     assert ours.llen("log") == written
@@ -201,7 +213,8 @@ def test_writes_during_the_import_are_replicated(
 
 
 def test_a_redis_cluster_is_imported(server: respkv.Server, ours: redis.Redis, tmp_path: Path) -> None:
-    with running_redis(tmp_path, "--cluster-enabled", "yes", "--cluster-port", str(free_ports(1))) as port:
+    delay = "--repl-diskless-sync-delay", "2"  # meanwhile the source sends empty lines as keepalives
+    with running_redis(tmp_path, "--cluster-enabled", "yes", "--cluster-port", str(free_ports(1)), *delay) as port:
         client = redis.Redis(port=port)
         client.execute_command("CLUSTER ADDSLOTSRANGE 0 16383")
         wait_until(lambda: client.set("a", "1"), "the cluster's slots")
@@ -257,7 +270,7 @@ def test_all_masters_of_a_cluster_are_compared(server: respkv.Server, ours: redi
         assert "10 keys differ" in run("compare", source, "--url", server.url, status=1)
 
         masters[1].flushall()  # flushes only this master's keys
-        output, _ = process.communicate(timeout=30)
+        output, _ = process.communicate(timeout=WAIT_S)
         assert "start again" in output
         assert process.returncode == 1
         assert ours.dbsize() == 90
@@ -268,13 +281,10 @@ def test_an_import_reports_that_it_lost_its_source(server: respkv.Server, ours: 
         redis.Redis(port=port).set("a", "1")
         process = respkv_command("import", f"redis://127.0.0.1:{port}", "--url", server.url)
         wait_until(lambda: ours.get("a") == b"1", "the copy")
-        assert process.stdout is not None
-        while "nothing is missing" not in process.stdout.readline():
-            pass
-    while "cannot connect to" not in process.stdout.readline():
-        pass
+        read_until(process, "nothing is missing")
+    read_until(process, "cannot connect to")
     process.send_signal(signal.SIGINT)
-    output, _ = process.communicate(timeout=30)
+    output, _ = process.communicate(timeout=WAIT_S)
     assert "cannot connect to" in output
     assert process.returncode == 1
 
@@ -285,16 +295,14 @@ def test_ctrl_c_loses_no_write(
 ) -> None:
     """The signal may arrive at any point in a stream of writes."""
     process = respkv_command("import", f"redis://127.0.0.1:{redis_port}", "--url", server.url)
-    assert process.stdout is not None
-    while "following" not in process.stdout.readline():
-        pass
+    read_until(process, "following")
     pipeline = theirs.pipeline(transaction=False)
     for number in range(20_000):
         pipeline.rpush("log", number)
     pipeline.execute()
     wait_until(lambda: ours.llen("log") > seed * 3000, "some writes")
     process.send_signal(signal.SIGINT)
-    output, _ = process.communicate(timeout=30)
+    output, _ = process.communicate(timeout=WAIT_S)
     assert process.returncode == 0, output
     assert ours.llen("log") == 20_000
 
@@ -304,19 +312,17 @@ def test_no_space_for_temporary_files_ends_with_an_error(
 ) -> None:
     source = f"redis://127.0.0.1:{redis_port}"
     process = respkv_command("import", source, "--url", server.url)
-    assert process.stdout is not None
-    while "following" not in process.stdout.readline():
-        pass
+    read_until(process, "following")
     resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (100_000, 100_000))
-    theirs.set("a", random.randbytes(200_000))
-    output, _ = process.communicate(timeout=30)
+    theirs.set("a", random.Random(0).randbytes(200_000))
+    output, _ = process.communicate(timeout=WAIT_S)
     assert f"{tempfile.gettempdir()}: File too large" in output
     assert process.returncode == 1
 
-    ours.set("b", random.randbytes(200_000))
+    ours.set("b", random.Random(0).randbytes(200_000))
     for words in (("import", source, "--once"), ("export", tmp_path / "file")):
         command = ["prlimit", "--fsize=100000", sys.executable, "-m", "respkv", *map(str, words), "--url", server.url]
-        found = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, timeout=60, check=False)
+        found = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, timeout=WAIT_S, check=False)
         assert found.stderr == f"respkv: {tempfile.gettempdir()}: File too large\n"
         assert found.returncode == 1
     assert list(tmp_path.iterdir()) == []
@@ -330,9 +336,9 @@ def test_an_interrupted_export_leaves_no_files(tmp_path: Path, number: signal.Si
             [sys.executable, "-m", "respkv", "export", str(tmp_path / "file"), "--url", url],
             cwd=ROOT, env=os.environ | {"TMPDIR": str(tmp_path)},
         )  # fmt: skip
-        silent.settimeout(30)
+        silent.settimeout(WAIT_S)
         with silent.accept()[0]:
             assert (tmp_path / "file.part").exists()
             process.send_signal(number)
-            assert process.wait(30) == 128 + number
+            assert process.wait(WAIT_S) == 128 + number
     assert list(tmp_path.iterdir()) == []

@@ -11,7 +11,7 @@ from tests.compat.targets import SocketTarget
 from tests.support.cluster import NodeProcess, running_redis
 
 # Sections whose fields depend on past activity: they are named after commands, errors and databases.
-OF_WHAT_HAPPENED = frozenset(("Commandstats", "Errorstats", "Latencystats", "Keyspace"))
+ACTIVITY_SECTIONS = frozenset(("Commandstats", "Errorstats", "Latencystats", "Keyspace"))
 KINDS = {
     "whole": r"-?\d+",
     "hundredths": r"-?\d+\.\d\d",
@@ -56,7 +56,7 @@ def sections(target: SocketTarget) -> dict[str, dict[str, str]]:
 def test_info_sections_fields_order_and_types_match_redis(redis: SocketTarget, ours: SocketTarget) -> None:
     theirs, own = sections(redis), sections(ours)
     assert [title for title in own if title in theirs] == list(theirs)
-    for title in theirs.keys() - OF_WHAT_HAPPENED:
+    for title in theirs.keys() - ACTIVITY_SECTIONS:
         assert [name for name in own[title] if name in theirs[title]] == list(theirs[title]), title
         for name, value in theirs[title].items():
             assert kind(own[title][name]) == kind(value), name

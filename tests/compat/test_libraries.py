@@ -16,7 +16,6 @@ from django.conf import settings as django_settings
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import caches
 from django.core.cache.backends.redis import RedisCache as DjangoCache
-from redis.exceptions import ResponseError
 
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
@@ -59,11 +58,8 @@ def test_django_cache_stores_values_and_their_ttl(django_cache: DjangoCache, nod
 
 
 def test_django_cache_supports_bulk_operations_and_counters(node: NodeProcess) -> None:
-    """`set_many` is one transaction: with several shards its keys need a hash tag."""
-    url = f"redis://127.0.0.1:{node.port}"
-    with pytest.raises(ResponseError, match="same slot"):
-        DjangoCache(url, {}).set_many({f"key{number}": number for number in range(100)})
-    cache = DjangoCache(url, {"TIMEOUT": 100, "KEY_PREFIX": "{site}"})
+    """`set_many` is one transaction, whose keys are on all shards."""
+    cache = DjangoCache(f"redis://127.0.0.1:{node.port}", {"TIMEOUT": 100})
     values = {f"key{number}": number for number in range(100)}
     assert cache.set_many(values, timeout=None) == []
     assert cache.get_many([*values, "none"]) == values
@@ -79,7 +75,7 @@ def test_django_cache_supports_bulk_operations_and_counters(node: NodeProcess) -
     assert cache.get("versioned", version=2) == "one"
     assert cache.set_many({"brief": 1}, timeout=50) == []
     with node.client() as client:
-        assert 40 < client.ttl("{site}:1:brief") <= 50
+        assert 40 < client.ttl(":1:brief") <= 50
     assert cache.clear() is True
     assert cache.get_many(values) == {}
     cache.close()

@@ -17,7 +17,8 @@ from respkv.reply import RespError
 from respkv.server.commands.transactions import WATCHED_MAX
 from respkv.server.session.request import Request
 from respkv.server.session.transaction import Transaction
-from tests.support.running import Wire, redis, respkv, respkv_cluster
+from tests.support.cluster import running_redis
+from tests.support.running import Wire, respkv, respkv_cluster
 
 needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -67,17 +68,26 @@ SET k 1 | WATCH k | MULTI | CLIENT SETNAME no | EXEC | CLIENT GETNAME
 WATCH k | SET k 1 | MULTI | CLIENT SETNAME no | SET k 2 | EXEC | CLIENT GETNAME | GET k
 SETBIT k 7 1 | MULTI | BITCOUNT k | GETRANGE k 0 -1 | BITFIELD k GET u8 0 INCRBY u8 0 9 | BITCOUNT k | EXEC
 MULTI | SET k 1 | RENAME k l | COPY l k | MSETNX a 1 b 2 | LCS k l | BITOP AND x k l | EXEC | GET l
+MULTI | MSET a 1 b 2 c 3 | INCR a | RENAME b c | MGET a b c | DEL a c | EXEC | DBSIZE
+MULTI | SET a x | INCR a | SET b 1 | RENAME c a | MSET a 1 b | EXEC | MGET a b c
+MULTI | SET a 1 | SET b 1 | NOSUCH | EXEC | MGET a b
+MULTI | SET a 1 | HELLO 3 | MGET a b c | SET b 1 | HELLO 2 | MGET a b c | EXEC
+WATCH a b | SET b 1 | MULTI | SET c 1 | CLIENT SETNAME no | EXEC | GET c | CLIENT GETNAME
+SET a 1 | WATCH a | RENAME a b | MULTI | SET c 1 | EXEC
+SET a 1 | WATCH a | COPY a b | BITOP OR c a b | MULTI | GET c | EXEC
+SET a 1 | WATCH b | RENAME a b | MULTI | GET c | EXEC
+SET a 1 | WATCH b | MSETNX b 1 a 2 | MULTI | GET c | EXEC
 MULTI | MONITOR | SET k 1 | EXEC | GET k
 MULTI | QUIT
 """
 
 
-@pytest.fixture(scope="module")
-def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]:
-    """The ports of redis-server and of a node with one shard, on which all keys are colocated."""
+@pytest.fixture(scope="module", params=["1", "3"], ids=["one shard", "three shards"])
+def ports(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[tuple[int, int]]:
+    """The ports of redis-server and of a node with one shard or three."""
     with ExitStack() as stack:
-        theirs = stack.enter_context(redis(tmp_path_factory.mktemp("redis"), "--databases", "1"))
-        ours = stack.enter_context(respkv(tmp_path_factory.mktemp("respkv"), "--cluster-shards", "1"))
+        theirs = stack.enter_context(running_redis(tmp_path_factory.mktemp("redis"), "--databases", "1"))
+        ours = stack.enter_context(respkv(tmp_path_factory.mktemp("respkv"), "--cluster-shards", request.param))
         yield theirs, ours
 
 
@@ -123,12 +133,12 @@ def one_reply(wire: Wire) -> bytes:
 @pytest.mark.parametrize("conversation", CONVERSATIONS.strip().splitlines())
 def test_replies_match_redis(ports: tuple[int, int], conversation: str, protocol: int, pipelined: bool) -> None:
     theirs, ours = (
-        without_what_differs(replies(port, conversation.split(" | "), protocol, pipelined=pipelined)) for port in ports
+        mask_hello(replies(port, conversation.split(" | "), protocol, pipelined=pipelined)) for port in ports
     )
     assert ours == theirs
 
 
-def without_what_differs(found: list[bytes]) -> list[bytes]:
+def mask_hello(found: list[bytes]) -> list[bytes]:
     """Masks the HELLO reply, which contains the server version and the client id."""
     return [reply.partition(b"version")[0] if b"modules" in reply else reply for reply in found]
 
@@ -141,30 +151,20 @@ def test_transaction_commands_are_in_the_transaction_category() -> None:
 # --- several shards ---
 
 
-def far_apart() -> list[str]:
+def keys_on_three_shards() -> list[str]:
     """Returns three keys, one on each of three shards."""
     slots = Topology.build([Node("n1", "h", 1, 2, 3)], 3, 1).slots
     found = {slots[slot_of(b"k%d" % number)]: f"k{number}" for number in range(100)}
     return [found[shard] for shard in range(3)]
 
 
-def test_a_cross_shard_transaction_is_rejected_without_effect(node: int) -> None:
+def test_a_transaction_writes_to_all_shards(node: int) -> None:
+    first, second, third = keys_on_three_shards()
     with Wire(node) as wire:
-        wire("FLUSHALL")
-        assert wire("MULTI") == b"OK"
-        for key in far_apart():
-            assert wire(f"SET {key} 1") == b"QUEUED"
-        assert str(wire("EXEC")) == "CROSSSLOT Keys in request don't hash to the same slot"
-        assert wire("DBSIZE") == 0
-        assert str(wire("EXEC")) == "ERR EXEC without MULTI"
-
-
-def test_a_cross_shard_command_is_rejected_when_queued(node: int) -> None:
-    with Wire(node) as wire:
-        wire("MULTI")
-        first, second, _ = far_apart()
-        assert str(wire(f"MSET {first} 1 {second} 2")).startswith("CROSSSLOT")
-        assert str(wire("EXEC")).startswith("EXECABORT")
+        wire.send("FLUSHALL", "MULTI", f"MSET {first} 1 {second} 2", f"SET {third} 3")
+        assert [wire.reply() for _ in range(4)] == [b"OK", b"OK", b"QUEUED", b"QUEUED"]
+        assert wire("EXEC") == [b"OK", b"OK"]
+        assert wire(f"MGET {first} {second} {third}") == [b"1", b"2", b"3"]
 
 
 def test_hash_tags_colocate_keys(node: int) -> None:
@@ -175,23 +175,24 @@ def test_hash_tags_colocate_keys(node: int) -> None:
         assert wire("EXEC") == [b"OK"] * 50
 
 
-def test_watched_keys_must_be_on_the_shard_of_the_transaction(node: int) -> None:
-    first, second, _ = far_apart()
-    with Wire(node) as wire:
-        assert wire(f"WATCH {first} {second}") == b"OK"
+@pytest.mark.parametrize("written", keys_on_three_shards())
+@pytest.mark.parametrize("touched", [*keys_on_three_shards(), None])
+def test_watched_keys_may_be_on_other_shards_than_the_writes(node: int, touched: str | None, written: str) -> None:
+    with Wire(node) as wire, Wire(node) as other:
+        wire("FLUSHALL")
+        assert wire(f"WATCH {' '.join(keys_on_three_shards())}") == b"OK"
+        if touched is not None:
+            other(f"SET {touched} 1")
         wire("MULTI")
-        wire(f"SET {first} 1")
-        assert str(wire("EXEC")).startswith("CROSSSLOT")
-        wire(f"WATCH {first}")
-        wire("MULTI")
-        wire(f"SET {second} 1")
-        assert str(wire("EXEC")).startswith("CROSSSLOT")
+        wire(f"SET {written} written")
+        assert wire("EXEC") == (None if touched else [b"OK"])
+        assert (wire(f"GET {written}") == b"written") is (touched is None)
 
 
-@pytest.mark.parametrize("touched", [*far_apart(), None])
+@pytest.mark.parametrize("touched", [*keys_on_three_shards(), None])
 def test_keys_of_all_shards_can_be_watched_for_a_transaction_without_keys(node: int, touched: str | None) -> None:
     with Wire(node) as wire, Wire(node) as other:
-        wire(f"WATCH {' '.join(far_apart())}")
+        wire(f"WATCH {' '.join(keys_on_three_shards())}")
         if touched is not None:
             other(f"SET {touched} 1")
         wire("MULTI")
@@ -201,7 +202,7 @@ def test_keys_of_all_shards_can_be_watched_for_a_transaction_without_keys(node: 
 
 
 def test_keyspace_wide_commands_see_the_writes_of_the_transaction(node: int) -> None:
-    first, second, _third = far_apart()
+    first, second, _third = keys_on_three_shards()
     with Wire(node) as wire:
         wire("FLUSHALL")
         wire(f"SET {second} 1")
@@ -221,9 +222,9 @@ def test_keyspace_wide_commands_see_the_writes_of_the_transaction(node: int) -> 
 
 
 def test_an_aborted_transaction_flushes_no_shard(node: int) -> None:
-    first, second, third = far_apart()
+    first, second, third = keys_on_three_shards()
     with Wire(node) as wire:
-        for key in far_apart():
+        for key in keys_on_three_shards():
             wire(f"SET {key} 1")
         wire(f"WATCH {first}")
         wire(f"SET {first} 2")
@@ -252,8 +253,8 @@ def test_the_cluster_view_requires_a_single_slot(node: int) -> None:
 
 def test_the_cluster_view_redirects_to_the_leader(tmp_path: Path) -> None:
     with respkv_cluster(tmp_path, 3, shards=3, replicas=3) as ports, Wire(ports[0] + 1000) as wire:
-        moved = next(k for k in far_apart() if str(wire(f"GET {k}")).startswith("MOVED"))
-        stays = next(k for k in far_apart() if not str(wire(f"GET {k}")).startswith("MOVED"))
+        moved = next(k for k in keys_on_three_shards() if str(wire(f"GET {k}")).startswith("MOVED"))
+        stays = next(k for k in keys_on_three_shards() if not str(wire(f"GET {k}")).startswith("MOVED"))
         assert str(wire(f"WATCH {moved}")).startswith("MOVED")
         wire("MULTI")
         assert str(wire(f"SET {moved} 1")).startswith("MOVED")
@@ -345,7 +346,7 @@ def test_the_transaction_queue_is_bounded(node: int) -> None:
 
 
 def test_an_oversized_transaction_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    queue = Transaction()
+    queue = Transaction(database=0)
     monkeypatch.setattr("respkv.server.session.transaction.COMMANDS_MAX", 2)
     ping = Request(COMMANDS[b"PING"], [b"PING"])
     for _ in range(2):

@@ -10,8 +10,9 @@ import pytest
 from respkv.commands.keys.keys import evict_keys
 from respkv.config.events import events
 from respkv.keyspace.events import EVICTED, GENERIC, Observer
+from tests.support.cluster import running_redis, wait_until
 from tests.support.one_shard import OneShard
-from tests.support.running import Wire, eventually, redis, respkv, respkv_cluster
+from tests.support.running import Wire, respkv, respkv_cluster
 
 COMMANDS = """
 SET a 1
@@ -96,7 +97,7 @@ class Listener:
         self.wire = Wire(port)
         assert self.wire("PSUBSCRIBE __key*")
 
-    def heard(self) -> list[tuple[bytes, bytes]]:
+    def received(self) -> list[tuple[bytes, bytes]]:
         """Returns all events up to the end marker message."""
         found = []
         while True:
@@ -114,9 +115,9 @@ def events_of(port: int, flags: str, commands: list[str]) -> list[tuple[bytes, b
         for command in commands:
             wire(command)
         assert wire("PUBLISH __keyend x") == 1
-        heard = listener.heard()
+        received = listener.received()
         listener.wire.socket.close()
-        return heard
+        return received
 
 
 @pytest.fixture(scope="module")
@@ -127,7 +128,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with redis(tmp_path_factory.mktemp("redis")) as port:
+    with running_redis(tmp_path_factory.mktemp("redis")) as port:
         yield port
 
 
@@ -156,7 +157,7 @@ def test_each_plain_set_in_a_batch_emits_its_own_event(port: int) -> None:
         wire.send("SET k 1", "SET k 2", "SET k 3")
         assert [wire.reply() for _ in range(3)] == [b"OK"] * 3
         wire("PUBLISH __keyend x")
-        assert [channel for channel, _ in listener.heard()] == [
+        assert [channel for channel, _ in listener.received()] == [
             b"__keyspace@0__:k", b"__keyevent@0__:new", *[b"__keyspace@0__:k", b"__keyevent@0__:set"] * 3,
         ]  # fmt: skip
 
@@ -173,7 +174,7 @@ def test_evicted_keys_emit_evicted_events(tmp_path: Path) -> None:
     shard = OneShard(tmp_path)
     shard("SET a 1")
     shard.db.observer = observer = Observer()
-    observer.wanted = EVICTED | GENERIC
+    observer.event_mask = EVICTED | GENERIC
     with shard.batch():
         assert evict_keys(shard.db, [b"a", b"none"]) == 1
     assert observer.events == [(EVICTED, b"evicted", b"a")]
@@ -186,7 +187,7 @@ def test_disabled_notifications_emit_nothing(port: int) -> None:
         listener = Listener(port)
         wire("SET a 1")
         wire("PUBLISH __keyend x")
-        assert listener.heard() == []
+        assert listener.received() == []
 
 
 def wait_for_peers(wire: Wire, nodes: list[int]) -> None:
@@ -206,10 +207,10 @@ def test_events_for_all_shards_are_sent_only_on_the_node_that_enabled_them(nodes
         keys = [b"key-%d" % i for i in range(20)]  # on all shards; each node holds two of the three
         for key in keys:
             writer([b"SET", key, b"1"])
-        heard = {bytes(here.wire.reply()[3]) for _ in keys}  # type: ignore[index]
-        assert heard == set(keys)
+        received = {bytes(here.wire.reply()[3]) for _ in keys}  # type: ignore[index]
+        assert received == set(keys)
         writer("PUBLISH __keyend x")
-        assert elsewhere.heard() == []
+        assert elsewhere.received() == []
         wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
 
 
@@ -224,8 +225,8 @@ def test_cluster_view_clients_get_events_for_the_keys_their_node_leads(nodes: li
     for key in keys:
         wires[0]([b"SET", key, b"1"])
     wires[0]("PUBLISH __keyend x")
-    heard = [key for listener in listeners for _, key in listener.heard()]
-    assert sorted(heard) == sorted(keys)
+    received = [key for listener in listeners for _, key in listener.received()]
+    assert sorted(received) == sorted(keys)
     for wire in wires:
         wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
 
@@ -238,7 +239,7 @@ def test_events_continue_after_a_leader_change(tmp_path: Path) -> None:
         assert listener.wire.reply()[3] == b"a"  # type: ignore[index]
         second("SET b 1")
         assert listener.wire.reply()[3] == b"b"  # type: ignore[index]
-        eventually(lambda: b"role=leader" in bytes(first("INFO raft")))  # type: ignore[call-overload]
+        wait_until(lambda: b"role=leader" in bytes(first("INFO raft")))  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize(

@@ -19,33 +19,32 @@ from tests.support.cluster import NodeProcess, TestCluster, running_cluster
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
 SEED: Final = int(os.environ.get("SEED") or 0)
-TAGS: Final = (b"{0}", b"{1}", b"{2}")  # one for each of three shards
+PREFIXES: Final = (b"0:", b"1:", b"2:")
 LENGTHS: Final = (1, 2, 5, 5, 30, 30, 200, 1200)
 SIZES: Final = (0, 100, 4090, 70_000, (1 << 20) - 1, 1 << 20)
 SCRIPT: Final = b"return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
 
 
 class Pipelines(History):
-    """Generates one client's commands. Keys that must be colocated, such as those of a transaction, share a tag."""
+    """Generates one client's commands, on keys of all shards. Most keys of a command have the same prefix."""
 
     def __init__(self, seed: int, own: bytes = b"") -> None:
         super().__init__(seed)
-        self.tags = [tag + own for tag in TAGS]
-        self.tag = self.tags[0]
+        self.prefixes = [prefix + own for prefix in PREFIXES]
+        self.prefix = self.prefixes[0]
         self.queues = self.watches = False
         self.writes = False  # generate only single-key writes
 
     def key(self, kind: str) -> bytes:
-        return self.tag + super().key(kind)
+        return self.prefix + super().key(kind)
 
     def other(self, key: bytes) -> bytes:
-        return self.key(chr(key[len(self.tag)]))
+        return self.key(chr(key[len(self.prefix)]))
 
     def keys_anywhere(self) -> list[bytes]:
         keys = []
         for _ in range(self.rng.randint(1, 6)):
-            if not (self.queues or self.watches):
-                self.tag = self.rng.choice(self.tags)
+            self.prefix = self.rng.choice(self.prefixes)
             keys.append(self.key(self.rng.choice(TYPES)))
         return keys
 
@@ -60,8 +59,7 @@ class Pipelines(History):
 
     def one(self) -> Command:
         rng = self.rng
-        if not (self.queues or self.watches):
-            self.tag = rng.choice(self.tags)
+        self.prefix = rng.choice(self.prefixes)
         args = self.any()
         while (self.queues and args[0] in LAST) or (self.watches and args[0] in _OF_GROUPS):
             args = self.any()
@@ -70,7 +68,7 @@ class Pipelines(History):
         self.queues = (self.queues or args[0] == b"MULTI") and not ends
         chance = rng.random()
         if chance < 0.01 and args[0] not in _AS_THEY_ARE:
-            args = rng.choice((args[:1], [*args, self.tag], [*args, self.tag, self.tag]))
+            args = rng.choice((args[:1], [*args, self.prefix], [*args, self.prefix, self.prefix]))
         if chance < 0.5:
             args = [args[0].title() if chance < 0.02 else args[0].lower(), *args[1:]]
         return args
@@ -86,7 +84,7 @@ class Pipelines(History):
         return b"v" * self.rng.choice(SIZES[:4] if self.rng.random() < 0.95 else SIZES)
 
 
-# Random arguments would make these start or end a transaction, reply randomly, or use keys on other shards.
+# Random arguments would make these start or end a transaction, reply randomly, or block.
 _AS_THEY_ARE: Final = frozenset(
     b"MULTI EXEC DISCARD RESET HELLO SPOP ZRANK ZREVRANK XREAD XREADGROUP BLPOP BRPOP BZPOPMIN".split()
 )
@@ -139,9 +137,9 @@ def compare(redis: SocketTarget, ours: SocketTarget, client: Pipelines, pipeline
     ends = [f"{kind}{number}".encode() for kind in TYPES for number in range(client.keys)]
     for database in (b"0", b"1", b"9"):
         sent.append([[b"SELECT", database]])
-        for tag in client.tags:
-            sent.append([[b"SCAN", b"0", b"COUNT", b"100000", b"MATCH", tag + b"*"]])
-            sent.append([[b"DUMP", tag + end] for end in ends])
+        for prefix in client.prefixes:
+            sent.append([[b"SCAN", b"0", b"COUNT", b"100000", b"MATCH", prefix + b"*"]])
+            sent.append([[b"DUMP", prefix + end] for end in ends])
     for number, commands in enumerate(sent):
         theirs = [redis.run([args])[0] for args in commands]
         own = together(ours, commands)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
+import select
+import socket
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from hashlib import sha1
 from pathlib import Path
 from typing import Any
@@ -12,7 +15,8 @@ from typing import Any
 import hiredis
 import pytest
 
-from tests.support.running import Wire, eventually, redis, respkv, respkv_cluster
+from tests.support.cluster import running_redis, wait_until
+from tests.support.running import Wire, respkv, respkv_cluster
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +27,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with redis(tmp_path_factory.mktemp("redis")) as port:
+    with running_redis(tmp_path_factory.mktemp("redis")) as port:
         yield port
 
 
@@ -338,6 +342,7 @@ def transcript(port: int, session: str, protocol: int, expected: Transcript | No
     with Wire(port) as first, Wire(port) as second, Wire(port) as barrier:
         wires = {"1": first, "2": second}
         for wire in wires.values():
+            wire.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a command may get no reply
             wire("FLUSHALL")
             wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
             wire.raw(f"HELLO {protocol}")
@@ -347,26 +352,25 @@ def transcript(port: int, session: str, protocol: int, expected: Transcript | No
             wires[name].send(command)
             for _ in range(2):  # after two more loop iterations Redis has sent all that the command caused
                 barrier("CONFIG GET port")  # MONITOR does not show administrative commands
-            for each in sorted(wires):
-                wanted = len(expected[len(found)][1]) if expected else 0
-                found.append((f"{line.strip()} -> {each}", _rest(wires[each], wanted)))
+            step = expected[len(found) : len(found) + 2] if expected else [("", b"")] * 2
+            outputs = _receive(list(wires.values()), [len(output) for _, output in step])
+            found += [(f"{line.strip()} -> {each}", output) for each, output in zip(wires, outputs, strict=True)]
     return found
 
 
-def _rest(wire: Wire, wanted: int) -> bytes:
-    """Reads `wanted` bytes, and then until the connection is quiet."""
-    found = b""
-    try:
-        while True:
-            wire.socket.settimeout(60 if len(found) < wanted else 0.04)
-            data = wire.socket.recv(65536)
+def _receive(wires: list[Wire], expected_sizes: list[int]) -> list[bytes]:
+    """Reads the expected number of bytes from each connection, and then until all of them are quiet."""
+    found = {wire.socket: b"" for wire in wires}
+    connected = list(found)
+    while True:
+        is_complete = all(len(output) >= size for output, size in zip(found.values(), expected_sizes, strict=True))
+        readable, _, _ = select.select(connected, [], [], 0.01 if is_complete else 60)
+        if not readable:
+            return list(found.values())
+        for each in readable:
+            found[each] += (data := each.recv(65536))
             if not data:
-                break
-            found += data
-    except TimeoutError:
-        pass
-    wire.socket.settimeout(20)
-    return found
+                connected.remove(each)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -382,7 +386,9 @@ def test_a_session_matches_redis_byte_for_byte(port: int, original: int, name: s
 def test_enabling_tracking_in_a_transaction_invalidates_everything_read_there(wire: Wire, port: int) -> None:
     wire.raw("HELLO 3")
     wire.send("MULTI", "CLIENT TRACKING ON", "GET k", "EXEC")
-    assert b"invalidate\r\n_\r\n" in wire.raw("PING")
+    assert messages(wire, 4)[:3] == [b"OK", b"QUEUED", b"QUEUED"]
+    wire.send("PING")
+    assert messages(wire, 2) == [[b"invalidate", None], b"PONG"]
     wire("GET k")
     with Wire(port) as other:
         other("SET k 1")
@@ -420,7 +426,7 @@ def test_a_disconnected_subscriber_is_not_counted(port: int, wire: Wire) -> None
     with Wire(port) as other:
         other("SUBSCRIBE a")
         assert wire("PUBLISH a x") == 1
-    eventually(lambda: wire("PUBLISH a x") == 0)
+    wait_until(lambda: wire("PUBLISH a x") == 0)
     assert wire("PUBSUB CHANNELS") == []
     assert wire("INFO stats")
     assert b"pubsub_channels:0\r\n" in bytes(wire("INFO stats"))  # type: ignore[call-overload]
@@ -500,7 +506,7 @@ def test_a_node_failure_affects_only_its_own_subscribers(tmp_path: Path) -> None
             assert publisher("PUBLISH a x") == 2
             far.send("UNSUBSCRIBE", "SHUTDOWN")
             far.rest()
-        eventually(lambda: publisher("PUBLISH a y") == 1)
+        wait_until(lambda: publisher("PUBLISH a y") == 1)
         assert near.reply() == [b"message", b"a", b"x"]
         assert near.reply() == [b"message", b"a", b"y"]
 
@@ -517,12 +523,22 @@ def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(nod
                 reader([b"GET", key])
                 writer([b"SET", key, b"%d" % port])
                 assert reader.reply() == [b"invalidate", [key]]
-            reader([b"GET", b"key-0"])
-            writers[0]("FLUSHALL")
-            assert reader.reply() == [b"invalidate", None]
-            assert reader("PING") == b"PONG"
     for wire in writers:
         wire.socket.close()
+
+
+def test_flushall_invalidates_a_tracking_client_on_any_node_once(tmp_path: Path) -> None:
+    """Uses its own cluster: a shard can announce the flush after the reply, which would reach a later test's client."""
+    with respkv_cluster(tmp_path, 3, shards=3, replicas=3) as ports, ExitStack() as stack:
+        readers = [stack.enter_context(Wire(port)) for port in ports]
+        for reader in readers:
+            reader.raw("HELLO 3")
+            assert reader("CLIENT TRACKING ON") == b"OK"
+            reader("GET key")
+        assert stack.enter_context(Wire(ports[0]))("FLUSHALL") == b"OK"
+        for reader in readers:
+            assert reader.reply() == [b"invalidate", None]
+            assert reader("PING") == b"PONG"
 
 
 def test_noloop_skips_own_writes_on_remote_shards(nodes: list[int]) -> None:
@@ -583,7 +599,7 @@ def test_a_write_pause_delays_writes_and_the_commands_after_them(port: int, wire
         publisher.send("PUBLISH a x")
         assert reader("GET k") == b"0"
         assert error(reader("SET k")).startswith("ERR wrong number")
-        eventually(lambda: b"blocked_clients:2\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
+        wait_until(lambda: b"blocked_clients:2\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
         assert sorted(each["flags"] for each in clients(wire)).count("b") == 2
         assert wire("CLIENT UNPAUSE") == b"OK"
         assert messages(writer, 2) == [b"OK", b"1"]
@@ -591,33 +607,33 @@ def test_a_write_pause_delays_writes_and_the_commands_after_them(port: int, wire
 
 
 def test_a_write_pause_allows_scripts_declared_read_only(port: int, wire: Wire) -> None:
-    says, silent = b"#!lua flags=no-writes\nreturn 1", b"return 2"
+    read_only, undeclared = b"#!lua flags=no-writes\nreturn 1", b"return 2"
     declared = b"function_name='f', callback=function() return 3 end, flags={'no-writes'}"
-    sha = wire([b"SCRIPT", b"LOAD", says])
+    sha = wire([b"SCRIPT", b"LOAD", read_only])
     assert wire([b"FUNCTION", b"LOAD", b"REPLACE", b"#!lua name=l\nredis.register_function{%b}" % declared]) == b"l"
     wire("PFADD hll a")
     assert wire("CLIENT PAUSE 100000 WRITE") == b"OK"
     with Wire(port) as reader, Wire(port) as held, Wire(port) as counts:
-        held.send([b"EVAL", silent, b"0"])
+        held.send([b"EVAL", undeclared, b"0"])
         counts.send("PFCOUNT hll")
-        assert reader([b"EVAL", says, b"0"]) == reader(f"EVALSHA {sha.decode()} 0") == 1  # type: ignore[attr-defined]
+        assert reader([b"EVAL", read_only, b"0"]) == reader(f"EVALSHA {sha.decode()} 0") == 1  # type: ignore[attr-defined]
         assert reader("FCALL f 0") == 3
-        assert reader([b"SCRIPT", b"LOAD", says]) == sha
-        reader.send("MULTI", [b"EVAL", says, b"0"], "EXEC")
+        assert reader([b"SCRIPT", b"LOAD", read_only]) == sha
+        reader.send("MULTI", [b"EVAL", read_only, b"0"], "EXEC")
         assert messages(reader, 3)[2] == [1]
-        eventually(lambda: b"blocked_clients:2\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
+        wait_until(lambda: b"blocked_clients:2\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
         assert wire("CLIENT UNPAUSE") == b"OK"
         assert (held.reply(), counts.reply()) == (2, 1)
 
 
 def test_a_read_only_script_loaded_during_a_pause_runs_without_waiting(port: int, wire: Wire) -> None:
-    """This happens to a script that was just loaded through another node."""
+    """The script is not yet known locally because it was just loaded through another node."""
     script = b"#!lua flags=no-writes\nreturn 4"
     wire("SCRIPT FLUSH")
     assert wire("CLIENT PAUSE 100000 WRITE") == b"OK"
     with Wire(port) as reader:
         reader.send(f"EVALSHA {sha1(script).hexdigest()} 0")
-        eventually(lambda: b"blocked_clients:1\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
+        wait_until(lambda: b"blocked_clients:1\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
         wire([b"SCRIPT", b"LOAD", script])
         assert reader.reply() == 4
     assert wire("CLIENT UNPAUSE") == b"OK"
@@ -632,7 +648,7 @@ def test_a_write_pause_delays_transactions_that_write(port: int, wire: Wire) -> 
         wire("CLIENT PAUSE 100000 WRITE")
         writer.send("EXEC")
         assert reader("EXEC") == [b"0"]
-        eventually(lambda: b"blocked_clients:1\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
+        wait_until(lambda: b"blocked_clients:1\r\n" in bytes(wire("INFO clients")))  # type: ignore[call-overload]
         wire("CLIENT UNPAUSE")
         assert writer.reply() == [b"OK"]
 
@@ -654,20 +670,20 @@ def test_nothing_expires_during_a_pause(port: int, wire: Wire) -> None:
     wire("SET k 1 PX 50")
     wire("CLIENT PAUSE 100000 WRITE")
     assert wire("DEBUG SET-ACTIVE-EXPIRE 1") == b"OK"
-    eventually(lambda: wire("GET k") is None)
+    wait_until(lambda: wire("GET k") is None)
     time.sleep(0.4)  # several active expiry cycles
     assert expired() == before
     wire("CLIENT UNPAUSE")
-    eventually(lambda: expired() != before)
+    wait_until(lambda: expired() != before)
 
 
 def test_a_pause_applies_to_all_nodes_unless_sent_to_the_cluster_view(nodes: list[int]) -> None:
     with Wire(nodes[0]) as admin, Wire(nodes[1]) as other, Wire(nodes[0] + 1000) as cluster:
-        eventually(lambda: b"cluster_connections:2\r\n" in bytes(admin("INFO clients")))  # type: ignore[call-overload]
+        wait_until(lambda: b"cluster_connections:2\r\n" in bytes(admin("INFO clients")))  # type: ignore[call-overload]
         assert admin("CLIENT PAUSE 100000 WRITE") == b"OK"
         other.send("SET k 1")
-        with Wire(nodes[1]) as looker:
-            eventually(lambda: b"blocked_clients:1\r\n" in bytes(looker("INFO clients")))  # type: ignore[call-overload]
+        with Wire(nodes[1]) as observer:
+            wait_until(lambda: b"blocked_clients:1\r\n" in bytes(observer("INFO clients")))  # type: ignore[call-overload]
         assert admin("CLIENT UNPAUSE") == b"OK"
         assert other.reply() == b"OK"
         assert cluster("CLIENT PAUSE 100000 WRITE") == b"OK"
@@ -680,13 +696,13 @@ def test_client_unblock_releases_a_client_in_wait(port: int, wire: Wire) -> None
         number = waiter("CLIENT ID")
         for reason, reply in (("TIMEOUT", 0), ("ERROR", "UNBLOCKED client unblocked via CLIENT UNBLOCK")):
             waiter.send("WAIT 1 0")
-            eventually(lambda: wire(f"CLIENT UNBLOCK {number} {reason}") == 1)  # noqa: B023
+            wait_until(lambda: wire(f"CLIENT UNBLOCK {number} {reason}") == 1)  # noqa: B023
             got = waiter.reply()
             assert (str(got) if isinstance(got, hiredis.ReplyError) else got) == reply
         assert wire(f"CLIENT UNBLOCK {number}") == 0
         waiter.send("WAIT 1 0", "WAIT 1 0")
         for _ in range(2):
-            eventually(lambda: wire(f"CLIENT UNBLOCK {number}") == 1)
+            wait_until(lambda: wire(f"CLIENT UNBLOCK {number}") == 1)
         assert (waiter.reply(), waiter.reply()) == (0, 0)
         assert wire(f"CLIENT UNBLOCK {number}") == 0
 
@@ -696,9 +712,9 @@ def test_replies_before_a_wait_are_sent_immediately(port: int, wire: Wire) -> No
         number = waiter("CLIENT ID")
         waiter.send("SET k v", "PING", "WAIT 1 0", "GET k", "wait 1 0", "PING")
         assert [waiter.reply(), waiter.reply()] == [b"OK", b"PONG"]
-        eventually(lambda: wire(f"CLIENT UNBLOCK {number}") == 1)
+        wait_until(lambda: wire(f"CLIENT UNBLOCK {number}") == 1)
         assert [waiter.reply(), waiter.reply()] == [0, b"v"]
-        eventually(lambda: wire(f"CLIENT UNBLOCK {number}") == 1)
+        wait_until(lambda: wire(f"CLIENT UNBLOCK {number}") == 1)
         assert [waiter.reply(), waiter.reply()] == [0, b"PONG"]
 
 
@@ -739,8 +755,8 @@ def test_tracking_covers_the_keys_of_scripts_that_read(port: int, wire: Wire) ->
         for key, script in scripts.items():
             caching([b"EVAL", script, b"1", key])
         wire("MSET a 2 b 2 c 2 d 2")
-        told = messages(listener, 2)
-        assert sorted(keys for _, _, [keys] in told) == [b"b", b"d"]  # type: ignore[misc]
+        reply = messages(listener, 2)
+        assert sorted(keys for _, _, [keys] in reply) == [b"b", b"d"]  # type: ignore[misc]
 
 
 def test_monitor_shows_commands_called_by_scripts(port: int, wire: Wire) -> None:

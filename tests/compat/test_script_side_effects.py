@@ -13,15 +13,21 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import TestCluster
-from tests.support.running import Wire, eventually, redis, respkv
+from tests.support.cluster import TestCluster, running_redis, wait_until
+from tests.support.running import Wire, respkv
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
 
-@pytest.fixture(scope="module")
-def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]:
-    with redis(tmp_path_factory.mktemp("redis")) as real, respkv(tmp_path_factory.mktemp("respkv")) as ours:
+@pytest.fixture(scope="module", params=["1", "3"], ids=["one shard", "three shards"])
+def ports(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[tuple[int, int]]:
+    with (
+        running_redis(tmp_path_factory.mktemp("redis")) as real,
+        respkv(tmp_path_factory.mktemp("respkv"), "--cluster-shards", request.param) as ours,
+    ):
+        with Wire(ours) as wire:  # EVAL loads a new script on the other shards, which their slow log would show
+            for script in SCRIPTS:
+                wire([b"SCRIPT", b"LOAD", script.encode()])
         yield real, ours
 
 
@@ -119,7 +125,7 @@ def test_a_script_wakes_blocked_clients_in_order(ports: tuple[int, int]) -> None
         lines = ("BLPOP l 0", "BRPOP l 0", "BLMOVE l m LEFT LEFT 0", "BZPOPMIN z 0", "BLPOP m 0")
         for number, line in enumerate(lines):
             client(f"{number}").send(line)
-            eventually(lambda number=number: info(admin, "clients", "blocked_clients").popitem()[1] == f"{number + 1}")
+            wait_until(lambda number=number: info(admin, "clients", "blocked_clients").popitem()[1] == f"{number + 1}")
         replies = [admin(eval_(script)) for script in (
             "redis.call('rpush', 'l', 'a', 'b', 'c', 'd') return redis.call('llen', 'l')",
             "redis.call('zadd', 'z', 1, 'm') redis.call('zrem', 'z', 'm') return redis.call('zcard', 'z')",
@@ -156,7 +162,9 @@ def test_scripts_in_a_transaction_match_redis(ports: tuple[int, int]) -> None:
     follow(ports, steps)
 
 
+@pytest.mark.parametrize("ports", ["1"], ids=["one shard"], indirect=True)
 def test_script_events_messages_and_invalidations_match_redis(ports: tuple[int, int]) -> None:
+    """The events of different shards have no common order."""
     script = """redis.call('set', 'a', 1) redis.call('publish', 'news', 'first') redis.call('expire', 'a', 100)
         redis.call('rpush', 'l', 1, 2) redis.call('lpop', 'l', 2) redis.call('publish', 'news', 'second')
         redis.call('get', 'none') redis.call('del', 'a') return redis.call('publish', 'news', 'last')"""
@@ -170,10 +178,10 @@ def test_script_events_messages_and_invalidations_match_redis(ports: tuple[int, 
         found = [reader("CLIENT TRACKING on"), reader("GET a")]
         found.append(reader(eval_("return redis.call('llen', KEYS[1])", "1", "l")))
         found.append(admin(eval_(script)))
-        told: list[str] = []
-        while len(told) < 12:
-            told.append(str(listener.reply()))
-        found.append(sorted(told, key=lambda message: "news" in message))  # in respkv, messages come before events
+        logged: list[str] = []
+        while len(logged) < 12:
+            logged.append(str(listener.reply()))
+        found.append(sorted(logged, key=lambda message: "news" in message))  # in respkv, messages come before events
         admin("CONFIG SET notify-keyspace-events ''")
         admin("SET end 1")
         return [*found, reader.reply(), reader.reply(), reader("PING")]
@@ -186,5 +194,5 @@ def test_a_script_run_on_one_shard_is_cached_on_all(cluster: TestCluster) -> Non
     with cluster.nodes[0].client() as one, cluster.nodes[2].client() as other:
         one.eval("return {KEYS[1], 'known'}", 1, "foo")
         sha = sha1(b"return {KEYS[1], 'known'}").hexdigest()
-        eventually(lambda: other.script_exists(sha) == [True])
+        wait_until(lambda: other.script_exists(sha) == [True])
         assert [other.evalsha(sha, 1, key) for key in keys] == [[key.encode(), b"known"] for key in keys]

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.compat.script_cases import SCRIPT_CASES
-from tests.support.running import Wire, redis, respkv
+from tests.support.cluster import running_redis
+from tests.support.running import Wire, respkv
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -22,9 +23,12 @@ OWN = frozenset(("$ SCRIPT | HELP", "$ FUNCTION | HELP", "$ FUNCTION | DUMP"))
 """What is answered in other words, and what is in no order in Redis."""
 
 
-@pytest.fixture(scope="module")
-def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]:
-    with redis(tmp_path_factory.mktemp("redis")) as real, respkv(tmp_path_factory.mktemp("respkv")) as ours:
+@pytest.fixture(scope="module", params=["1", "3"], ids=["one shard", "three shards"])
+def ports(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[tuple[int, int]]:
+    with (
+        running_redis(tmp_path_factory.mktemp("redis")) as real,
+        respkv(tmp_path_factory.mktemp("respkv"), "--cluster-shards", request.param) as ours,
+    ):
         yield real, ours
 
 

@@ -16,7 +16,8 @@ import pytest
 from respkv.commands.core.describe import children
 from respkv.commands.core.table import Spec, all_specs, find
 from respkv.server.commands.cluster import REFUSED
-from tests.support.running import Wire, eventually, redis, respkv
+from tests.support.cluster import running_redis, wait_until
+from tests.support.running import Wire, respkv
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -310,16 +311,16 @@ WAIT 0 0
 
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
-    with redis(tmp_path_factory.mktemp("redis")) as theirs, respkv(tmp_path_factory.mktemp("node")) as ours:
+    with running_redis(tmp_path_factory.mktemp("redis")) as theirs, respkv(tmp_path_factory.mktemp("node")) as ours:
         yield theirs, ours
 
 
 @pytest.fixture(scope="module")
 def cluster_ports(ports: Ports, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
-    with redis(tmp_path_factory.mktemp("cluster"), "--cluster-enabled", "yes") as theirs:
+    with running_redis(tmp_path_factory.mktemp("cluster"), "--cluster-enabled", "yes") as theirs:
         with Wire(theirs) as wire:
             wire("CLUSTER ADDSLOTSRANGE 0 16383")
-            eventually(lambda: b"cluster_state:ok" in wire.raw("CLUSTER INFO"))
+            wait_until(lambda: b"cluster_state:ok" in wire.raw("CLUSTER INFO"))
         yield theirs, ports[1] + 1000
 
 
@@ -421,13 +422,13 @@ def test_commands_are_declared_as_in_redis(ports: Ports) -> None:
         redis_has = {entry[0]: entry for entry in redis_own[9]}
         refused = {b"cluster|" + name.lower().encode() for name in REFUSED}
         pairs = [(entry, redis_has.get(entry[0])) for entry in mine[9] if entry[0] not in refused]
-        for got, wanted in [(mine, redis_own), *pairs]:
-            if wanted is None:
+        for got, expected in [(mine, redis_own), *pairs]:
+            if expected is None:
                 spec = find(got[0])
                 assert spec is not None
                 assert not is_as_in_7_0(spec)
-            elif declared(got) != declared(wanted):
-                different.append((declared(got), declared(wanted)))
+            elif declared(got) != declared(expected):
+                different.append((declared(got), declared(expected)))
     assert different == []
 
 

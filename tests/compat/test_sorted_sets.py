@@ -9,14 +9,14 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from respkv.commands.core.table import COMMANDS
-from tests.compat.strategies import PARTICULAR, call, floats, is_atomic_over_shards, spliced, values, words
+from tests.compat.strategies import PARTICULAR, call, floats, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
 NAMES = sorted(name for name, spec in COMMANDS.items() if spec.group == "sorted-set" and "blocking" not in spec.flags)
 
-keys = st.sampled_from([b"{t}a", b"{t}a", b"{t}b", b"{t}b", b"{t}c", b"{t}none", b"{t}set", LIST_KEY])
+keys = st.sampled_from([b"a", b"a", b"b", b"b", b"c", b"none", b"set", LIST_KEY])
 members = st.sampled_from([b"a", b"ab", b"b", b"c", b"d", b"", b"10", b"-1"])
 # Sums of these scores are exact in any order.
 scores = st.sampled_from([b"0", b"1", b"-1", b"2.5", b"3", b"1e3", b"inf", b"-inf", b"-0", b"0x10", b"nan", b"x"])
@@ -41,7 +41,7 @@ union_options = spliced(
     max_size=3,
 )
 zadd_options = st.lists(words(b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"), max_size=3)
-BY_NAME = b"{t}n"  # all members have the same score; otherwise lexicographic ranges are undefined
+BY_NAME = b"n"  # all members have the same score; otherwise lexicographic ranges are undefined
 
 commands = st.one_of(
     call(words(b"ZADD"), keys, st.lists(st.tuples(scores, members).map(list), min_size=1, max_size=4).map(
@@ -49,7 +49,7 @@ commands = st.one_of(
     )),
     call(words(b"ZADD"), keys, zadd_options, scores, members),
     call(words(b"ZADD"), st.just(BY_NAME), st.just(b"0"), members),
-    call(words(b"ZADD", b"ZINCRBY"), st.just(b"{t}f"), floats, members),
+    call(words(b"ZADD", b"ZINCRBY"), st.just(b"f"), floats, members),
     call(words(b"ZINCRBY"), keys, scores, members),
     call(words(b"ZREM", b"ZMSCORE"), keys, st.lists(members, max_size=4)),
     call(words(b"ZSCORE", b"ZRANK", b"ZREVRANK"), keys, members),
@@ -74,7 +74,7 @@ commands = st.one_of(
     call(words(b"ZUNION", b"ZINTER", b"ZDIFF"), counted, union_options),
     call(words(b"ZUNIONSTORE", b"ZINTERSTORE", b"ZDIFFSTORE"), keys, counted, union_options),
     call(words(b"ZINTERCARD"), counted, spliced(st.tuples(words(b"LIMIT"), indexes), words(b"LIMIT"))),
-    call(words(b"SADD"), st.just(b"{t}set"), members),
+    call(words(b"SADD"), st.just(b"set"), members),
     call(st.sampled_from(NAMES), st.lists(values, max_size=5)).filter(lambda args: args[0].upper() not in PARTICULAR),
 )  # fmt: skip
 
@@ -88,6 +88,6 @@ def test_replies_match_redis(redis: Target, ours: Target, script: list[Command])
 
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
-@given(script=st.lists(commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
+@given(script=st.lists(commands, max_size=40))
 def test_node_replies_match_redis_in_both_protocols(both: list[StringsTarget], script: list[Command]) -> None:
     assert_same(*both, script)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="re
 
 LAST = b"18446744073709551615"
 
-keys = st.sampled_from([b"{t}s", b"{t}s", b"{t}s", b"{t}r", LIST_KEY])
+keys = st.sampled_from([b"s", b"s", b"s", b"r", LIST_KEY])
 plain_ids = st.builds(b"%d-%d".__mod__, st.tuples(st.integers(0, 9), st.integers(0, 4)))
 odd_ids = st.sampled_from([
     b"0", b"3", b"0-0", b"-", b"+", b"$", b">", b"(", b"(3", b"(0-0", b"(-", b"(%b-%b" % (LAST, LAST), b"1-", b"-1",
@@ -53,7 +53,7 @@ commands = st.one_of(
     call(words(b"XREVRANGE"), keys, st.just([b"+", b"-"]), count),
     call(words(b"XREAD"), spliced(st.tuples(words(b"COUNT"), numbers), words(b"NOACK", b"GROUP"), max_size=1), streams),
     call(words(b"XREADGROUP"), words(b"GROUP"), groups, names, count, spliced(words(b"NOACK"), max_size=1), streams),
-    call(words(b"XREADGROUP"), words(b"GROUP"), st.just([b"g", b"a"]), count, st.just([b"STREAMS", b"{t}s", b">"])),
+    call(words(b"XREADGROUP"), words(b"GROUP"), st.just([b"g", b"a"]), count, st.just([b"STREAMS", b"s", b">"])),
     call(words(b"XACK"), keys, groups, st.lists(ids, min_size=1, max_size=3)),
     call(words(b"XPENDING"), keys, groups),
     call(words(b"XPENDING"), keys, groups, spliced(st.tuples(words(b"IDLE"), numbers), max_size=1), ids, ids, numbers,
@@ -73,7 +73,7 @@ commands = st.one_of(
     call(words(b"XGROUP"), words(b"CREATE"), keys, groups, ids, spliced(
         words(b"MKSTREAM"), st.tuples(words(b"ENTRIESREAD"), numbers), max_size=2,
     )),
-    call(words(b"XGROUP"), words(b"CREATE"), st.just([b"{t}s", b"g", b"0", b"MKSTREAM"])),
+    call(words(b"XGROUP"), words(b"CREATE"), st.just([b"s", b"g", b"0", b"MKSTREAM"])),
     call(words(b"XGROUP"), words(b"SETID"), keys, groups, ids, spliced(
         st.tuples(words(b"ENTRIESREAD"), numbers), max_size=1,
     )),
@@ -90,19 +90,19 @@ commands = st.one_of(
 )  # fmt: skip
 
 
-ADDED = [[b"XADD", b"{t}s", b"%d-0" % number, b"f", b"v"] for number in (1, 2, 3, 4)]
-GROUP = [b"XGROUP", b"CREATE", b"{t}s", b"g", b"0"]
-CLAIM = [b"XCLAIM", b"{t}s", b"g", b"a", b"0", b"1", b"FORCE"]
-READ = [b"XREADGROUP", b"GROUP", b"g", b"a", b"COUNT", b"3", b"STREAMS", b"{t}s", b">"]
+ADDED = [[b"XADD", b"s", b"%d-0" % number, b"f", b"v"] for number in (1, 2, 3, 4)]
+GROUP = [b"XGROUP", b"CREATE", b"s", b"g", b"0"]
+CLAIM = [b"XCLAIM", b"s", b"g", b"a", b"0", b"1", b"FORCE"]
+READ = [b"XREADGROUP", b"GROUP", b"g", b"a", b"COUNT", b"3", b"STREAMS", b"s", b">"]
 
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=40))
-@example(script=[*ADDED, GROUP, READ, [b"XDEL", b"{t}s", b"2"], [b"XAUTOCLAIM", b"{t}s", b"g", b"b", b"0", b"0"]])
-@example(script=[*ADDED, [b"XDEL", b"{t}s", b"1"], GROUP, READ, [b"XINFO", b"GROUPS", b"{t}s"]])
-@example(script=[*ADDED, GROUP, CLAIM, [b"XPENDING", b"{t}s", b"g", b"-", b"+", b"9"]])
-@example(script=[[b"XADD", b"{t}s", b"+5-+1", b"f", b"v"], [b"XRANGE", b"{t}s", b"+5", b"+"]])
-@example(script=[*ADDED, GROUP, [*CLAIM, b"JUSTID"], [b"XPENDING", b"{t}s", b"g", b"-", b"+", b"9"]])
+@example(script=[*ADDED, GROUP, READ, [b"XDEL", b"s", b"2"], [b"XAUTOCLAIM", b"s", b"g", b"b", b"0", b"0"]])
+@example(script=[*ADDED, [b"XDEL", b"s", b"1"], GROUP, READ, [b"XINFO", b"GROUPS", b"s"]])
+@example(script=[*ADDED, GROUP, CLAIM, [b"XPENDING", b"s", b"g", b"-", b"+", b"9"]])
+@example(script=[[b"XADD", b"s", b"+5-+1", b"f", b"v"], [b"XRANGE", b"s", b"+5", b"+"]])
+@example(script=[*ADDED, GROUP, [*CLAIM, b"JUSTID"], [b"XPENDING", b"s", b"g", b"-", b"+", b"9"]])
 def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 

@@ -46,9 +46,9 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @pytest.fixture(scope="module")
-def stranger(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def other_authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     """A second CA that no node trusts."""
-    return Authority(tmp_path_factory.mktemp("stranger"))
+    return Authority(tmp_path_factory.mktemp("other_authority"))
 
 
 @pytest.fixture(scope="module")
@@ -99,29 +99,30 @@ def test_a_client_with_a_certificate_is_served(node: NodeProcess, authority: Aut
 
 
 def test_missing_or_untrusted_client_certificates_are_rejected_unless_optional(
-    node: NodeProcess, authority: Authority, stranger: Authority
+    node: NodeProcess, authority: Authority, other_authority: Authority
 ) -> None:
-    for certificate in (None, stranger.issue("client")):
+    for certificate in (None, other_authority.issue("client")):
         with pytest.raises((redis.ConnectionError, ssl.SSLError)):
             secure(node, authority, certificate).ping()
     try:
         node.call("CONFIG", "SET", "tls-auth-clients", "optional")
         wait_until(lambda: secure(node, authority, None).ping(), "clients without a certificate are served")
         with pytest.raises((redis.ConnectionError, ssl.SSLError)):
-            secure(node, authority, stranger.issue("client")).ping()
+            secure(node, authority, other_authority.issue("client")).ping()
         node.call("CONFIG", "SET", "tls-auth-clients", "no")
         wait_until(
-            lambda: secure(node, authority, stranger.issue("client")).ping(), "client certificates are not verified"
+            lambda: secure(node, authority, other_authority.issue("client")).ping(),
+            "client certificates are not verified",
         )
     finally:
         node.call("CONFIG", "SET", "tls-auth-clients", "yes")
 
 
 def test_the_server_presents_a_certificate_that_clients_can_verify(
-    node: NodeProcess, authority: Authority, stranger: Authority
+    node: NodeProcess, authority: Authority, other_authority: Authority
 ) -> None:
     with pytest.raises(redis.ConnectionError, match="CERTIFICATE_VERIFY_FAILED"):
-        secure(node, stranger, authority.issue("client")).ping()
+        secure(node, other_authority, authority.issue("client")).ping()
 
 
 def test_plaintext_on_a_tls_port_is_rejected(node: NodeProcess) -> None:
@@ -165,7 +166,7 @@ def test_cluster_view_clients_get_the_ports_of_their_own_transport(
 
 
 def test_certificates_are_reloaded_without_disconnecting_clients(
-    node: NodeProcess, authority: Authority, stranger: Authority
+    node: NodeProcess, authority: Authority, other_authority: Authority
 ) -> None:
     """A reload is triggered by CONFIG SET, or by SIGHUP after the files changed."""
     client = secure(node, authority, authority.issue("client"))
@@ -191,13 +192,15 @@ def test_certificates_are_reloaded_without_disconnecting_clients(
         stays.send_command("PING")
         assert stays.read_response() == b"PONG"
         with pytest.raises(ClientError, match=r"CONFIG SET failed .*tls-cert-file"):
-            node.call("CONFIG", "SET", "tls-cert-file", str(certificate), "tls-key-file", str(stranger.issue("x")[1]))
+            node.call(
+                "CONFIG", "SET", "tls-cert-file", str(certificate), "tls-key-file", str(other_authority.issue("x")[1])
+            )
         assert shown() not in (before, by_config)
     finally:
         node.call("CONFIG", "SET", *(word for pair in files.items() for word in pair))
 
 
-def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, stranger: Authority) -> None:
+def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, other_authority: Authority) -> None:
     """A node with a certificate from another CA is rejected while the others serve, and rejoins with a valid one."""
     node, others = cluster.nodes[2], cluster.nodes[:2]
     peer = others[0].peer_port
@@ -212,7 +215,7 @@ def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, st
             plain.recv(1)  # the node sends no plaintext
     good = dict(node.options)
     node.stop()
-    certificate, key = stranger.issue("node")
+    certificate, key = other_authority.issue("node")
     node.options |= {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key)}
     node.start()
     wait_until(lambda: others[0].call("SET", "without", "it") == b"OK", "two of three serve")
@@ -222,6 +225,15 @@ def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, st
     node.start()
     cluster.wait_ready()
     assert node.call("GET", "without") == b"it"
+
+
+def test_a_single_node_grows_over_tls_to_a_node_with_a_host_name(tmp_path: Path, authority: Authority) -> None:
+    certificate, key = authority.issue("growing")
+    files = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_CA_CERT_FILE": str(authority.file)}
+    with running_cluster(tmp_path, nodes=1, shards=1, TLS_CLUSTER="yes", **files) as cluster:
+        assert cluster["n1"].call("SET", "key", "value") == b"OK"
+        joined = cluster.join("n2", HOST="localhost")
+        wait_until(lambda: joined.call("GET", "key") == b"value", "the new node reaches the leader")
 
 
 @pytest.mark.parametrize("in_cluster_view", [True, False])

@@ -13,14 +13,14 @@ import pexpect
 import pytest
 import redis
 
-from tests.support.cluster import TestCluster
+from tests.support.cluster import START_S, TestCluster
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("redis-cli") and shutil.which("redis-benchmark")), reason="Redis's tools are not in PATH"
 )
 
 
-def run(*command: str, stdin: str | bytes = b"", timeout_s: float = 30) -> str:
+def run(*command: str, stdin: str | bytes = b"", timeout_s: float = START_S) -> str:
     """Runs a program that must exit with status 0 in time, and returns its output."""
     text = stdin.encode() if isinstance(stdin, str) else stdin
     done = subprocess.run(command, input=text, capture_output=True, timeout=timeout_s, check=False)
@@ -84,7 +84,7 @@ def prompt(port: int, *options: str) -> pexpect.spawn[str]:
     """Starts an interactive redis-cli on a pseudo-terminal."""
     environment = os.environ | {"TERM": "dumb", "REDISCLI_HISTFILE": "/dev/null", "REDISCLI_RCFILE": "/dev/null"}
     arguments = ["-p", str(port), *options]
-    child = pexpect.spawn("redis-cli", arguments, env=environment, encoding="utf-8", echo=False, timeout=15)
+    child = pexpect.spawn("redis-cli", arguments, env=environment, encoding="utf-8", echo=False, timeout=START_S)
     child.expect_exact(f"127.0.0.1:{port}> ")
     return child
 
@@ -127,7 +127,7 @@ def test_redis_cli_works_interactively_with_resp3_and_in_cluster_mode(cluster: T
     child.close()
 
 
-def printed_until_interrupted(*arguments: str, enough: str, timeout_s: float = 30) -> str:
+def printed_until_interrupted(*arguments: str, enough: str, timeout_s: float = START_S) -> str:
     """Runs a non-terminating redis-cli on a terminal and returns its output up to the pattern `enough`."""
     child = pexpect.spawn(
         "redis-cli", list(arguments), encoding="utf-8", timeout=timeout_s,
@@ -191,7 +191,7 @@ def test_redis_cli_pipe_loads_data_in_bulk(cluster: TestCluster) -> None:
 def test_redis_benchmark_runs_without_errors(cluster: TestCluster, name: str, pipeline: int) -> None:
     port, requests = cluster[name].port, 300 * pipeline
     command = ["redis-benchmark", "-p", str(port), "-q"]
-    output = run(*command, "-n", str(requests), "-P", str(pipeline), "-r", "10000", timeout_s=60)
+    output = run(*command, "-n", str(requests), "-P", str(pipeline), "-r", "10000")
     for test in ("SET", "GET", "INCR", "LPUSH", "SADD", "HSET", "ZPOPMIN", "MSET (10 keys)"):
         assert f"{test}: " in output.replace("\r", "\n"), output
     assert "error" not in output.lower()

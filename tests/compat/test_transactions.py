@@ -45,9 +45,7 @@ def test_a_runtime_error_is_returned_and_the_other_commands_execute(client: redi
 
 def test_a_queueing_error_aborts_the_transaction(client: redis.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="wrong number of arguments"):
-        client.pipeline().set("k", 1).execute_command("GET").execute()
-    with pytest.raises(redis.ResponseError, match="hash to the same slot"):
-        client.pipeline().set("k1", 1).set("k2", 1).set("k3", 1).set("k4", 1).execute()
+        client.pipeline().set("a", 1).set("b", 1).execute_command("GET").execute()
     assert client.dbsize() == 0
 
 

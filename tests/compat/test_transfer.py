@@ -96,25 +96,22 @@ def test_redis_decodes_each_encoding_as_respkv_does(theirs: redis.Redis, form: F
 def test_key_and_bit_commands_work_through_redis_py(cluster: TestCluster, name: str, protocol: int) -> None:
     client: Any
     with cluster[name].client(protocol=protocol) as client:
-        client.mset({"{t}a": "1", "{t}b": "2"})
-        assert client.rename("{t}a", "{t}c")
-        assert client.renamenx("{t}c", "{t}b") is False
-        assert client.copy("{t}c", "{t}b", replace=True)
-        assert client.get("{t}b") == b"1"
+        client.mset({"a": "1", "b": "2"})
+        assert client.rename("a", "c")
+        assert client.renamenx("c", "b") is False
+        assert client.copy("c", "b", replace=True)
+        assert client.get("b") == b"1"
         assert client.setbit("bits", 7, 1) == 0
         assert client.bitcount("bits") == 1
         assert client.bitpos("bits", 1) == 7
         assert client.bitfield("bits").set("u8", 0, 255).incrby("u8", 0, 1).execute() == [1, 0]
-        assert client.bitop("OR", "{t}or", "{t}b", "{t}c") == 1
+        assert client.bitop("OR", "or", "b", "c") == 1
         assert client.setrange("text", 2, "x") == 3
         assert client.getrange("text", 0, -1) == b"\0\0x"
-        assert client.lcs("{t}b", "{t}c") == b"1"
-        assert client.object("ENCODING", "{t}b") in (b"int", "int")
-        assert client.object("IDLETIME", "{t}b") >= 0
-        assert client.memory_usage("{t}b") > 0
+        assert client.lcs("b", "c") == b"1"
+        assert client.object("ENCODING", "b") in (b"int", "int")
+        assert client.object("IDLETIME", "b") >= 0
+        assert client.memory_usage("b") > 0
         assert client.memory_stats()["keys.count"] >= 1
         assert client.wait(1, 1000) >= 1
         assert client.sort("none") == []
-        for command in (["RENAME", "a", "b"], ["BITOP", "OR", "a", "b"], ["LCS", "a", "b"], ["COPY", "a", "b"]):
-            with pytest.raises(redis.ResponseError, match="same slot"):
-                client.execute_command(*command)

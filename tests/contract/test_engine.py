@@ -7,25 +7,28 @@ from __future__ import annotations
 
 import os
 import random
+import tracemalloc
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from respkv.fileio.disk import Disk
 from respkv.storage.batch import Batch
 from respkv.storage.delta import flagged
-from respkv.storage.engine import LARGE_BYTES, Engine, Measure
+from respkv.storage.engine import LARGE_BYTES, SCAN_KEYS_MAX, Engine, FrozenView, Measure, hash_of
 from respkv.storage.errors import Damaged, Failed, Locked
-from respkv.storage.opening import install_snapshot, open_engine
+from respkv.storage.opening import open_engine
 from respkv.storage.record import STRING, Record
 
 ENGINES: dict[str, Callable[..., Engine]] = {"bitcask": open_engine}
 
 HASH = 5
 FIRST, SECOND, HIDDEN = range(4), range(4, 8), range(8, 9)
+ALL = range(9)
 LARGE = bytes(range(256)) * 32
 
 
@@ -100,6 +103,10 @@ def run(jobs: Iterator[Callable[[], None] | None]) -> None:
         job()
 
 
+def all_due(engine: Engine, now_ms: int) -> list[bytes]:
+    return sorted(key for keys in engine.deadlines.due_in(ALL, now_ms) for key in keys)
+
+
 def contents(engine: Engine) -> dict[bytes, tuple[Record | None, bytes]]:
     return {key: (engine.get(key), engine.fingerprint(key)) for key in engine}
 
@@ -127,7 +134,12 @@ def test_an_absent_key_is_absent_for_every_query(engine: Engine) -> None:
     for key in (b"0key", b"0never"):
         assert not any((key in engine, engine.has(key, 0), engine.is_live(key, 0), engine.is_short(key)))
         assert {engine.get(key), engine.get_plain(0, key), engine.find(key), engine.base(key, 0)} == {None}
-        assert {engine.stamp(key), engine.value_stamp(key), engine.base_stamp(key), engine.measure(key, 0)} == {None}
+        assert {
+            engine.record_version(key),
+            engine.value_version(key),
+            engine.base_version(key),
+            engine.measure(key, 0),
+        } == {None}
         assert (engine.expiry(key), engine.type_of(key), engine.stored_bytes(key)) == (None, 0, 0)
         assert (engine.versions(key, 0), engine.fingerprint(key)) == ([], b"")
 
@@ -178,16 +190,16 @@ def test_a_fingerprint_depends_on_the_contents_and_not_on_the_history(engine: En
     assert engine.fingerprint(b"0key") == other.fingerprint(b"0key")
 
 
-# --- stamps and write times
+# --- versions and write times
 
 
-def test_each_stamp_changes_with_the_writes_that_it_tracks(engine: Engine) -> None:
+def test_each_version_changes_with_the_writes_that_it_tracks(engine: Engine) -> None:
     def changed_by(write: Callable[[Batch], object]) -> list[bool]:
-        stamps = (engine.stamp, engine.value_stamp, engine.base_stamp)
-        before = [stamp(b"0key") for stamp in stamps]
+        versions = (engine.record_version, engine.value_version, engine.base_version)
+        before = [version(b"0key") for version in versions]
         with entry(engine) as batch:
             write(batch)
-        return [stamp(b"0key") != old for stamp, old in zip(stamps, before, strict=True)]
+        return [version(b"0key") != old for version, old in zip(versions, before, strict=True)]
 
     put(engine, b"0key", value=LARGE)
     assert changed_by(lambda batch: batch.put(b"0other", b"")) == [False, False, False]
@@ -196,12 +208,12 @@ def test_each_stamp_changes_with_the_writes_that_it_tracks(engine: Engine) -> No
     assert changed_by(lambda batch: batch.put(b"0key", LARGE)) == [True, True, True]
 
 
-def test_appended_stamps_identify_the_last_entry(engine: Engine) -> None:
+def test_appended_versions_identify_the_last_entry(engine: Engine) -> None:
     put(engine, b"0before")
     put(engine, b"0first", b"1last")
-    stamps = engine.appended_stamps()
+    versions = engine.appended_versions()
     put(engine, b"0after")
-    assert {key for key in engine if engine.value_stamp(key) in stamps} == {b"0first", b"1last"}
+    assert {key for key in engine if engine.value_version(key) in versions} == {b"0first", b"1last"}
 
 
 def test_write_times_are_exact_when_marked_and_never_too_early(engine: Engine, open_at: Open) -> None:
@@ -251,6 +263,62 @@ def test_iteration_yields_a_stable_key_once_despite_writes(engine: Engine) -> No
     assert sorted(key for key in seen if key in keys) == keys
 
 
+def fill_large_bucket(engine: Engine, first: int = 0, expire_ms: int = 0) -> list[bytes]:
+    """Puts more keys into bucket 1 than `scan` yields at once."""
+    keys = [b"1:%d" % number for number in range(first, first + 3 * SCAN_KEYS_MAX)]
+    for start in range(0, len(keys), 1000):
+        put(engine, *keys[start : start + 1000], value=b"", expire_ms=expire_ms)
+    return keys
+
+
+def test_a_large_bucket_is_scanned_in_parts_despite_writes(engine: Engine) -> None:
+    keys, seen = fill_large_bucket(engine), list[bytes]()
+    for step, (bucket, part) in enumerate(engine.scan(FIRST), 1):
+        assert (bucket, len(part) <= SCAN_KEYS_MAX) == (1, True)
+        seen += part
+        if step <= 2:
+            fill_large_bucket(engine, first=step * len(keys))
+    assert len(seen) == len(set(seen))
+    assert set(seen) >= set(keys)
+
+
+def test_the_parts_of_a_large_bucket_are_ascending_ranges_of_hashes(engine: Engine) -> None:
+    fill_large_bucket(engine)
+    parts = [sorted(map(hash_of, keys)) for _, keys in engine.scan(FIRST)]
+    assert sorted(chain(*parts)) == list(chain(*parts))
+    assert [sorted(map(hash_of, keys)) for _, keys in engine.scan(FIRST, parts[2][-1])] == parts[2:]
+
+
+def test_samples_are_uniform_when_one_bucket_holds_most_keys(engine: Engine) -> None:
+    keys, others = fill_large_bucket(engine, expire_ms=5), [b"2:%d" % number for number in range(SCAN_KEYS_MAX // 4)]
+    put(engine, *others, expire_ms=5)
+    rng, total = random.Random(1), len(keys) + len(others)
+    for sample in (lambda: engine.sample(FIRST, 100, rng), lambda: engine.deadlines.sample(100, rng)):
+        found = Counter(key for _ in range(100) for key in sample())
+        assert found.total() == 10_000
+        for part in (keys[:1000], keys[-1000:], others):
+            assert sum(found[key] for key in part) == pytest.approx(10_000 * len(part) / total, rel=0.2)
+
+
+def test_a_large_bucket_survives_deletes_merges_reopening_and_a_clear(engine: Engine, open_at: Open) -> None:
+    keys = fill_large_bucket(engine, expire_ms=5)
+    with entry(engine) as batch:
+        for key in keys[::2]:
+            batch.delete(key)
+        batch.expire(keys[1], 9)
+    engine.reclaim(wholly=True)
+    run(engine.maintain())
+    engine.close()
+    engine = open_at()
+    assert sorted(engine) == sorted(engine.expiring(FIRST)) == sorted(keys[1::2])
+    assert (engine.bucket_size(1), engine.expiring_count) == (len(keys) // 2, len(keys) // 2)
+    assert all_due(engine, 5) == sorted(keys[3::2])
+    assert (engine.get(keys[0]), engine.get(keys[1])) == (None, Record(STRING, 9, b""))
+    with entry(engine) as batch:
+        batch.clear(b"0")
+    assert (len(engine), engine.expiring_count, all_due(engine, 9)) == (0, 0, [])
+
+
 # --- expiries
 
 
@@ -262,15 +330,15 @@ def test_expired_keys_stay_stored_and_are_due_until_deleted(engine: Engine) -> N
     assert engine.deadlines.due(999, 9) == []
     assert len(engine.deadlines.due(1000, 1)) == 1
     assert sorted(engine.deadlines.due(1000, 9)) == [b"0early", b"8timer"]
-    assert (engine.expiring_count, sorted(engine.expiring())) == (3, [b"0early", b"0late", b"8timer"])
-    assert list(engine.expiring([b"0plain", b"0late", b"0absent"])) == [b"0late"]
-    assert (engine.any_expiring([b"0plain"]), engine.any_expiring([b"0plain", b"0late"])) == (False, True)
+    assert (engine.expiring_count, sorted(engine.expiring(ALL))) == (3, [b"0early", b"0late", b"8timer"])
+    assert [engine.expiring_count_in(buckets) for buckets in (FIRST, SECOND, HIDDEN)] == [2, 0, 1]
+    assert [engine.deadlines.estimate_due(buckets, 1000) for buckets in (FIRST, SECOND, ALL)] == [1, 0, 2]
     with entry(engine) as batch:
         batch.delete(b"0early")
         batch.expire(b"8timer", 0)
         batch.expire(b"0plain", 2000)
-    assert list(engine.deadlines.due_keys(2000)) == [b"0plain"]
-    assert set(engine.deadlines.sample(20, random.Random(1))) == {b"0late"}
+    assert all_due(engine, 2000) == [b"0plain"]
+    assert set(engine.deadlines.sample(20, random.Random(1))) == {b"0late", b"0plain"}
 
 
 @pytest.mark.parametrize(("group", "left"), [(b"", []), (b"0", [b"4second", b"8hidden"])])
@@ -283,7 +351,7 @@ def test_a_clear_removes_keys_and_expiries_but_not_later_writes(
         batch.put(b"1after", b"", expire_ms=20)
     assert sorted(key for _, keys in engine.scan(range(9)) for key in keys) == [b"1after", *left]
     assert (engine.expiry(b"0first"), engine.expiry(b"1after")) == (None, 20)
-    assert sorted(engine.deadlines.due_keys(20)) == sorted(engine.expiring()) == [b"1after", *left]
+    assert all_due(engine, 20) == sorted(engine.expiring(ALL)) == [b"1after", *left]
 
 
 # --- writing and durability
@@ -347,7 +415,17 @@ def test_a_snapshot_is_isolated_and_replaces_the_target(engine: Engine, open_at:
     target = open_at("target")
     put(target, b"7replaced")
     target.close()
-    install_snapshot(target.path, incoming, Disk())
+    moved = open_at("incoming")
+    moved.move_to(target.path)
+    assert (contents(moved), moved.applied, incoming.exists()) == (*expected, False)
+    with pytest.raises(Locked):
+        open_at("target")
+    for _ in range(20):
+        put(moved, b"2large", value=LARGE)
+    run(moved.maintain())
+    moved.snapshot().close()
+    expected = contents(moved), moved.applied
+    moved.close()
     target = open_at("target")
     assert (contents(target), target.applied) == expected
 
@@ -367,6 +445,45 @@ def test_reclaiming_frees_disk_space_and_keeps_the_contents(engine: Engine) -> N
     assert (contents(engine), engine.reclaiming) == (expected, False)
     assert 0 < engine.live_bytes <= engine.file_bytes < before_bytes / 2
     assert engine.file_count > 0
+
+
+def test_maintenance_frees_deleted_data_without_further_writes(engine: Engine) -> None:
+    keys = [b"0:%d" % number for number in range(14)]
+    for key in keys:
+        put(engine, key, value=LARGE)
+    for _ in range(30):
+        run(engine.maintain())
+    with entry(engine) as batch:
+        for key in keys:
+            batch.delete(key)
+    for _ in range(60):
+        run(engine.maintain())
+    assert engine.file_bytes < len(LARGE)
+
+
+def test_measured_data_is_exact_despite_writes_during_the_count(engine: Engine) -> None:
+    def stored_bytes() -> int:
+        return sum(engine.stored_bytes(key) for _, keys in engine.scan(ALL) for key in keys)
+
+    put_every_kind(engine)
+    keys, rng = [key for part in range(5) for key in fill_large_bucket(engine, part * 10**6)], random.Random(1)
+    for _ in range(5):
+        assert engine.measure_data() <= stored_bytes()
+        put(engine, *rng.sample(keys, 300), b"8hidden", value=bytes(rng.randrange(99)))
+        put(engine, *rng.sample(keys, 3), value=LARGE)
+        with entry(engine) as batch:
+            batch.delete(keys.pop())
+            batch.expire(rng.choice(keys), 5)
+    engine.reclaim(wholly=True)
+    run(engine.maintain())
+    assert engine.measure_data() == stored_bytes()
+    with entry(engine) as batch:
+        batch.clear(b"0")
+        batch.put(b"1after", b"value")
+    assert engine.measure_data() == stored_bytes() > 0
+    engine.stop_measuring_data()
+    put(engine, b"0unmeasured")
+    assert engine.measure_data() == stored_bytes()
 
 
 def test_memory_statistics_grow_with_keys_and_expiries(engine: Engine) -> None:
@@ -395,3 +512,81 @@ def test_corruption_is_reported_and_never_returned(engine: Engine) -> None:
     with pytest.raises(Damaged):
         run(engine.verify())
     assert len(reported) == 2
+
+
+def frozen_contents(view: FrozenView) -> dict[bytes, tuple[int, int, bytes]]:
+    try:
+        return {key: (kind, expire_ms, b"".join(chunks)) for key, kind, expire_ms, chunks in view}
+    finally:
+        view.close()
+
+
+def expected_contents(engine: Engine, buckets: range) -> dict[bytes, tuple[int, int, bytes]]:
+    expected = {}
+    for bucket in buckets:
+        for key in engine.keys_in(bucket):
+            found = engine.get(key)
+            assert found is not None
+            value = b"".join(each.value for each in engine.versions(key, bucket) or [found])
+            expected[key] = (found.type, found.expire_ms, value)
+    return expected
+
+
+def test_a_frozen_view_outlasts_writes_merges_and_the_engine(engine: Engine) -> None:
+    put_every_kind(engine)
+    put(engine, b"8hidden", b"0" + b"long key" * 1000, value=b"")
+    everything = range(engine.bucket_count)
+    expected = [expected_contents(engine, buckets) for buckets in (everything, SECOND)]
+    views = [engine.freeze(buckets) for buckets in (everything, SECOND)]
+    with entry(engine) as batch:
+        batch.clear()
+    for _ in range(20):
+        put(engine, b"0plain", value=LARGE)
+    engine.reclaim(wholly=True)
+    while engine.reclaiming:
+        run(engine.maintain())
+    engine.close()
+    assert list(map(frozen_contents, views)) == expected
+
+
+@pytest.mark.parametrize("change", ["overwrite", "add", "delete", "merge", "clear"])
+def test_a_large_bucket_is_frozen_without_a_copy_and_outlasts_changes(engine: Engine, change: str) -> None:
+    keys = fill_large_bucket(engine)
+    put(engine, *keys[:3000], value=b"")  # leaves dead records to merge
+    tracemalloc.start()
+    try:
+        view = engine.freeze(FIRST)
+        assert tracemalloc.get_traced_memory()[1] < len(keys)
+    finally:
+        tracemalloc.stop()
+    if change == "overwrite":
+        put(engine, *keys[::100], value=b"changed")
+    elif change == "add":
+        fill_large_bucket(engine, first=len(keys))
+    elif change in ("delete", "clear"):
+        with entry(engine) as batch:
+            if change == "clear":
+                batch.clear()
+            for key in keys[::100]:
+                batch.delete(key)
+    if change in ("merge", "clear"):
+        engine.reclaim(wholly=True)
+        while engine.reclaiming:
+            run(engine.maintain())
+    assert frozen_contents(view) == dict.fromkeys(keys, (STRING, 0, b""))
+
+
+def test_a_frozen_view_reads_a_large_patched_string_in_bounded_chunks(engine: Engine) -> None:
+    rng = random.Random(1)
+    put(engine, b"0large", value=rng.randbytes(8 << 20))
+    for round_ in range(70):  # enough to join the deltas
+        with entry(engine) as batch:
+            patch = batch.patch(b"0large")
+            patch.write(rng.randrange(patch.length + 100_000), rng.randbytes(1_500_000 if round_ == 68 else 20_000))
+    with entry(engine) as batch:
+        batch.expire(b"0large", 900)
+    assert engine.deltas_of(b"0large")
+    view = engine.freeze(FIRST)
+    assert max(len(chunk) for stored in view for chunk in stored.chunks) <= 1 << 20
+    view.close()
+    assert frozen_contents(engine.freeze(FIRST)) == expected_contents(engine, FIRST)

@@ -3,8 +3,10 @@
 Run it from the repository root. At the first violation it prints the events that led to it and exits with status 1.
 """
 
+import itertools
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -16,14 +18,18 @@ from typing import Literal
 
 from cyclopts import App
 
-from tests.crash import measure, queues
+from tests.crash import change_faults, measure, queues
+from tests.crash.bank import BankTrial
+from tests.crash.growth import MembershipTrial
 from tests.crash.inject import Injector
-from tests.crash.isolated import isolated, why_not
+from tests.crash.isolated import isolated, unavailable_reason
 from tests.crash.nemesis import FAULTS
 from tests.crash.trial import Trial
 from tests.support.cluster import running_cluster
 
 SIZES = ((3, 3), (5, 5), (3, 3), (5, 3))  # nodes, replicas
+MEMBERSHIP_EVERY = 3  # a trial whose seed is a multiple of this changes the members under faults
+BANK_EVERY = 2  # of the other trials, one whose seed is a multiple of this is a `BankTrial`
 TRIAL_S = 45.0  # then the trial is verified, and the next one starts with a new cluster
 FAILOVER_GOAL_MS = 1500
 ROLLING_GOAL_MS = 500
@@ -35,7 +41,7 @@ app = App(name="python -m tests.crash", help="Fault injection tests on real node
 
 @app.default
 def run(*, seed: int = 0, seconds: float = 60.0, nodes: int = 0, network: Net = "mesh", only: str = "") -> int:
-    """Inject random faults for a given time.
+    """Inject random faults for a given time. Without --nodes and --only, some of them strike membership changes.
 
     Parameters
     ----------
@@ -57,6 +63,30 @@ def run(*, seed: int = 0, seconds: float = 60.0, nodes: int = 0, network: Net = 
 def cycles(*, count: int = 100, seed: int = 0, nodes: int = 0, network: Net = "mesh", only: str = "") -> int:
     """Run `count` faults, cycling through all kinds. Each takes about 5 seconds."""
     return _trials(seed, nodes, network, only, until=float("inf"), count=count)
+
+
+@app.command
+def members(*, seed: int = 0, count: int = 0, shards: int = 0, only: str = "", grow: bool = True) -> int:
+    """Change the members under every combination of moment, victim and fault. Each takes about 10 seconds.
+
+    Parameters
+    ----------
+    count
+        Stop after this many changes; 0 runs every combination once.
+    shards
+        Number of shards; 0 alternates between 1 and 3.
+    only
+        Words that a combination must contain, separated by commas, such as "kill,copy".
+    grow
+        Take a single node to 3, 5 and 3 other nodes. --no-grow moves replicas among four nodes, which is faster.
+    """
+    seed = seed or random.randrange(1, 1 << 30)
+    deck = [strike for strike in change_faults.shuffled(seed) if all(word in str(strike) for word in only.split(","))]
+    deck = deck[: count or None]
+    while deck:
+        _membership_trial(seed, shards, deck, until=float("inf"), grow=grow)
+        seed += 1
+    return 0
 
 
 @app.command
@@ -83,7 +113,7 @@ def failover(*, kills: int = 50, samples_file: Path | None = None) -> int:
             file.writelines(f"{sample}\n" for sample in samples)
         samples = [float(line) for line in samples_file.read_text().split()]
     print(f"interruption: {measure.figures(samples)}, goal p99 {FAILOVER_GOAL_MS} ms; errors: {len(errors)}")
-    return _told(errors)
+    return _print_errors(errors)
 
 
 @app.command
@@ -93,7 +123,7 @@ def rolling(*, rounds: int = 2) -> int:
         pauses, errors, cut = measure.rolling(directory / "cluster", rounds)
     print(f"longest pauses: {measure.figures(pauses)}, goal {ROLLING_GOAL_MS} ms at most")
     print(f"failed commands: {len(errors)}; connections that ended with a command under way: {cut}")
-    return _told(errors)
+    return _print_errors(errors)
 
 
 @app.command(name="queues")
@@ -101,6 +131,33 @@ def run_queues(*, seconds: float = 120.0, seed: int = 0, shards: int = 1) -> int
     """Run job queues with acknowledgements while nodes are killed one after another."""
     with _scratch() as directory, running_cluster(directory / "cluster", shards=shards) as cluster:
         print(queues.run(cluster, seconds, seed or random.randrange(1, 1 << 30)))
+    return 0
+
+
+@app.command
+def bank(*, seconds: float = 120.0, seed: int = 0, nodes: int = 3, only: str = "kill one node") -> int:
+    """Move money and jobs between three shards under faults, and check every sum and every export.
+
+    Every other fault kills the coordinator's node, and the resulting pause of cross-shard writes is measured.
+
+    Parameters
+    ----------
+    nodes
+        Size of the cluster. Each shard has three replicas.
+    only
+        Names of the remaining faults, separated by commas; empty for all.
+    """
+    seed, kinds = seed or random.randrange(1, 1 << 30), _fault_names(only)
+    network = "mesh" if any(FAULTS[kind].needs_network for kind in kinds) else "plain"
+    with (
+        _scratch() as directory,
+        BankTrial(directory / "cluster", seed=seed, nodes=nodes, replicas=3, network=network) as trial,
+    ):
+        until, deck = time.monotonic() + seconds, itertools.cycle(trial.random.sample(kinds, len(kinds)))
+        while time.monotonic() < until:
+            trial.kill_coordinator(down_s=trial.random.uniform(1.5, 3.0))
+            trial.cycle(next(deck))
+        print(f"seed {seed}, {nodes} nodes: {trial.verify()}")
     return 0
 
 
@@ -113,14 +170,23 @@ def catchup(*, gib: float = 1.0) -> int:
     return 0
 
 
+def _fault_names(only: str) -> list[str]:
+    return [name.strip() for name in only.split(",")] if only else list(FAULTS)
+
+
 def _trials(seed: int, nodes: int, network: Net, only: str, *, until: float, count: int) -> int:
     if network == "namespaces" and INSIDE not in os.environ:
         return _enter()
     seed = seed or random.randrange(1, 1 << 30)
-    kinds = [name.strip() for name in only.split(",")] if only else list(FAULTS)
-    print(f"seed {seed}, disk and clock faults by {Injector.how()}, network: {network}", flush=True)
+    kinds = _fault_names(only)
+    print(f"seed {seed}, disk and clock faults by {Injector.injection_method()}, network: {network}", flush=True)
     done = number = 0
+    has_changes = network == "mesh" and not nodes and not only
     while done < count and time.monotonic() < until:
+        if has_changes and (seed + number) % MEMBERSHIP_EVERY == 0:
+            done += _membership_trial(seed + number, 0, change_faults.shuffled(seed + number)[: count - done], until)
+            number += 1
+            continue
         size, replicas = (nodes, min(nodes, 5)) if nodes else SIZES[number % len(SIZES)]
         done += _trial(seed + number, size, replicas, network, kinds, until, count - done)
         number += 1
@@ -132,9 +198,10 @@ def _trial(seed: int, nodes: int, replicas: int, network: Net, kinds: list[str],
     """Runs one trial on a new cluster and returns the number of faults injected."""
     until = min(until, time.monotonic() + TRIAL_S)
     deck: list[str] = []
+    kind = Trial if seed % BANK_EVERY else BankTrial
     with (
         _scratch() as directory,
-        Trial(directory / "cluster", seed=seed, nodes=nodes, replicas=replicas, network=network) as trial,
+        kind(directory / "cluster", seed=seed, nodes=nodes, replicas=replicas, network=network) as trial,
     ):
         while time.monotonic() < until and trial.cycles < count:
             if not deck:
@@ -144,9 +211,28 @@ def _trial(seed: int, nodes: int, replicas: int, network: Net, kinds: list[str],
         return trial.cycles
 
 
+def _membership_trial(
+    seed: int, shards: int, deck: list[change_faults.Strike], until: float, *, grow: bool = True
+) -> int:
+    """Runs one trial of membership changes, taking its faults from `deck`. Returns the number of faults injected."""
+    shards = shards or (1, 3)[seed % 2]
+    with (
+        _scratch() as directory,
+        MembershipTrial(
+            directory / "cluster", seed=seed, nodes=1 if grow else 3, shards=shards, network="mesh"
+        ) as trial,
+    ):
+        for words in change_faults.path(trial) if grow else change_faults.moves(trial):
+            change_faults.run_change(trial, words, change_faults.draw(deck, trial, words))
+            if not deck or time.monotonic() > until:
+                break
+        print(f"seed {seed}, membership changes, {shards} shards: {trial.verify()}", flush=True)
+        return trial.cycles
+
+
 def _enter() -> int:
     """Runs the current command again in private namespaces."""
-    reason = why_not()
+    reason = unavailable_reason()
     if reason is not None:
         print(f"--network namespaces: {reason}; without it the links go over proxies", file=sys.stderr)
         return 2
@@ -156,11 +242,20 @@ def _enter() -> int:
 
 @contextmanager
 def _scratch() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="respkv-crash-") as name:
-        yield Path(name)
+    """Yields a temporary directory. After a failure it is kept, because it has the nodes' logs."""
+    directory: Path | None = Path(tempfile.mkdtemp(prefix="respkv-crash-"))
+    try:
+        yield directory
+    except AssertionError as error:
+        error.add_note(f"the nodes' directories are kept in {directory}")
+        directory = None
+        raise
+    finally:
+        if directory is not None:
+            shutil.rmtree(directory)
 
 
-def _told(errors: list[str]) -> int:
+def _print_errors(errors: list[str]) -> int:
     for text in sorted(set(errors)):
         print(f"  {errors.count(text)} times: {text}")
     return 1 if errors else 0

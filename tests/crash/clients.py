@@ -5,8 +5,8 @@ the `History` with monotonic timestamps, for the linearizability checker in test
 outcome. Keys come in small groups that share a hash tag, so multi-key commands stay on one shard and are atomic. The
 groups are replaced every `GENERATION_S`, so that unknown outcomes do not slow the checker's search indefinitely.
 
-A `Watcher` checks commands that a model of a few keys cannot: SCAN, KEYS, DBSIZE and RANDOMKEY over permanent keys,
-INCRBYFLOAT on its own key, and server commands. It reports an impossible result in `fault`.
+A `KeyspaceChecker` checks commands that a model of a few keys cannot: SCAN, KEYS, DBSIZE and RANDOMKEY over permanent
+keys, INCRBYFLOAT on its own key, and server commands. It reports an impossible result in `fault`.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ GENERATION_S = 2.0
 REPLY_S = 20.0
 RETRY_S = 0.05
 BIG_BYTES = 100_000
-FAR_S = 10_000_000  # an expiry that no test reaches, even with clock jumps
+FAR_EXPIRY_S = 10_000_000  # an expiry that no test reaches, even with clock jumps
 SIMPLE = frozenset((b"SET", b"SETEX", b"PSETEX", b"MSET", b"FLUSHALL", b"FLUSHDB"))
-STAYING = 300
+CONSTANT_KEYS = 300
 ORDER_S = 1e-7  # time step between the commands of a pipeline, so that timestamps reflect their order
 FLOAT_STEP = 0.25
 
@@ -38,7 +38,7 @@ Command = tuple[bytes, ...]
 
 
 class Connection(threading.Thread):
-    """Base class of `Client` and `Watcher`: sends commands until `stop`, and reconnects after failures."""
+    """Base class of `Client` and `KeyspaceChecker`: sends commands until `stop`, and reconnects after failures."""
 
     def __init__(self, node: NodeProcess, name: str, *, cluster_view: bool = False) -> None:
         super().__init__(name=name, daemon=True)
@@ -51,24 +51,24 @@ class Connection(threading.Thread):
         self.pause_s = 0.0
         self.fault: str | None = None
         self.think_s = 0.0
-        self._heard_at = time.monotonic()
+        self._last_reply_at = time.monotonic()
         self._stopping = threading.Event()
         self._socket: socket.socket | None = None
         self._reader = hiredis.Reader()
-        self._home = (node.host, node.cluster_port if cluster_view else node.port)
-        self._address = self._home
+        self._initial_address = (node.host, node.cluster_port if cluster_view else node.port)
+        self._address = self._initial_address
         self._moved_to: tuple[str, int] | None = None
 
     def run(self) -> None:
         try:
             while not self._stopping.is_set():
                 if self._socket is not None:
-                    self.turn()
+                    self.step()
                     self._follow()
                     self._stopping.wait(self.think_s * self.random.random() * 2)
                 elif not self._connect():
                     self._stopping.wait(RETRY_S)
-        except Exception as error:  # noqa: BLE001 - told by the trial
+        except Exception as error:  # noqa: BLE001 - reported by the trial
             self.fault = f"{type(error).__name__}: {error}"
         finally:
             if self._socket is not None:
@@ -79,9 +79,9 @@ class Connection(threading.Thread):
 
     def restart_clock(self) -> None:
         """Resets `pause_s`, the longest time without a reply."""
-        self.pause_s, self._heard_at = 0.0, time.monotonic()
+        self.pause_s, self._last_reply_at = 0.0, time.monotonic()
 
-    def turn(self) -> None:
+    def step(self) -> None:
         """Performs one request-reply exchange."""
         raise NotImplementedError
 
@@ -100,7 +100,7 @@ class Connection(threading.Thread):
                     self._reader.feed(data)
                     continue
                 now = time.monotonic()
-                self.pause_s, self._heard_at = max(self.pause_s, now - self._heard_at), now
+                self.pause_s, self._last_reply_at = max(self.pause_s, now - self._last_reply_at), now
                 self.replies += 1
                 yield position, reply
                 position += 1
@@ -136,10 +136,10 @@ class Connection(threading.Thread):
         try:
             self._socket = socket.create_connection(self._address, REPLY_S)
         except OSError:
-            self._address = self._home
+            self._address = self._initial_address
             return False
         self._reader = hiredis.Reader()
-        self._heard_at = time.monotonic()
+        self._last_reply_at = time.monotonic()
         return True
 
 
@@ -166,7 +166,7 @@ class Client(Connection):
         self._keys: list[bytes] = []
         self._was_moved = False
 
-    def turn(self) -> None:
+    def step(self) -> None:
         count = self.random.randint(1, self._pipeline)
         if self.cluster_view:  # like a cluster client: one node per pipeline, resent after a redirection
             self._keys = self._keys if self._was_moved else self._groups.keys(self.random)
@@ -205,7 +205,7 @@ class Client(Connection):
         name = self.random.choice(NAMES)
         key, number = self.random.choice(keys[:3]), b"%d" % self.random.randrange(1, 100)
         some = self.random.sample(keys[:3], self.random.randint(1, 3))
-        far = b"%d" % FAR_S
+        far = b"%d" % FAR_EXPIRY_S
         if name in {b"INCR", b"DECR"}:
             return (name, keys[3])
         if name in {b"INCRBY", b"DECRBY"}:
@@ -220,7 +220,7 @@ class Client(Connection):
             later = far + b"000" * (name == b"PEXPIRE")
             return (name, key, self.random.choice([later, later, b"-1"]))
         if name in {b"EXPIREAT", b"PEXPIREAT"}:
-            return (name, key, b"%d" % ((int(time.time()) + FAR_S) * (1000 if name == b"PEXPIREAT" else 1)))
+            return (name, key, b"%d" % ((int(time.time()) + FAR_EXPIRY_S) * (1000 if name == b"PEXPIREAT" else 1)))
         if name == b"GETEX":
             return (name, key, *self.random.choice([(), (b"PERSIST",), (b"EX", far)]))
         if name == b"SET":
@@ -231,8 +231,8 @@ class Client(Connection):
 
 
 SET_OPTIONS: list[Command] = [
-    (), (), (), (), (b"NX",), (b"XX",), (b"GET",), (b"XX", b"GET"), (b"KEEPTTL",), (b"EX", b"%d" % FAR_S),
-    (b"PX", b"%d000" % FAR_S),
+    (), (), (), (), (b"NX",), (b"XX",), (b"GET",), (b"XX", b"GET"), (b"KEEPTTL",), (b"EX", b"%d" % FAR_EXPIRY_S),
+    (b"PX", b"%d000" % FAR_EXPIRY_S),
 ]  # fmt: skip
 
 NAMES: list[bytes] = (
@@ -260,9 +260,9 @@ class Groups:
         return [b"a" + tag, b"b" + tag, b"c" + tag, b"n" + tag]
 
 
-def staying_keys() -> dict[str, str]:
+def constant_keys() -> dict[str, str]:
     """Returns the keys and values that never change during a trial."""
-    return {f"stay:{number}": f"here {number}" for number in range(STAYING)}
+    return {f"stay:{number}": f"here {number}" for number in range(CONSTANT_KEYS)}
 
 
 SERVER_COMMANDS: list[Command] = [
@@ -275,15 +275,16 @@ SERVER_COMMANDS: list[Command] = [
 ]  # fmt: skip
 
 
-class Watcher(Connection):
-    """Checks keyspace-wide commands and server commands."""
+class KeyspaceChecker(Connection):
+    """Checks keyspace-wide commands and server commands. `has_replica`: the node always holds a replica of shard 0."""
 
-    def __init__(self, node: NodeProcess, name: str) -> None:
+    def __init__(self, node: NodeProcess, name: str, *, has_replica: bool = True) -> None:
         super().__init__(node, name)
+        self._has_replica = has_replica
         self.think_s = 0.1
         self._added = self._unknown = 0
 
-    def turn(self) -> None:
+    def step(self) -> None:
         self.random.choice([self._scan, self._keys, self._add, self._add, self._server])()
 
     def _ask(self, *command: bytes) -> Any:
@@ -304,11 +305,11 @@ class Watcher(Connection):
             found.update(reply[1])
             if cursor == b"0":
                 break
-        assert len(found) == STAYING, f"a full SCAN found {len(found)} of {STAYING} permanent keys"
+        assert len(found) == CONSTANT_KEYS, f"a full SCAN found {len(found)} of {CONSTANT_KEYS} permanent keys"
 
     def _keys(self) -> None:
         reply = self._ask(b"KEYS", b"stay:*")
-        assert isinstance(reply, Exception) or len(set(reply)) == len(reply) == STAYING, "KEYS"
+        assert isinstance(reply, Exception) or len(set(reply)) == len(reply) == CONSTANT_KEYS, "KEYS"
 
     def _add(self) -> None:
         reply = self._ask(b"INCRBYFLOAT", b"float:" + self.name.encode(), str(FLOAT_STEP).encode())
@@ -321,12 +322,12 @@ class Watcher(Connection):
         self._added = int(times)
 
     def _server(self) -> None:
-        command = self.random.choice(SERVER_COMMANDS)
+        command = self.random.choice([each for each in SERVER_COMMANDS if self._has_replica or each[0] != b"DEBUG"])
         reply = self._ask(*command)
         if isinstance(reply, Exception):
             return
         if command[0] == b"DBSIZE":
-            assert reply >= STAYING, f"DBSIZE {reply}"
+            assert reply >= CONSTANT_KEYS, f"DBSIZE {reply}"
         elif command[0] == b"MGET":
             assert reply == [b"here %d" % number for number in range(4)], f"MGET {reply}"
         elif command[0] == b"EXISTS":

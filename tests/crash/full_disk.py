@@ -21,7 +21,6 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -99,7 +98,7 @@ def has_capacity(node: NodeProcess) -> bool:
     return node.info()["writes_refused"] == "0"
 
 
-def writes_again(node: NodeProcess) -> bool:
+def accepts_writes(node: NodeProcess) -> bool:
     with node.client() as client:
         return bool(client.set("again", "x"))
 
@@ -112,7 +111,7 @@ def refuses(client: redis.Redis, command: str) -> bool:
     return False
 
 
-def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
+def check_deletes_free_space(cluster: TestCluster, disks: list[Disk]) -> None:
     """Frees space with plain and transactional deletes, through a node other than the one that filled the disks."""
     count = fill_up(cluster.nodes[0])
     for disk in disks:
@@ -129,9 +128,8 @@ def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
             assert pipe.execute() == [1, 0]
         keys = [f"k{number}" for number in range(1, count, 2)]
         assert client.delete(*keys[::2]) == len(keys[::2])
-    for node in cluster.nodes:
-        wait_until(lambda node=node: has_capacity(node), "the space of deleted data is reclaimed")
-        assert writes_again(node)
+    wait_until(lambda: all(map(has_capacity, cluster.nodes)), "the space of deleted data is reclaimed")
+    assert all(map(accepts_writes, cluster.nodes))
     with cluster.nodes[2].client() as client:
         assert client.mget(keys[1::2]) == [VALUE] * len(keys[1::2])
         assert client.flushall()
@@ -141,7 +139,7 @@ def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
     print(f"clients: made room by deleting most of {count} keys")
 
 
-def a_large_collection_makes_room(cluster: TestCluster) -> None:
+def check_deleting_a_large_collection(cluster: TestCluster) -> None:
     """Removing the parts of a large collection takes writes, which must succeed while clients cannot add data."""
     count = 0
     with cluster.nodes[0].client() as client, cluster.nodes[1].client() as other:
@@ -154,13 +152,13 @@ def a_large_collection_makes_room(cluster: TestCluster) -> None:
         assert other.delete("large") == 1
     for node in cluster.nodes:
         wait_until(
-            lambda node=node: has_capacity(node) and writes_again(node), "the space of deleted data is reclaimed"
+            lambda node=node: has_capacity(node) and accepts_writes(node), "the space of deleted data is reclaimed"
         )
     cluster.assert_replicas_equal()
     print(f"clients: made room by deleting a hash of {count} fields")
 
 
-def all_nodes_run_out_of_room(cluster: TestCluster, disks: list[Disk]) -> None:
+def check_all_disks_full(cluster: TestCluster, disks: list[Disk]) -> None:
     count = fill_up(cluster.nodes[0])
     check_reads(cluster, count)
     for node in cluster.nodes:
@@ -171,12 +169,12 @@ def all_nodes_run_out_of_room(cluster: TestCluster, disks: list[Disk]) -> None:
     for disk in disks:
         disk.resize(LARGE_MB)
     for node in cluster.nodes:
-        wait_until(lambda node=node: writes_again(node), "writes resume")
+        wait_until(lambda node=node: accepts_writes(node), "writes resume")
     cluster.assert_replicas_equal()
     print(f"all nodes: refused after {count} writes, reads went on, so did writes with more room")
 
 
-def one_node_loses_its_room(cluster: TestCluster, disk: Disk) -> None:
+def check_one_disk_full(cluster: TestCluster, disk: Disk) -> None:
     victim, *others = reversed(cluster.nodes)
     disk.fill()
     refusals: set[tuple[str, bool]] = set()
@@ -195,13 +193,12 @@ def one_node_loses_its_room(cluster: TestCluster, disk: Disk) -> None:
     disk.empty()
     victim.start()
     cluster.wait_ready()
-    time.sleep(0.5)
-    assert writes_again(victim)
+    wait_until(lambda: accepts_writes(victim), "the node accepts writes")
     cluster.assert_replicas_equal()
     print("one node: stopped, was not missed, came back")
 
 
-def a_client_at_full_speed(directory: Path) -> None:
+def check_client_at_full_speed(directory: Path) -> None:
     disk = Disk(directory / "disk-alone", ALONE_MB)
     cluster = TestCluster(directory / "alone", 1, 1, **DEFAULTS)
     (node,) = cluster.nodes
@@ -227,14 +224,14 @@ def a_client_at_full_speed(directory: Path) -> None:
             assert node.call("GET", f"k{count - 1}") == 4 * VALUE
         disk.empty()
         wait_until(lambda: not has_capacity(node) and node.call("FLUSHALL") == b"OK", "FLUSHALL is accepted")
-        wait_until(lambda: has_capacity(node) and writes_again(node), "the space is reclaimed")
+        wait_until(lambda: has_capacity(node) and accepts_writes(node), "the space is reclaimed")
     finally:
         for node in cluster.running:
             node.kill()
-    print(f"alone: refused after {count} writes at full speed, starts with little room")
+    print(f"alone: refused after {count} writes at full speed, starts with little free space")
 
 
-def a_headroom_smaller_than_a_journal_segment(directory: Path) -> None:
+def check_headroom_below_segment_size(directory: Path) -> None:
     disk = Disk(directory / "disk-tight", 200)
     cluster = TestCluster(directory / "tight", 1, 1, DISK_HEADROOM_BYTES="60mb", **DEFAULTS)
     (node,) = cluster.nodes
@@ -246,7 +243,7 @@ def a_headroom_smaller_than_a_journal_segment(directory: Path) -> None:
         node.start()
         cluster.wait_ready()
         assert node.call("DEL", *(f"k{number}" for number in range(count))) == count
-        wait_until(lambda: has_capacity(node) and writes_again(node), "the space of the deleted keys is reclaimed")
+        wait_until(lambda: has_capacity(node) and accepts_writes(node), "the space of the deleted keys is reclaimed")
     finally:
         for node in cluster.running:
             node.kill()
@@ -261,15 +258,15 @@ def main(directory: Path) -> None:
         node.options["DIR"] = str(disk.path / "data")
     try:
         cluster.start()
-        clients_make_room(cluster, disks)
-        a_large_collection_makes_room(cluster)
-        all_nodes_run_out_of_room(cluster, disks)
-        one_node_loses_its_room(cluster, disks[-1])
+        check_deletes_free_space(cluster, disks)
+        check_deleting_a_large_collection(cluster)
+        check_all_disks_full(cluster, disks)
+        check_one_disk_full(cluster, disks[-1])
     finally:
         for node in cluster.running:
             node.kill()
-    a_client_at_full_speed(directory)
-    a_headroom_smaller_than_a_journal_segment(directory)
+    check_client_at_full_speed(directory)
+    check_headroom_below_segment_size(directory)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
  * Preloaded (LD_PRELOAD) into a node; CRASH_FAULTS names the file of `struct faults` that both sides map. A call fails
  * when its error number is set, its path contains `match`, and `skip` earlier calls have succeeded. A failed call has
  * no effect. `clock_ms` shifts only CLOCK_REALTIME, as setting the system time does. All clocks lag by
- * `stood_ms`, like those of a virtual machine that was paused for that long.
+ * `frozen_ms`, like those of a virtual machine that was paused for that long.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -20,7 +20,7 @@
 
 struct faults { /* tests/crash/inject.py: FAULTS */
     volatile int64_t clock_ms;
-    volatile int64_t stood_ms;
+    volatile int64_t frozen_ms;
     volatile int32_t sync_errno;
     volatile int32_t read_errno;
     volatile int32_t write_errno;
@@ -124,7 +124,7 @@ int clock_gettime(clockid_t clock, struct timespec *now)
     if (!real)
         real = REAL(clock_gettime);
     int status = real(clock, now);
-    int64_t shift = (clock == CLOCK_REALTIME ? faults->clock_ms : 0) - faults->stood_ms;
+    int64_t shift = (clock == CLOCK_REALTIME ? faults->clock_ms : 0) - faults->frozen_ms;
     if (status == 0 && clock != CLOCK_PROCESS_CPUTIME_ID && clock != CLOCK_THREAD_CPUTIME_ID && shift) {
         int64_t ns = now->tv_sec * 1000000000LL + now->tv_nsec + shift * 1000000LL;
         now->tv_sec = ns / 1000000000LL;

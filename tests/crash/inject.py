@@ -1,7 +1,7 @@
 """Injects disk errors and wall-clock jumps into a real node, controlled through a shared memory-mapped file.
 
 The node loads inject.c with LD_PRELOAD if there is a C compiler, and hook/sitecustomize.py otherwise. Both read the
-same file, so tests work with either. `Injector.how` describes which one is in use.
+same file, so tests work with either. `Injector.injection_method` describes which one is in use.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Injector:
         return {"CRASH_FAULTS": str(path), "PYTHONPATH": os.pathsep.join([str(HOOK), str(ROOT)])}
 
     @staticmethod
-    def how() -> str:
+    def injection_method() -> str:
         return "a preloaded library" if library() else "a Python hook (no C compiler here)"
 
     @property
@@ -86,9 +86,9 @@ class Injector:
         """Offsets the node's wall clock from the machine's by `shift_ms`."""
         self._faults.clock_ms = shift_ms
 
-    def stand_still(self, stood_ms: int) -> None:
-        """Holds all of the node's clocks back by another `stood_ms`. Call it while the node is frozen."""
-        self._faults.stood_ms += stood_ms
+    def freeze_clocks(self, frozen_ms: int) -> None:
+        """Holds all of the node's clocks back by another `frozen_ms`. Call it while the node is frozen."""
+        self._faults.frozen_ms += frozen_ms
 
     def heal_disk(self) -> None:
         self._faults.sync_errno = self._faults.read_errno = 0

@@ -2,7 +2,7 @@
 
 Its mounts, network and processes are invisible outside and end with the command, however it exits. This requires
 `unshare` (util-linux), `ip` (iproute2), and either root or unprivileged user namespaces; many containers allow neither.
-`why_not` returns a readable description of what is missing.
+`unavailable_reason` returns a readable description of what is missing.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _PROBE = (
 
 def isolated(command: Sequence[str], *, user: bool | None = None) -> list[str]:
     """Wraps `command` so that it runs in private namespaces."""
-    user = _by_user() if user is None else user
+    user = _needs_user_namespace() if user is None else user
     unshare = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"]
     if user:
         unshare += ["--user", "--map-root-user"]
@@ -31,23 +31,23 @@ def isolated(command: Sequence[str], *, user: bool | None = None) -> list[str]:
 
 
 @cache
-def why_not() -> str | None:
+def unavailable_reason() -> str | None:
     """Returns why `isolated` is unavailable on this machine, or None if it is available."""
     for tool in ("unshare", "ip", "mount"):
         if shutil.which(tool) is None:
             return f"there is no `{tool}` here"
-    complaints = [_complaint(user) for user in (False, True)]
-    return None if None in complaints else f"namespaces cannot be made here: {complaints[-1]}"
+    problems = [_probe_error(user) for user in (False, True)]
+    return None if None in problems else f"namespaces cannot be made here: {problems[-1]}"
 
 
 @cache
-def _by_user() -> bool:
+def _needs_user_namespace() -> bool:
     """Whether a user namespace is required."""
-    return os.getuid() != 0 or _complaint(user=False) is not None
+    return os.getuid() != 0 or _probe_error(user=False) is not None
 
 
 @cache
-def _complaint(user: bool) -> str | None:
+def _probe_error(user: bool) -> str | None:
     done = subprocess.run(
         isolated(["sh", "-c", _PROBE], user=user), capture_output=True, text=True, timeout=PROBE_S, check=False
     )

@@ -37,7 +37,7 @@ class Probe(Connection):
         self._command = (b"SET", key.encode(), b"x" * 100)
         self._nodes = [node, *others]
 
-    def turn(self) -> None:
+    def step(self) -> None:
         sent = time.monotonic()
         for _, reply in self.exchange([self._command]):
             if isinstance(reply, hiredis.ReplyError):
@@ -48,7 +48,7 @@ class Probe(Connection):
         if super()._connect():
             return True
         self._nodes.append(self._nodes.pop(0))
-        self._home = self._address = (self._nodes[0].host, self._nodes[0].port)
+        self._initial_address = self._address = (self._nodes[0].host, self._nodes[0].port)
         return False
 
     def latencies_ms(self, since: float, until: float) -> list[float]:

@@ -38,7 +38,9 @@ _FAULT_IN_LOG: Final = re.compile(r"Traceback|command_failed|connection_failed|a
 _ERROR_CODE: Final = re.compile(rb"^-([A-Z]+) ", re.MULTILINE)
 
 
-def converse(node: NodeProcess, commands: list[Command], *, cluster_view: bool = False, pause_s: float = 0) -> bytes:
+def send_commands(
+    node: NodeProcess, commands: list[Command], *, cluster_view: bool = False, pause_s: float = 0
+) -> bytes:
     """Sends `commands` and QUIT, and returns all output. With `pause_s`, waits that long for each reply.
 
     The node may close the connection early (CLIENT KILL, buffer limits), but it must not stay silent.
@@ -88,7 +90,7 @@ def _shown(commands: list[Command]) -> str:
 
 
 def _administer(node: NodeProcess, *commands: Command) -> bytes:
-    return converse(node, [["AUTH", "default", PASSWORD], *commands])
+    return send_commands(node, [["AUTH", "default", PASSWORD], *commands])
 
 
 class Workload:
@@ -136,7 +138,7 @@ class Workload:
                 _receive_within(connection, 0.02)
             return
         pause_s = generator.rng.choice((0, 0.02))
-        output = converse(node, commands, cluster_view=generator.chance(0.15), pause_s=pause_s)
+        output = send_commands(node, commands, cluster_view=generator.chance(0.15), pause_s=pause_s)
         with self._lock:
             self.counts["commands"] += len(commands)
             self.counts.update(code.decode() for code in _ERROR_CODE.findall(output))

@@ -104,7 +104,7 @@ def kill_all(trial: Trial) -> Iterator[Nodes]:
     yield []
 
 
-@fault("kill the leader again and again", (0.5, 1.0))
+@fault("kill the leader repeatedly", (0.5, 1.0))
 def kill_leaders(trial: Trial) -> Iterator[Nodes]:
     """Kills each new leader as soon as it is elected, and restarts the previous one at the same moment."""
     for _ in range(3):
@@ -198,7 +198,7 @@ def one_way(trial: Trial) -> Iterator[Nodes]:
     yield _others(trial, source, target)
 
 
-@fault("the leader is heard and hears nobody", (1.0, 8.0), needs_network=True)
+@fault("drop the leader's inbound traffic", (1.0, 8.0), needs_network=True)
 def deaf_leader(trial: Trial) -> Iterator[Nodes]:
     assert trial.network is not None
     leader = _leader(trial)
@@ -207,7 +207,7 @@ def deaf_leader(trial: Trial) -> Iterator[Nodes]:
     yield _others(trial, leader)
 
 
-@fault("the leader hears and nobody hears it", (1.0, 8.0), needs_network=True)
+@fault("drop the leader's outbound traffic", (1.0, 8.0), needs_network=True)
 def mute_leader(trial: Trial) -> Iterator[Nodes]:
     assert trial.network is not None
     leader = _leader(trial)
@@ -216,7 +216,7 @@ def mute_leader(trial: Trial) -> Iterator[Nodes]:
     yield _others(trial, leader)
 
 
-@fault("two nodes do not see each other", (1.0, 8.0), needs_network=True)
+@fault("cut the link between two nodes", (1.0, 8.0), needs_network=True)
 def no_link(trial: Trial) -> Iterator[Nodes]:
     """Cuts the link between two nodes. All others reach both, so either may win a majority."""
     assert trial.network is not None
@@ -233,7 +233,7 @@ def slow_links(trial: Trial) -> Iterator[Nodes]:
     yield []
 
 
-@fault("links that come and go", (0.2, 0.5), needs_network=True)
+@fault("flapping links", (0.2, 0.5), needs_network=True)
 def flapping(trial: Trial) -> Iterator[Nodes]:
     assert trial.network is not None
     for _ in range(6):
@@ -266,8 +266,8 @@ def failed_write(trial: Trial) -> Iterator[Nodes]:
     yield _others(trial, victim)
 
 
-@fault("no room on a disk", (0.5, 2.0))
-def no_room(trial: Trial) -> Iterator[Nodes]:
+@fault("disk full", (0.5, 2.0))
+def disk_full(trial: Trial) -> Iterator[Nodes]:
     """Makes every write fail without warning, on a disk that had free space a moment ago."""
     victim = _leader(trial)
     trial.injectors[victim.name].fail_writes("", errno.ENOSPC)
@@ -280,14 +280,13 @@ def failed_read(trial: Trial) -> Iterator[Nodes]:
     """Makes reads fail on one replica, which the others repair. Background work may report the corruption later."""
     victim = _any(trial)
     shard = trial.random.choice(sorted(victim.shards()))
-    trial.unreadable.add(victim)
     trial.injectors[victim.name].fail_reads(f"shard-{shard}/", skip=trial.random.randrange(20))
     yield _others(trial, victim)
     trial.injectors[victim.name].heal_disk()
-    wait_until(lambda: _is_whole(victim.log()), f"{victim.name} is repaired")
+    wait_until(lambda: _is_repaired(victim.log()), f"{victim.name} is repaired")
 
 
-def _is_whole(log: str) -> bool:
+def _is_repaired(log: str) -> bool:
     return log.rfind("replica_repaired") >= log.rfind("replica_repairing")
 
 
@@ -306,8 +305,8 @@ def slow_disk(trial: Trial) -> Iterator[Nodes]:
     yield []
 
 
-@fault("little room on a disk", (1.0, 2.0))
-def little_room(trial: Trial) -> Iterator[Nodes]:
+@fault("low disk space", (1.0, 2.0))
+def low_disk_space(trial: Trial) -> Iterator[Nodes]:
     """Requires more headroom than the disk has, so the node's leaders reject writes as not applied."""
     victim = _leader(trial)
     before = victim.call("CONFIG", "GET", "disk-headroom-bytes")[1]
@@ -329,8 +328,8 @@ def clock_jump(trial: Trial) -> Iterator[Nodes]:
     yield trial.cluster.nodes
 
 
-@fault("all clocks jump apart", (0.5, 3.0))
-def clocks_apart(trial: Trial) -> Iterator[Nodes]:
+@fault("clock skew on all nodes", (0.5, 3.0))
+def clock_skew(trial: Trial) -> Iterator[Nodes]:
     for injector in trial.injectors.values():
         injector.shift_clock(trial.random.randint(-DAY_MS, DAY_MS))
     yield trial.cluster.nodes

@@ -65,18 +65,34 @@ class Mesh:
     """Proxies between the nodes, running in their own thread. Create it before the nodes start."""
 
     def __init__(self, nodes: Sequence[NodeProcess]) -> None:
-        self._nodes = {node.name: node for node in nodes}
-        self._ways = {(a, b): _Direction() for a, b in itertools.permutations(self._nodes, 2)}
+        self._nodes: dict[str, NodeProcess] = {}
+        self._directions: dict[tuple[str, str], _Direction] = {}
+        self._servers: dict[str, asyncio.Server] = {}
         self._delay_s = 0.0
         self._bytes_per_s = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="mesh", daemon=True)
         self._thread.start()
-        asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result(10)
+        for node in nodes:
+            self.add(node)
+
+    def add(self, node: NodeProcess) -> None:
+        """Puts a proxy in front of a stopped node."""
+        asyncio.run_coroutine_threadsafe(self._listen(node), self._loop).result(10)
+
+    def remove(self, node: NodeProcess) -> None:
+        """Removes the proxy of a stopped node, if it has one, so that the node listens on its own peer port."""
+
+        async def stop_listening() -> None:
+            self._servers.pop(node.name).close()
+
+        if node.name in self._servers:
+            asyncio.run_coroutine_threadsafe(stop_listening(), self._loop).result(10)
+            del node.options["PEER_PORT"]
 
     def cut(self, source: NodeProcess, target: NodeProcess) -> None:
-        self._loop.call_soon_threadsafe(self._ways[source.name, target.name].open.clear)
+        self._loop.call_soon_threadsafe(self._directions[source.name, target.name].open.clear)
 
     def slow(self, delay_ms: float, bytes_per_s: float = 0) -> bool:
         self._delay_s, self._bytes_per_s = delay_ms / 1000, bytes_per_s
@@ -84,8 +100,8 @@ class Mesh:
 
     def heal(self) -> None:
         self._delay_s = self._bytes_per_s = 0.0
-        for way in self._ways.values():
-            self._loop.call_soon_threadsafe(way.open.set)
+        for direction in self._directions.values():
+            self._loop.call_soon_threadsafe(direction.open.set)
 
     def close(self) -> None:
         asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop).result(10)
@@ -95,15 +111,15 @@ class Mesh:
 
     # -- inside the thread
 
-    async def _listen(self) -> None:
-        self._servers = []
-        for node in self._nodes.values():
-            node.options["PEER_PORT"] = str(node.port + REAL_PORT_OFFSET)
-            server = await asyncio.start_server(self._acceptor(node), node.host, node.peer_port)
-            self._servers.append(server)
+    async def _listen(self, node: NodeProcess) -> None:
+        for other in self._nodes:
+            self._directions |= {(node.name, other): _Direction(), (other, node.name): _Direction()}
+        self._nodes[node.name] = node
+        node.options["PEER_PORT"] = str(node.port + REAL_PORT_OFFSET)
+        self._servers[node.name] = await asyncio.start_server(self._acceptor(node), node.host, node.peer_port)
 
     async def _shut_down(self) -> None:
-        for server in self._servers:
+        for server in self._servers.values():
             server.close()
         tasks = list(self._tasks)
         for task in tasks:
@@ -129,20 +145,20 @@ class Mesh:
         source = self._owner(writer.get_extra_info("peername")[1], target.peer_port)
         if source is None:
             return
-        there, back = self._ways[source, target.name], self._ways[target.name, source]
+        there, back = self._directions[source, target.name], self._directions[target.name, source]
         await there.open.wait()
         await back.open.wait()
         far_reader, far_writer = await asyncio.open_connection(target.host, target.port + REAL_PORT_OFFSET)
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._carry(reader, far_writer, there))
-                group.create_task(self._carry(far_reader, writer, back))
+                group.create_task(self._forward(reader, far_writer, there))
+                group.create_task(self._forward(far_reader, writer, back))
         except* (OSError, RuntimeError):  # uvloop raises RuntimeError if the other direction closed the transport
             pass
         finally:
             far_writer.close()
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: _Direction) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: _Direction) -> None:
         """Forwards bytes in one direction, delaying or holding them as configured. EOF on one side closes the other."""
         queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(QUEUED_MAX)
         fetching = asyncio.create_task(self._fetch(reader, queue))
@@ -152,7 +168,7 @@ class Mesh:
                 wait = due - self._loop.time()
                 if wait > 0:
                     await asyncio.sleep(wait)
-                await way.open.wait()
+                await direction.open.wait()
                 if not data:
                     raise ConnectionResetError
                 if writer.transport.is_closing():
@@ -176,10 +192,10 @@ class Mesh:
 
     def _owner(self, port: int, target_port: int) -> str | None:
         """Returns the node whose process owns the connection from local `port`, or None if it is already closed."""
-        wanted = f":{port:04X} [0-9A-F]+:{target_port:04X} "
+        pattern = f":{port:04X} [0-9A-F]+:{target_port:04X} "
         inode = None
         for line in Path("/proc/net/tcp").read_text().splitlines():
-            if re.search(wanted, line):
+            if re.search(pattern, line):
                 inode = f"socket:[{line.split()[9]}]"
         for name, node in self._nodes.items():
             if node.running and inode is not None and _holds(node.pid, inode):

@@ -22,7 +22,7 @@ import redis
 from tests.support.cluster import NodeProcess, TestCluster
 
 WAIT_S = 0.5
-AWAY_MS = 2000  # a job that has been pending for longer may be claimed by another worker
+MIN_IDLE_MS = 2000  # a job that has been pending for longer may be claimed by another worker
 REPEAT_S = 0.05
 DRAIN_S = 60.0
 
@@ -64,7 +64,7 @@ class Streams:
         return self._jobs(found[0][1] if found else [])
 
     def recover(self, worker: str) -> Jobs:
-        return self._jobs(self.client.xautoclaim("stream", "group", worker, AWAY_MS, "0-0")[1])
+        return self._jobs(self.client.xautoclaim("stream", "group", worker, MIN_IDLE_MS, "0-0")[1])
 
     def finish(self, worker: str, job: bytes) -> int:
         return self.client.xack("stream", "group", self.ids[job])
@@ -99,11 +99,11 @@ class SortedSets:
         self.client.zadd("{set}", {job: time.time()})
 
     def take(self, _: str) -> Jobs:
-        found = self.take_script(["{set}", "{set}aside"], [AWAY_MS])
+        found = self.take_script(["{set}", "{set}aside"], [MIN_IDLE_MS])
         return [found] if found else []
 
     def recover(self, _: str) -> Jobs:
-        return self.recover_script(["{set}aside"], [AWAY_MS])
+        return self.recover_script(["{set}aside"], [MIN_IDLE_MS])
 
     def finish(self, _: str, job: bytes) -> int:
         return self.client.zrem("{set}aside", job)

@@ -24,7 +24,7 @@ from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, r
 
 SIZE = 30_000
 STEP = 100
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 KINDS = ("hash", "set", "zset", "list")
 
 
@@ -38,7 +38,7 @@ class Window(threading.Thread):
         self.first = self.end = 0
         self.steps = 0
         self.error: BaseException | None = None
-        self.over = threading.Event()
+        self.stopping = threading.Event()
         self._cluster = cluster
         self._client: redis.Redis | None = None
         while self.end < size:
@@ -46,7 +46,7 @@ class Window(threading.Thread):
 
     def run(self) -> None:
         try:
-            while not self.over.is_set():
+            while not self.stopping.is_set():
                 self._add(STEP)
                 self._remove(STEP)
                 self.steps += 1
@@ -55,7 +55,7 @@ class Window(threading.Thread):
 
     def _ask(self, *args: Any) -> Any:
         """Returns the reply of any node that answers. A command with an unknown outcome is retried."""
-        end = time.monotonic() + PATIENCE_S
+        end = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 if self._client is None:
@@ -119,10 +119,10 @@ def written(windows: list[Window]) -> Iterator[None]:
         window.start()
     try:
         yield
-        go_on(windows)
+        wait_for_progress(windows)
     finally:
         for window in windows:
-            window.over.set()
+            window.stopping.set()
         for window in windows:
             window.join()
     for window in windows:
@@ -130,11 +130,11 @@ def written(windows: list[Window]) -> Iterator[None]:
             raise window.error
 
 
-def go_on(windows: list[Window], steps: int = 5) -> None:
+def wait_for_progress(windows: list[Window], steps: int = 5) -> None:
     """Waits until each window has advanced by `steps`."""
-    wanted = {window: window.steps + steps for window in windows}
+    targets = {window: window.steps + steps for window in windows}
     wait_until(
-        lambda: all(each.steps >= steps or each.error for each, steps in wanted.items()), "the collections are written"
+        lambda: all(each.steps >= steps or each.error for each, steps in targets.items()), "the collections are written"
     )
 
 
@@ -145,7 +145,7 @@ def check(cluster: TestCluster, windows: list[Window]) -> None:
             assert window.content(client) == list(range(window.first, window.end)), window.key
 
 
-def miss_much(cluster: TestCluster, victim: NodeProcess, windows: list[Window]) -> None:
+def write_until_trimmed(cluster: TestCluster, victim: NodeProcess, windows: list[Window]) -> None:
     """Writes until the entries that `victim` lacks have been trimmed from the other journals."""
     others = [node for node in cluster.nodes if node is not victim]
     seen = max(int(node.shards()[0]["last"]) for node in others)
@@ -155,7 +155,7 @@ def miss_much(cluster: TestCluster, victim: NodeProcess, windows: list[Window]) 
         ),
         "the journals are trimmed",
     )
-    go_on(windows)
+    wait_for_progress(windows)
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
     full = keys_bytes(cluster.nodes[0])
     with written(windows):
         cluster.leader(0).kill()
-        go_on(windows)
+        wait_for_progress(windows)
         cluster.start()
         cluster.wait_preferred_leaders()
         victim = cluster.followers(0)[0]
@@ -183,11 +183,11 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
         cluster.leader(0).kill()  # most of the data is still present; no majority remains
         time.sleep(0.5)
         cluster.start()
-        go_on(windows)
+        wait_for_progress(windows)
 
         victim = cluster.followers(0)[0]
         assert victim.stop() == 0
-        miss_much(cluster, victim, windows)
+        write_until_trimmed(cluster, victim, windows)
         victim.start()
         wait_until(lambda: "snapshot_installed" in victim.log(), "the node receives a snapshot")
         cluster.wait_ready()
@@ -204,7 +204,7 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
         file.with_suffix(".hint").unlink()
         victim.start()
         wait_until(lambda: "replica_repaired" in victim.log(), "the node is repaired")
-        wait_until(lambda: is_repaired(victim), "the node is a voter again")
+        wait_until(lambda: is_repaired(victim, shards=1), "the node is a voter again")
     check(cluster, windows)
     cluster.kill_all()
     cluster.start()

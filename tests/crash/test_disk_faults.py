@@ -19,10 +19,10 @@ import redis
 from respkv.admin.client import ClientError
 from tests.crash import full_disk, inject
 from tests.crash.inject import Injector
-from tests.crash.isolated import isolated, why_not
-from tests.crash.test_failover import assert_only_waited, elsewhere
-from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, go_on, writing
-from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
+from tests.crash.isolated import isolated, unavailable_reason
+from tests.crash.test_failover import assert_no_errors, on_other_nodes
+from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, wait_for_progress, writing
+from tests.support.cluster import ROOT, SHORT_TRANSFER_BACKOFF, NodeProcess, TestCluster, environment, wait_until
 
 HOUR_MS = 3_600_000
 FULL_DISK_S = 500
@@ -33,7 +33,10 @@ class Faulty:
 
     def __init__(self, directory: Path) -> None:
         # Without a read cache, every read goes to the file.
-        self.cluster = TestCluster(directory, 3, 3, READ_CACHE_BYTES="0", CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS)
+        options = {"READ_CACHE_BYTES": "0", "CLUSTER_FOLLOW_CLIENTS": "no", "CLUSTER_TIMEOUT_MS": FAILOVER_TIMEOUT_MS}
+        self.cluster = TestCluster(directory, 3, 3, **options)
+        for node in self.cluster.nodes:
+            node.constants = SHORT_TRANSFER_BACKOFF
         self.injectors = {node.name: Injector(node) for node in self.cluster.nodes}
 
     def heal(self) -> None:
@@ -63,6 +66,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Faulty]:
 @pytest.fixture
 def faulty(shared: Faulty) -> Faulty:
     shared.heal()
+    shared.cluster.wait_preferred_leaders()
     return shared
 
 
@@ -78,11 +82,11 @@ def write_of_the_data(injector: Injector) -> None:
     injector.fail_writes("shard-", errno.EIO)
 
 
-def no_room(injector: Injector) -> None:
+def disk_full(injector: Injector) -> None:
     injector.fail_writes("", errno.ENOSPC)
 
 
-@pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data, no_room])
+@pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data, disk_full])
 def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: Callable[[Injector], None]) -> None:
     """The failed operation is never retried or acknowledged. After a restart the node reads the real disk state."""
     cluster = faulty.cluster
@@ -93,10 +97,10 @@ def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: 
         assert victim.process is not None
         assert victim.process.returncode == 1
         assert "node_failed" in victim.log()
-        go_on(elsewhere(writers, victim))
+        wait_for_progress(on_other_nodes(writers, victim))
         faulty.heal()
-        go_on(writers)
-    assert_only_waited(elsewhere(writers, victim))
+        wait_for_progress(writers)
+    assert_no_errors(on_other_nodes(writers, victim))
     check(cluster, writers)
 
 
@@ -107,7 +111,7 @@ def test_fsync_errors_on_all_disks_at_once_lose_nothing_acknowledged(faulty: Fau
             injector.fail_syncs("")
         wait_until(lambda: not cluster.running, "all nodes stop")
         faulty.heal()
-        go_on(writers)
+        wait_for_progress(writers)
     check(cluster, writers)
 
 
@@ -162,10 +166,10 @@ def test_a_slow_disk_on_one_node_does_not_affect_clients_of_others(faulty: Fault
     victim = cluster.nodes[2]
     with writing(cluster.nodes) as writers:
         faulty.injectors[victim.name].slow_syncs(200)
-        go_on(elsewhere(writers, victim), 50)
+        wait_for_progress(on_other_nodes(writers, victim), 50)
         faulty.heal()
-        go_on(writers)
-    for writer in elsewhere(writers, victim):
+        wait_for_progress(writers)
+    for writer in on_other_nodes(writers, victim):
         assert writer.errors == []
     check(cluster, writers)
 
@@ -178,8 +182,6 @@ def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(faulty: F
         assert client.set(key, "before")
         with _headroom(cluster, 1 << 49):
             for writer in (client, other):  # on the leader and through another node
-                # Takes effect shortly.
-                wait_until(lambda writer=writer: _refusal(writer, key, "before"), "writes are refused")
                 refusal = _refusal(writer, key, "never")
                 assert re.fullmatch(r"MISCONF .* the command was not applied", refusal)
                 assert writer.get(key) == b"before"
@@ -190,13 +192,18 @@ def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(faulty: F
 
 @contextmanager
 def _headroom(cluster: TestCluster, size: int) -> Iterator[None]:
-    try:
+    """Makes every node reject writes during the block. A node notices a change at its next disk space check."""
+
+    def require(headroom: int, refused: str) -> None:
         for node in cluster.nodes:
-            node.call("CONFIG", "SET", "disk-headroom-bytes", str(size))
+            node.call("CONFIG", "SET", "disk-headroom-bytes", str(headroom))
+        wait_until(lambda: all(node.info()["writes_refused"] == refused for node in cluster.nodes), "a space check")
+
+    try:
+        require(size, "1")
         yield
     finally:
-        for node in cluster.nodes:
-            node.call("CONFIG", "SET", "disk-headroom-bytes", str(1 << 20))
+        require(1 << 20, "0")
 
 
 def _refusal(client: redis.Redis, key: str, value: str) -> str:
@@ -210,9 +217,12 @@ def _refusal(client: redis.Redis, key: str, value: str) -> str:
 
 def test_nodes_with_really_full_disks_reject_writes_and_recover(tmp_path: Path) -> None:
     """Uses file systems of a few megabytes. Without permission to mount them, the two tests above have to suffice."""
-    reason = why_not()
+    reason = unavailable_reason()
     if reason is not None:
-        warnings.warn(f"no disk was really filled: {reason}; ENOSPC came by {Injector.how()} alone", stacklevel=1)
+        warnings.warn(
+            f"no disk was really filled: {reason}; ENOSPC was only injected, by {Injector.injection_method()}",
+            stacklevel=1,
+        )
         assert shutil.disk_usage(tmp_path).free < 1 << 49  # the test above depends on this
         return
     command = isolated([sys.executable, "-m", full_disk.__name__, str(tmp_path / "disks")])
@@ -228,12 +238,12 @@ def unix_ms(cluster: TestCluster, number: int) -> int:
     return int(seconds) * 1000 + int(microseconds) // 1000
 
 
-@pytest.mark.parametrize("how", ["library", "python"])
+@pytest.mark.parametrize("injection_method", ["library", "python"])
 def test_both_injectors_can_shift_the_clock_and_fail_the_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, injection_method: str
 ) -> None:
     """Covers the preloaded library and its Python fallback, since the tests above may run with either."""
-    if how == "python":
+    if injection_method == "python":
         monkeypatch.setattr(inject, "library", lambda: None)
     elif inject.library() is None:
         warnings.warn("no C compiler: disk and clock faults come from a Python hook alone", stacklevel=1)

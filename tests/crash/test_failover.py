@@ -8,28 +8,31 @@ from collections.abc import Iterator, Sequence
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.crash.writers import FAILOVER_TIMEOUT_MS, Writer, check, go_on, writing
-from tests.support.cluster import STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
+from tests.crash.writers import FAILOVER_TIMEOUT_MS, Writer, check, wait_for_progress, writing
+from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("failover"), CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as cluster:
-        cluster.wait_preferred_leaders()
+    directory = tmp_path_factory.mktemp("failover")
+    with running_cluster(
+        directory, constants=SHORT_TRANSFER_BACKOFF, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS
+    ) as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
 def _all_run(cluster: TestCluster) -> None:
-    """Restarts any node that the previous test left stopped."""
+    """Restarts any node that the previous test left stopped, and waits until leadership has returned to it."""
     cluster.start()
+    cluster.wait_preferred_leaders()
 
 
-def elsewhere(writers: Sequence[Writer], node: NodeProcess) -> list[Writer]:
+def on_other_nodes(writers: Sequence[Writer], node: NodeProcess) -> list[Writer]:
     return [writer for writer in writers if writer.node is not node]
 
 
-def assert_only_waited(writers: Sequence[Writer]) -> None:
+def assert_no_errors(writers: Sequence[Writer]) -> None:
     """Asserts that the writers saw no disconnect or error, so no command waited longer than `cluster-timeout-ms`."""
     for writer in writers:
         assert (writer.errors, writer.reconnects) == ([], 0), writer.name
@@ -40,14 +43,14 @@ def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(clu
     with writing(cluster.nodes) as writers:
         leader = cluster.leader(shard)
         leader.kill()
-        go_on(elsewhere(writers, leader))
+        wait_for_progress(on_other_nodes(writers, leader))
         assert cluster.leader(shard) is not leader
         leader.start()
         cluster.wait_ready()
-        go_on(writers)
+        wait_for_progress(writers)
         cluster.wait_preferred_leaders()  # leadership is transferred back under load
-        go_on(writers)
-    assert_only_waited(elsewhere(writers, leader))
+        wait_for_progress(writers)
+    assert_no_errors(on_other_nodes(writers, leader))
     check(cluster, writers)
 
 
@@ -59,34 +62,34 @@ def test_shards_stop_without_a_majority_and_resume_when_one_node_returns(cluster
         wait_until(lambda: cluster.leaders() == {}, "the last node knows that it leads nothing")
         first.start()
         cluster.wait_ready()
-        go_on(elsewhere(writers, second))
+        wait_for_progress(on_other_nodes(writers, second))
         second.start()
         cluster.wait_ready()
-        go_on(writers)
+        wait_for_progress(writers)
     check(cluster, writers)
 
 
 def test_power_loss_on_all_nodes_under_writes_loses_nothing_acknowledged(cluster: TestCluster) -> None:
     for _ in range(2):
         with writing(cluster.nodes) as writers:
-            go_on(writers, 60)
+            wait_for_progress(writers, 60)
             cluster.kill_all()
             cluster.start()
-            go_on(writers)
+            wait_for_progress(writers)
         check(cluster, writers)
 
 
 def test_a_rolling_restart_under_load_causes_no_client_error(cluster: TestCluster) -> None:
     with writing(cluster.nodes) as writers:
         for node in cluster.nodes:
-            others = elsewhere(writers, node)
+            others = on_other_nodes(writers, node)
             errors = [list(writer.errors) for writer in writers]
             assert node.stop() == 0
-            go_on(others)
+            wait_for_progress(others)
             assert [list(writer.errors) for writer in writers] == errors
             node.start()
             cluster.wait_ready()
-            go_on(writers)
+            wait_for_progress(writers)
             cluster.wait_preferred_leaders()
     for writer in writers:
         assert writer.errors == [], writer.name
@@ -132,10 +135,10 @@ def test_writes_to_a_frozen_and_deposed_leader_are_applied_at_most_once(cluster:
         leader = cluster.leader(1)
         leader.freeze()
         try:
-            go_on(elsewhere(writers, leader))
+            wait_for_progress(on_other_nodes(writers, leader))
         finally:
             leader.thaw()
-        go_on(writers)
+        wait_for_progress(writers)
     check(cluster, writers)
 
 
@@ -146,12 +149,12 @@ def test_killing_a_follower_does_not_affect_clients_of_other_nodes(tmp_path_fact
         with writing([leader, other]) as writers:
             term = leader.shards()[0]["term"]
             follower.kill()
-            go_on(writers, 100)
+            wait_for_progress(writers, 100)
             follower.start()
             cluster.wait_ready()
-            go_on(writers)
+            wait_for_progress(writers)
             assert (cluster.leader(0), leader.shards()[0]["term"]) == (leader, term)
-        assert_only_waited(writers)
+        assert_no_errors(writers)
         check(cluster, writers)
 
 
@@ -163,7 +166,7 @@ def test_sigterm_answers_in_flight_commands_and_exits_with_status_0(cluster: Tes
         assert node.process.wait(STOP_S) == 0
         node.start()
         cluster.wait_ready()
-        go_on(writers)
+        wait_for_progress(writers)
     for writer in writers:
         assert writer.errors == []
     check(cluster, writers)

@@ -120,7 +120,7 @@ def test_an_import_ends_when_the_source_was_killed(tmp_path: Path, keeps_data: b
 
 
 def test_an_import_ends_when_the_source_is_killed_during_the_snapshot(tmp_path: Path) -> None:
-    slowly = ("--repl-diskless-sync-delay", "0", "--rdb-key-save-delay", "100000")
+    slowly = ("--rdb-key-save-delay", "100000")
     with respkv.Server() as server:
         with running_redis(tmp_path, *slowly) as port:
             theirs = redis.Redis(port=port)

@@ -13,8 +13,7 @@ import pytest
 import redis
 
 from tests.bench.large import Content, Pauses, bystanders, check_get, send_set
-from tests.crash.writers import FAILOVER_TIMEOUT_MS
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster
+from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, NodeProcess, TestCluster, running_cluster
 
 BYTES = 64 << 20
 TIMEOUT_S = 60.0
@@ -22,8 +21,9 @@ TIMEOUT_S = 60.0
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("large"), CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as cluster:
-        cluster.wait_preferred_leaders()
+    with running_cluster(
+        tmp_path_factory.mktemp("large"), constants=SHORT_TRANSFER_BACKOFF, **STABLE_LEADERS
+    ) as cluster:
         yield cluster
 
 
@@ -72,7 +72,7 @@ def test_a_large_write_is_atomic_when_the_leader_is_killed(cluster: TestCluster)
         thread.join(TIMEOUT_S)
         leader.start()
         cluster.wait_ready()
-        with follower.connect(TIMEOUT_S) as sock, redis.Redis("127.0.0.1", follower.port, socket_timeout=20) as client:
+        with follower.connect(TIMEOUT_S) as sock, redis.Redis("127.0.0.1", follower.port) as client:
             if outcome == ["OK"]:
                 check_get(sock, key, content)
             else:

@@ -23,7 +23,7 @@ OPTIONS: dict[str, Any] = {
     "CLUSTER_FOLLOW_CLIENTS": "no",
 }
 TOO_LARGE = "ERR reply exceeds maximum allowed size (513 MiB)"
-BACKLOG_FULL = "ERR pending replies exceed maximum allowed size (513 MiB)"
+BACKLOG_FULL = "ERR pending replies exceed maximum allowed size for this client (513 MiB)"
 
 
 @pytest.fixture(scope="module")

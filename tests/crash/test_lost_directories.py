@@ -7,7 +7,16 @@ from pathlib import Path
 import pytest
 
 from respkv.node import manifest
-from tests.crash.test_operator_mistakes import cluster_with, give, keys, refusal, save, wait_identified, wipe, write
+from tests.crash.test_operator_mistakes import (
+    cluster_with,
+    keys,
+    replace_directory,
+    save,
+    startup_error,
+    wait_identified,
+    wipe,
+    write,
+)
 from tests.support.cluster import TestCluster, running_cluster, wait_until
 
 KEYS = set("abcdef")  # at least one in each of three shards
@@ -38,9 +47,9 @@ def test_empty_directories_are_refused_and_the_real_ones_are_accepted_again(tmp_
             assert "is empty, but node n1 remembers another directory" in node.log()
             assert "leader_elected" not in node.log()
             assert "replica_founded" not in node.log()
-        assert "the other nodes refill" not in refusal(n2)
+        assert "the other nodes refill" not in startup_error(n2)
         for node in (n2, n3):
-            give(node, real[node.name])
+            replace_directory(node, real[node.name])
         cluster.start()
         assert keys(n2) == KEYS
 
@@ -54,27 +63,27 @@ def test_the_operator_can_accept_the_loss_of_an_only_replica(tmp_path: Path) -> 
         backup = save(n2.directory, tmp_path / "backup")
         wipe(n2)
         for is_backup in (False, True):
-            assert manifest.ACCEPT_DATA_LOSS in refusal(n2)
+            assert manifest.ACCEPT_DATA_LOSS in startup_error(n2)
             override.touch()
             cluster.start()
             assert keys(n1) == KEYS if is_backup else keys(n1) < KEYS
             wait_until(lambda: not override.exists(), "the file is deleted")
             wait_identified(cluster)
             assert n2.stop() == 0
-            give(n2, backup)
+            replace_directory(n2, backup)
 
 
 def test_a_restore_that_leaves_a_node_empty_leads_to_the_working_recipe(tmp_path: Path) -> None:
     with cluster_with(tmp_path, "first") as cluster:
         n1, n2, n3 = cluster.nodes
         cluster.stop()
-        give(n2, n1.directory)
+        replace_directory(n2, n1.directory)
         wipe(n3)
         n3.start()
-        said = refusal(n2)
-        assert "n3 has an empty directory" in said
-        assert "stop all nodes and copy it to every node" in said
+        output = startup_error(n2)
+        assert "n3 has an empty directory" in output
+        assert "stop all nodes and copy it to every node" in output
         n3.kill()
-        give(n3, n2.directory)
+        replace_directory(n3, n2.directory)
         cluster.start()
         assert keys(n3) == {"first"}

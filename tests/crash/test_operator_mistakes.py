@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from respkv.config.example import EXAMPLE_SECRET
-from respkv.node import manifest
-from tests.released.version import TODAY, Version, single
+from respkv.node import manifest, stamps
+from tests.released.version import CURRENT, Version, single
 from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 
@@ -28,21 +28,21 @@ def wipe(node: NodeProcess) -> None:
         shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
-def give(node: NodeProcess, data: Path) -> None:
+def replace_directory(node: NodeProcess, data: Path) -> None:
     wipe(node)
     save(data, node.directory)
 
 
-def refusal(node: NodeProcess) -> str:
+def startup_error(node: NodeProcess) -> str:
     """Starts a node that must exit with status 1, and returns what it logged."""
     logged = len(node.log()) if node.log_file.exists() else 0
     node.start()
     assert node.process is not None
     assert node.process.wait(START_S) == 1
-    said = node.log()[logged:]
-    assert "node_cannot_start" in said
-    assert "Traceback" not in said
-    return said
+    output = node.log()[logged:]
+    assert "node_cannot_start" in output
+    assert "Traceback" not in output
+    return output
 
 
 def write(node: NodeProcess, key: str) -> None:
@@ -66,9 +66,11 @@ def wait_identified(cluster: TestCluster) -> None:
 
 
 def forget_manifests(*directories: Path) -> None:
-    """Removes the manifests, which leaves the directories as released versions wrote them."""
+    """Removes the manifests and stamps, which leaves the directories as released versions wrote them."""
     for directory in directories:
         manifest.path_in(directory).unlink()
+        for stamp in directory.glob(f"shard-*/{stamps.NAME}"):
+            stamp.unlink()
 
 
 @contextmanager
@@ -117,17 +119,17 @@ def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Pat
             (foreign, "different clusters"),
             (tmp_path / "look" / "data", "was last run as a single node"),
         ):
-            give(n3, wrong)
-            said = refusal(n3)
-            assert cause in said
-            assert "Its data is unchanged" in said
+            replace_directory(n3, wrong)
+            output = startup_error(n3)
+            assert cause in output
+            assert "Its data is unchanged" in output
             if wrong == stale:
-                assert cause in refusal(n3)  # a second attempt does not make it current
+                assert cause in startup_error(n3)  # a second attempt does not make it current
             write(n2, "second")
         with single(save(n3.directory, tmp_path / "kept")) as alone:
             assert keys(alone) == {"first", "forked"}
 
-        give(n3, own)
+        replace_directory(n3, own)
         cluster.start()
         cluster.assert_replicas_equal()
         assert keys(n3) == {"first", "second"}
@@ -157,9 +159,9 @@ def test_directories_without_a_manifest_are_validated_at_their_first_start(tmp_p
             (marked, "single node"),
             (forked, "applied different entries"),
         ):
-            give(n3, wrong)
-            assert cause in refusal(n3)
-        give(n3, own)
+            replace_directory(n3, wrong)
+            assert cause in startup_error(n3)
+        replace_directory(n3, own)
         cluster.start()
         wait_identified(cluster)
         assert keys(n3) == {"first", "second"}
@@ -178,7 +180,7 @@ def test_a_backup_is_restored_to_all_nodes_but_not_to_some(tmp_path: Path, has_m
         cluster.stop()
         later = save(n3.directory, tmp_path / "later")
         for node in cluster.nodes:
-            give(node, backup)
+            replace_directory(node, backup)
         n2.start()  # an interrupted attempt
         wait_until(lambda: "directory_waiting" in n2.log(), "n2 waits for the others")
         n2.kill()
@@ -189,8 +191,8 @@ def test_a_backup_is_restored_to_all_nodes_but_not_to_some(tmp_path: Path, has_m
         wait_identified(cluster)
         n3.kill()
         for wrong in (backup, later):
-            give(n3, wrong)
-            refusal(n3)
+            replace_directory(n3, wrong)
+            startup_error(n3)
         wipe(n3)
         cluster.start()
         assert keys(n3) == {"first", "after"}
@@ -202,16 +204,16 @@ def test_a_single_node_becomes_a_cluster_only_if_all_nodes_have_its_data(tmp_pat
         assert alone.stop() == 0
     with running_cluster(tmp_path / "cluster", shards=1, start=False) as cluster:
         n1, n2, n3 = cluster.nodes
-        give(n1, tmp_path / "data")
+        replace_directory(n1, tmp_path / "data")
         n2.start()
         n3.start()
-        assert "was last run as a single node" in refusal(n1)
+        assert "was last run as a single node" in startup_error(n1)
         for node in (n2, n3):
             wait_until(lambda node=node: "node_started" in node.log(), f"{node.name} runs")
             assert node.running
             assert "leader_elected" not in node.log()
             node.kill()
-            give(node, n1.directory)
+            replace_directory(node, n1.directory)
         cluster.start()
         cluster.assert_replicas_equal()
         assert keys(n3) == {"first"}
@@ -222,7 +224,7 @@ def test_the_example_secret_cannot_create_a_public_cluster_but_an_existing_one_k
         n1, _, n3 = cluster.nodes
         public = {"RESPKV_BIND": "127.0.0.1 -192.0.2.1"}  # an optional address that this machine does not have
         n3.variables = public
-        assert "the example secret is public" in refusal(n3)
+        assert "the example secret is public" in startup_error(n3)
         n3.variables = {}
         cluster.start()
         write(n1, "first")
@@ -252,15 +254,15 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
         with single(forked) as alone:
             write(alone, "forked")
             assert alone.stop() == 0
-        TODAY.run(n3)
+        CURRENT.run(n3)
         for wrong, cause in ((forked, "single node"), (foreign, "different history")):
-            give(n3, wrong)
-            assert cause in refusal(n3)
-        give(n3, own)
+            replace_directory(n3, wrong)
+            assert cause in startup_error(n3)
+        replace_directory(n3, own)
         cluster.start()
         for node in (n2, n1):
             assert node.stop() == 0
-            TODAY.run(node)
+            CURRENT.run(node)
             cluster.start()
         wait_identified(cluster)
         assert keys(n3) == {"first", "second"}
@@ -268,23 +270,30 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
 
 def test_a_backup_restored_with_the_previous_release_can_be_upgraded_node_by_node(tmp_path: Path) -> None:
     program = Version("bf34db6").program(tmp_path / "program")
-    with cluster_with(tmp_path / "cluster", "first") as cluster:
+    with running_cluster(tmp_path / "cluster", shards=1, start=False) as cluster:
         n1, _, n3 = cluster.nodes
+        program.run(n3)  # a cluster that the current version creates alone cannot be rolled back
+        cluster.start()
+        write(n1, "first")
+        assert n3.stop() == 0
+        CURRENT.run(n3)
+        cluster.start()
+        wait_identified(cluster)
         cluster.stop()
         backup = save(n1.directory, tmp_path / "backup")
         for node in cluster.nodes:
-            give(node, backup)
+            replace_directory(node, backup)
             program.run(node)
         cluster.start()
         write(n1, "second")
         cluster.wait_settled()
         for node in cluster.nodes:
             assert node.stop() == 0
-            TODAY.run(node)
+            CURRENT.run(node)
             cluster.start()
         wait_identified(cluster)
         assert keys(n3) == {"first", "second"}
         assert n3.stop() == 0
         assert n1.stop() == 0
-        give(n1, n3.directory)
-        assert "belongs to node n3, not to n1" in refusal(n1)
+        replace_directory(n1, n3.directory)
+        assert "belongs to node n3, not to n1" in startup_error(n1)

@@ -16,13 +16,15 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.crash.isolated import why_not
+from tests.crash.isolated import unavailable_reason
 from tests.crash.network import Mesh, separate
-from tests.crash.test_failover import assert_only_waited, elsewhere
-from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, go_on, writing
+from tests.crash.test_failover import assert_no_errors, on_other_nodes
+from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, wait_for_progress, writing
 from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
 
 KERNEL_S = 400
+# Disables leader placement, so that only a partition starts a new term.
+NO_TRANSFERS = {f"respkv.shard.replica.placement.{name}": 1e9 for name in ("BUSY_PER_S", "QUIET_S")}
 
 
 class Cut:
@@ -30,6 +32,8 @@ class Cut:
 
     def __init__(self, directory: Path) -> None:
         self.cluster = TestCluster(directory, 3, 3, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS)
+        for node in self.cluster.nodes:
+            node.constants = NO_TRANSFERS
         self.mesh = Mesh(self.cluster.nodes)
 
     def isolate(self, node: NodeProcess) -> list[NodeProcess]:
@@ -62,8 +66,7 @@ def cut(shared: Cut) -> Cut:
 
 
 def test_a_cut_is_one_way_and_delivers_buffered_data_after_healing(cut: Cut) -> None:
-    """The other tests rely on this: a follower whose messages are blocked still hears its leader, and vice versa."""
-    cut.cluster.wait_preferred_leaders()
+    """The other tests rely on this: cutting one direction of a link leaves the other direction working."""
     leader = cut.cluster.leader(0)
     follower = cut.cluster.followers(0)[0]
     keys = cut.cluster.keys_of_shard(0, 20, "one-way")
@@ -132,17 +135,17 @@ def deaf(cut: Cut, leader: NodeProcess) -> None:
             cut.mesh.cut(node, leader)
 
 
-@pytest.mark.parametrize("how", [Cut.isolate, mute, deaf], ids=["both ways", "is not heard", "hears nobody"])
+@pytest.mark.parametrize("partition", [Cut.isolate, mute, deaf], ids=["both directions", "outbound", "inbound"])
 def test_majority_side_clients_only_wait_when_a_leader_is_partitioned(
-    cut: Cut, how: Callable[[Cut, NodeProcess], object]
+    cut: Cut, partition: Callable[[Cut, NodeProcess], object]
 ) -> None:
     with writing(cut.cluster.nodes) as writers:
         leader = cut.cluster.leader(1)
-        how(cut, leader)
-        go_on(elsewhere(writers, leader), 100)
+        partition(cut, leader)
+        wait_for_progress(on_other_nodes(writers, leader), 100)
         cut.heal()
-        go_on(writers)
-    assert_only_waited(elsewhere(writers, leader))
+        wait_for_progress(writers)
+    assert_no_errors(on_other_nodes(writers, leader))
     check(cut.cluster, writers)
 
 
@@ -165,11 +168,11 @@ def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_conv
 
 def test_a_node_that_returns_from_a_partition_does_not_depose_the_leaders(cut: Cut) -> None:
     """The node campaigned throughout the partition. Without PreVote its term would be far ahead."""
-    cut.cluster.wait_preferred_leaders()  # a transfer to the preferred leader would also start a new term
-    leaders = cut.cluster.leaders()
-    victim = cut.cluster[leaders[0]]
-    others = cut.isolate(victim)
-    wait_until(lambda: all(node.shards()[0]["leader"] in {n.name for n in others} for node in others), "a new leader")
+    others = cut.isolate(cut.cluster.leader(0))
+    names = {node.name for node in others}
+    wait_until(
+        lambda: all(each["leader"] in names for node in others for each in node.shards().values()), "new leaders"
+    )
     time.sleep(2)
     terms = {shard: fields["term"] for shard, fields in others[0].shards().items()}
     cut.mesh.heal()
@@ -179,11 +182,11 @@ def test_a_node_that_returns_from_a_partition_does_not_depose_the_leaders(cut: C
 
 def test_kernel_level_partitions_lose_nothing() -> None:
     """Packets are dropped silently, as on a real network. Without namespaces, proxies cut the links instead."""
-    reason = why_not()
+    reason = unavailable_reason()
     network = "namespaces" if reason is None else "mesh"
     if reason is not None:
         warnings.warn(f"links were cut by proxies, not by the kernel: {reason}", stacklevel=1)
-    only = "isolate the leader,split the cluster,the leader hears and nobody hears it"
+    only = "isolate the leader,split the cluster,drop the leader's outbound traffic"
     command = [sys.executable, "-m", "tests.crash", "cycles", "--count", "3", "--seed", "7", "--nodes", "3"]
     command += ["--network", network, "--only", only]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment({}), timeout=KERNEL_S)

@@ -10,7 +10,7 @@ import pytest
 from tests.crash.inject import Injector
 from tests.support.cluster import running_cluster
 
-STOOD_S = 1.5  # long enough for another node to become leader
+FROZEN_S = 1.5  # long enough for another node to become leader
 
 
 @pytest.mark.parametrize("read_mode", ["lease", "readindex"])
@@ -29,9 +29,9 @@ def test_a_leader_serves_no_stale_read_after_its_vm_was_paused(tmp_path: Path, r
                 frozen_at = time.monotonic()
                 leader.freeze()
                 assert other.call("SET", "x", value, timeout_s=60) == b"OK"
-                time.sleep(max(0.0, frozen_at + STOOD_S - time.monotonic()))
+                time.sleep(max(0.0, frozen_at + FROZEN_S - time.monotonic()))
                 client.sendall(b"GET x\r\n")
-                injectors[leader.name].stand_still(int((time.monotonic() - frozen_at) * 1000))
+                injectors[leader.name].freeze_clocks(int((time.monotonic() - frozen_at) * 1000))
                 leader.thaw()
                 assert client.recv(100) == b"$1\r\n" + value + b"\r\n"
             cluster.wait_ready()

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 import redis
 
-from tests.support.cluster import ROOT, TestCluster, running_cluster, wait_until
+from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, TestCluster, running_cluster, wait_until
 
 pytestmark = pytest.mark.slow
 
 HOST = "127.0.0.1"
 CLIENTS = 4
+FOLLOW_CLIENTS = {"CLUSTER_FOLLOW_CLIENTS": "yes"}
 
 
 class Counting:
@@ -27,13 +27,13 @@ class Counting:
     def __init__(self) -> None:
         self.sums: dict[str, int] = {}
         self.errors: list[Exception] = []
-        self._over = threading.Event()
+        self._stopping = threading.Event()
 
     def run(self, number: int, port: int, cluster_view: bool) -> None:
         keys = [f"count:{number}:{position}" for position in range(48)]
         try:
             client: Any = redis.RedisCluster(HOST, port) if cluster_view else redis.Redis(HOST, port)
-            while not self._over.is_set():
+            while not self._stopping.wait(0.02):
                 pipeline = client.pipeline(transaction=False)
                 for key in keys:
                     pipeline.incr(key)
@@ -46,8 +46,8 @@ class Counting:
             self.errors.append(error)
 
     @contextmanager
-    def going(self, ports: list[int], *, cluster_view: bool = False) -> Iterator[None]:
-        self._over.clear()
+    def running(self, ports: list[int], *, cluster_view: bool = False) -> Iterator[None]:
+        self._stopping.clear()
         threads = [
             threading.Thread(target=self.run, args=(number, ports[number % len(ports)], cluster_view))
             for number in range(CLIENTS)
@@ -57,20 +57,15 @@ class Counting:
         try:
             yield
         finally:
-            self._over.set()
+            self._stopping.set()
             for thread in threads:
                 thread.join()
 
 
-@contextmanager
-def sensitive_cluster(directory: Path, shards: int, **options: str) -> Iterator[TestCluster]:
+def sensitive_cluster(directory: Path, shards: int, **options: str) -> AbstractContextManager[TestCluster]:
     """Three nodes that count any traffic as busy, so that a test does not depend on the machine's throughput."""
-    (directory / "sitecustomize.py").write_text("from respkv.shard import placement\nplacement.BUSY_PER_S = 1\n")
-    with running_cluster(directory / "cluster", shards=shards, start=False, **options) as cluster:
-        for node in cluster.nodes:
-            node.variables["PYTHONPATH"] = os.pathsep.join([str(directory), str(ROOT)])
-        cluster.start()
-        yield cluster
+    constants = {"respkv.shard.replica.placement.BUSY_PER_S": 1} | SHORT_TRANSFER_BACKOFF
+    return running_cluster(directory, shards=shards, constants=constants, **STABLE_LEADERS | FOLLOW_CLIENTS | options)
 
 
 def leaders(cluster: TestCluster) -> set[str]:
@@ -83,9 +78,9 @@ def test_leaders_follow_the_clients_and_return(tmp_path: Path) -> None:
         wait_until(lambda: leaders(cluster) == spread, "each node leads a shard")
         ports = [cluster[name].port for name in ("n1", "n2", "n3")]
         counting = Counting()
-        with counting.going(ports[1:2]):
+        with counting.running(ports[1:2]):
             wait_until(lambda: leaders(cluster) == {"n2"}, "all leaders are on the clients' node")
-        with counting.going(ports):
+        with counting.running(ports):
             wait_until(lambda: leaders(cluster) == spread, "the leaders have moved back")
         assert counting.errors == []
         n3 = cluster["n3"]
@@ -99,7 +94,7 @@ def test_clients_that_connect_to_the_leaders_cause_no_transfer(tmp_path: Path) -
         n1, counting = cluster["n1"], Counting()
         n1.kill()
         wait_until(lambda: len(cluster.leaders()) == 2, "others lead")
-        with counting.going(ports[1:2], cluster_view=True):
+        with counting.running(ports[1:2], cluster_view=True):
             wait_until(lambda: counting.sums, "the clients write")
             n1.start()
             wait_until(lambda: leaders(cluster) == {"n1", "n2"}, "n1 has its shard again, whoever asks the others")
@@ -112,7 +107,7 @@ def test_leaders_do_not_move_when_follow_clients_is_off(tmp_path: Path) -> None:
         wait_until(lambda: leaders(cluster) == spread, "each node leads a shard")
         port = cluster["n2"].port
         counting = Counting()
-        with counting.going([port]):
+        with counting.running([port]):
             time.sleep(6)
             assert leaders(cluster) == spread
             for name in spread:

@@ -10,10 +10,19 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import ClientError
-from tests.crash.writers import check, go_on, writing
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.crash.writers import check, wait_for_progress, writing
+from tests.support.cluster import (
+    SHORT_TRANSFER_BACKOFF,
+    STABLE_LEADERS,
+    NodeProcess,
+    TestCluster,
+    running_cluster,
+    wait_until,
+)
 
 VALUE = bytes(range(256)) * 16
+VERIFIED_FOR_S = 2.0
+CONSTANTS = SHORT_TRANSFER_BACKOFF | {"respkv.shard.replica.maintenance.VERIFIED_FOR_S": VERIFIED_FOR_S}
 
 
 @pytest.fixture(scope="module")
@@ -21,13 +30,21 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """A cluster with sealed files and a journal that no longer contains the first entry."""
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "1mb"}
     options |= {"READ_CACHE_BYTES": "0"}  # every read goes to the file
-    with running_cluster(tmp_path_factory.mktemp("repair"), **options) as cluster:
+    options |= STABLE_LEADERS  # while two replicas are being repaired, a leader that steps down has no successor
+    with running_cluster(tmp_path_factory.mktemp("repair"), constants=CONSTANTS, **options) as cluster:
         with cluster.nodes[0].client() as client:
             for start in range(0, 3000, 100):
                 client.mset({f"old:{number}": VALUE + b"%d" % number for number in range(start, start + 100)})
         wait_until(lambda: all(map(_is_trimmed, cluster.nodes)), "the journals are trimmed", 90)
         wait_until(lambda: all(map(_is_sealed, cluster.nodes)), "the data files are sealed", 90)
         yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _healthy(cluster: TestCluster) -> None:
+    """Restarts any node that the previous test left stopped, and waits until leadership has returned to it."""
+    cluster.start()
+    cluster.wait_preferred_leaders()
 
 
 def _is_trimmed(node: NodeProcess) -> bool:
@@ -88,8 +105,8 @@ def lose_everything(node: NodeProcess) -> None:
             path.unlink()
 
 
-def is_repaired(node: NodeProcess) -> bool:
-    return all(shard["standing"] == "voter" for shard in node.shards().values())
+def is_repaired(node: NodeProcess, shards: int = 3) -> bool:
+    return [shard["standing"] for shard in node.shards().values()] == ["voter"] * shards
 
 
 @pytest.mark.parametrize(
@@ -99,17 +116,16 @@ def is_repaired(node: NodeProcess) -> bool:
 def test_a_node_with_corrupt_or_lost_files_is_repaired_while_the_others_serve(
     cluster: TestCluster, corruption: Callable[[NodeProcess], None]
 ) -> None:
-    cluster.start()
     victim, *others = cluster.nodes
     with writing(others) as writers:
         assert victim.stop() == 0
-        size = victim.log_file.stat().st_size
+        size = len(victim.log())
         corruption(victim)
-        go_on(writers)
+        wait_for_progress(writers)
         victim.start()
         cluster.wait_ready()
-        wait_until(lambda: is_repaired(victim), "the node is repaired", 90)
-        go_on(writers)
+        wait_until(lambda: "replica_repaired" in victim.log()[size:] and is_repaired(victim), "the node is repaired")
+        wait_for_progress(writers)
     log = victim.log()[size:]
     assert "replica_damaged" in log
     assert "replica_repairing" in log
@@ -140,7 +156,7 @@ def ask(node: NodeProcess, *args: str) -> object:
         return error
 
 
-def plant_damage(cluster: TestCluster, victim: NodeProcess, name: str) -> str:
+def corrupt_replica(cluster: TestCluster, victim: NodeProcess, name: str) -> str:
     """Corrupts a value of shard 1 on the disk of the running node `victim`, and returns its key."""
     (key,) = cluster.keys_of_shard(1, 1, f"met:{name}:")
     with victim.client() as client:
@@ -161,11 +177,9 @@ def assert_repairs_itself(cluster: TestCluster, victim: NodeProcess, log_bytes: 
 
 @pytest.mark.parametrize("command", ["GET", "STRLEN"])
 def test_a_read_that_hits_corruption_is_served_by_another_replica(cluster: TestCluster, command: str) -> None:
-    cluster.start()
-    cluster.wait_preferred_leaders()
     victim = cluster.leader(1)
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
-    key = plant_damage(cluster, victim, command)
+    key = corrupt_replica(cluster, victim, command)
     replies = [ask(victim, command, key) for _ in range(20)]
     good = [reply for reply in replies if not isinstance(reply, Exception)]
     assert set(good) == {VALUE if command == "GET" else len(VALUE)}
@@ -175,11 +189,9 @@ def test_a_read_that_hits_corruption_is_served_by_another_replica(cluster: TestC
 
 def test_a_write_that_hits_corruption_is_applied_once_or_reported_as_unknown(cluster: TestCluster) -> None:
     """APPEND reads the value on the leader, where it executes."""
-    cluster.start()
-    cluster.wait_preferred_leaders()
     victim = cluster.leader(1)
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
-    key = plant_damage(cluster, victim, "APPEND")
+    key = corrupt_replica(cluster, victim, "APPEND")
     replies = [ask(victim, "APPEND", key, "x") for _ in range(20)]
     bad = [reply for reply in replies if isinstance(reply, Exception)]
     assert len(bad) <= 1
@@ -197,17 +209,15 @@ def test_a_write_that_hits_corruption_is_applied_once_or_reported_as_unknown(clu
 
 
 def test_corruption_found_by_a_digest_on_a_follower_is_repaired(cluster: TestCluster) -> None:
-    cluster.start()
     victim = cluster.followers(1)[0]
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
-    key = plant_damage(cluster, victim, "digest")
-    assert "is damaged" in str(ask(victim, "DEBUG", "DIGEST"))
+    key = corrupt_replica(cluster, victim, "digest")
+    assert "is corrupt" in str(ask(victim, "DEBUG", "DIGEST"))
     assert_repairs_itself(cluster, victim, log_bytes, pid)
     assert ask(victim, "GET", key) == VALUE
 
 
 def test_corruption_found_by_a_merge_is_repaired(cluster: TestCluster) -> None:
-    cluster.start()
     victim = cluster.followers(1)[0]
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
     keys = cluster.keys_of_shard(1, 700, "merged:")
@@ -225,8 +235,6 @@ def test_corruption_found_by_a_merge_is_repaired(cluster: TestCluster) -> None:
 
 
 def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(cluster: TestCluster) -> None:
-    cluster.start()
-    cluster.wait_preferred_leaders()
     leader, (empty, _) = cluster.leader(1), cluster.followers(1)
     log_bytes, pid = leader.log_file.stat().st_size, leader.pid
     keys = cluster.keys_of_shard(1, 400, "spread:")
@@ -237,9 +245,9 @@ def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(cluster: TestClu
     flip_value_in_place(leader, 1, keys[20])
     assert empty.stop() == 0
     lose_everything(empty)
-    time.sleep(5)  # files verified for an earlier snapshot are verified again after this time
+    time.sleep(VERIFIED_FOR_S)  # files verified for an earlier snapshot are verified again after this time
     empty.start()
     assert_repairs_itself(cluster, leader, log_bytes, pid)
     wait_until(lambda: is_repaired(empty), "the empty node is repaired", 90)
-    assert "damaged" not in str(ask(empty, "DEBUG", "DIGEST"))
+    assert "corrupt" not in str(ask(empty, "DEBUG", "DIGEST"))
     assert ask(leader, "GET", keys[20]) == VALUE

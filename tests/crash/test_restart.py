@@ -11,15 +11,16 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.crash.writers import check, go_on, writing
-from tests.support.cluster import ROOT, START_S, TestCluster, environment, running_cluster, wait_until
+from tests.crash.writers import check, wait_for_progress, writing
+from tests.support.cluster import ROOT, START_S, TestCluster, environment, free_ports, running_cluster, wait_until
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """A cluster with so small a journal that a node that missed a few MB needs a snapshot."""
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "4mb"}
-    with running_cluster(tmp_path_factory.mktemp("restart"), **options) as cluster:
+    constants = {"respkv.shard.replica.snapshots.CATCH_UP_S": 10}  # the journal is not trimmed until this has passed
+    with running_cluster(tmp_path_factory.mktemp("restart"), constants=constants, **options) as cluster:
         yield cluster
 
 
@@ -45,13 +46,12 @@ def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(c
         wait_until(
             lambda: all(int(shard["log_bytes"]) < 2 << 20 for shard in cluster.nodes[0].shards().values()),
             "the journal is trimmed",
-            40,
         )
     with writing([cluster.nodes[0], cluster.nodes[2]], 1) as writers:
         missing.start()
         cluster.wait_ready()
         wait_until(lambda: "snapshot_installed" in missing.log(), "the node installs a snapshot")
-        go_on(writers)
+        wait_for_progress(writers)
     check(cluster, writers)
     with missing.client() as client:
         assert client.mget("much:0", "much:239") == [value + b"0", value + b"239"]
@@ -70,7 +70,6 @@ def test_a_node_killed_while_installing_a_snapshot_still_catches_up(cluster: Tes
         wait_until(
             lambda: all(int(shard["log_bytes"]) < 2 << 20 for shard in cluster.nodes[0].shards().values()),
             "the journal is trimmed",
-            40,
         )
     for _ in range(3):
         missing.start()
@@ -83,7 +82,7 @@ def test_a_node_killed_while_installing_a_snapshot_still_catches_up(cluster: Tes
 
 def test_a_second_process_on_the_same_directory_is_refused(cluster: TestCluster) -> None:
     node = cluster.nodes[0]
-    others = {"PORT": "19999", "CLUSTER_PORT": "19998", "PEER_PORT": "19997"}
+    others = {name: str(free_ports(1)) for name in ("PORT", "CLUSTER_PORT", "PEER_PORT")}
     command = [sys.executable, "-m", "respkv", "server", "--config", str(node.directory / "respkv.toml")]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=START_S, cwd=ROOT, env=environment(others), check=False
@@ -104,7 +103,7 @@ def respkv_cluster(directory: Path) -> Iterator[subprocess.Popen[str]]:
     try:
         yield process
         process.terminate()
-        output, _ = process.communicate(timeout=20)
+        output, _ = process.communicate(timeout=START_S)
         assert process.returncode == 0, output
         assert "killed" not in output
     finally:
@@ -115,7 +114,7 @@ def respkv_cluster(directory: Path) -> Iterator[subprocess.Popen[str]]:
 def test_respkv_cluster_keeps_its_data_across_a_restart(tmp_path: Path) -> None:
     cluster = TestCluster(tmp_path / "cluster")
     for round_ in range(2):
-        with respkv_cluster(cluster.directory), redis.Redis(port=cluster.port + round_, socket_timeout=10) as client:
+        with respkv_cluster(cluster.directory), redis.Redis(port=cluster.port + round_) as client:
             wait_until(client.ping, "the cluster answers")
             if round_ == 0:
                 assert client.mset({f"kept:{number}": number for number in range(500)})

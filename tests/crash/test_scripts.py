@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.crash.writers import check, go_on, writing
+from tests.crash.writers import check, wait_for_progress, writing
 from tests.support.cluster import TestCluster, running_cluster, wait_until
 
 
@@ -22,10 +22,10 @@ def test_scripts_of_a_killed_leader_run_once_or_are_reported_as_not_applied(clus
         for _ in range(3):
             leader = cluster.leader(0)
             leader.kill()
-            go_on([writer for writer in writers if writer.node is not leader])
+            wait_for_progress([writer for writer in writers if writer.node is not leader])
             leader.start()
             cluster.wait_ready()
-            go_on(writers)
+            wait_for_progress(writers)
     check(cluster, writers)
 
 

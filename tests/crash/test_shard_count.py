@@ -10,7 +10,7 @@ from tests.crash.test_repair import lose_everything
 from tests.support.cluster import NodeProcess, running_cluster, wait_until
 
 
-def say_no_number(node: NodeProcess) -> None:
+def remove_shard_count(node: NodeProcess) -> None:
     file = node.directory / "respkv.toml"
     lines = file.read_text().splitlines(keepends=True)
     file.write_text("".join(line for line in lines if not line.startswith("shards = ")))
@@ -20,7 +20,7 @@ def say_no_number(node: NodeProcess) -> None:
 def test_new_nodes_agree_on_one_shard_in_any_start_order(order: str, replicas: int, tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, replicas=replicas, start=False) as cluster:
         for node in cluster.nodes:
-            say_no_number(node)
+            remove_shard_count(node)
         first, second, third = (cluster[f"n{number}"] for number in order)
         first.start()
         wait_until(lambda: "node_started" in first.log(), "a node runs alone")
@@ -47,7 +47,7 @@ def test_a_wiped_node_learns_the_shard_count_from_its_peers(replicas: int, lost:
             client.mset(dict.fromkeys(keys, "value"))
         cluster.stop()
         for node in cluster.nodes:
-            say_no_number(node)
+            remove_shard_count(node)
             (node.directory / "shards").unlink()  # earlier releases did not write it
         lose_everything(victim)
         if replicas == 1:

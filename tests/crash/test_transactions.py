@@ -22,7 +22,7 @@ from tests.support.running import Wire
 _numbers = itertools.count(1)
 
 
-class Teller(threading.Thread):
+class TransactionClient(threading.Thread):
     """A client of `node` that increments each key `n{tag}` in turn and logs the increment in `log{tag}`."""
 
     def __init__(self, node: NodeProcess, tags: Sequence[str]) -> None:
@@ -32,7 +32,7 @@ class Teller(threading.Thread):
         self.done: dict[str, set[str]] = {tag: set() for tag in tags}
         self.not_done: dict[str, set[str]] = {tag: set() for tag in tags}
         self.acks = 0
-        self.called_off = 0
+        self.aborted = 0
         self.fault: str | None = None
         self._stop_asked = threading.Event()
 
@@ -51,7 +51,7 @@ class Teller(threading.Thread):
                             self._count(wire, self.tags[(number + step) % len(self.tags)], f"{mark}.{step}")
                 except (OSError, EOFError):
                     self._stop_asked.wait(POLL_S)
-        except Exception as error:  # noqa: BLE001 - told by `check`
+        except Exception as error:  # noqa: BLE001 - reported by `check`
             self.fault = f"{mark}: {type(error).__name__}: {error}"
 
     def stop(self) -> None:
@@ -77,7 +77,7 @@ class Teller(threading.Thread):
             self.acks += 1
         elif reply is None:
             self.not_done[tag].add(mark)
-            self.called_off += 1
+            self.aborted += 1
             self._stop_asked.wait(random.random() * 0.1)  # otherwise clients on the leader starve the others
         elif "may have been applied" not in str(reply):
             assert "not applied" in str(reply), reply
@@ -85,32 +85,32 @@ class Teller(threading.Thread):
 
 
 @contextmanager
-def counting(cluster: TestCluster, tags: Sequence[str]) -> Iterator[list[Teller]]:
-    tellers = [Teller(node, tags) for node in cluster.nodes for _ in range(2)]
-    for teller in tellers:
-        teller.start()
+def counting(cluster: TestCluster, tags: Sequence[str]) -> Iterator[list[TransactionClient]]:
+    writers = [TransactionClient(node, tags) for node in cluster.nodes for _ in range(2)]
+    for writer in writers:
+        writer.start()
     try:
-        go_on(tellers)
-        yield tellers
+        wait_for_progress(writers)
+        yield writers
     finally:
-        for teller in tellers:
-            teller.stop()
+        for writer in writers:
+            writer.stop()
 
 
-def go_on(tellers: Sequence[Teller], acks: int = 5) -> None:
+def wait_for_progress(writers: Sequence[TransactionClient], acks: int = 5) -> None:
     """Waits until each client has `acks` more acknowledged increments."""
-    wanted = [teller.acks + acks for teller in tellers]
+    targets = [writer.acks + acks for writer in writers]
     wait_until(
-        lambda: all(teller.acks >= count or teller.fault for teller, count in zip(tellers, wanted, strict=True)),
+        lambda: all(writer.acks >= count or writer.fault for writer, count in zip(writers, targets, strict=True)),
         "the clients make progress",
         40.0,
     )
 
 
-def check(cluster: TestCluster, tags: Sequence[str], tellers: Sequence[Teller]) -> None:
+def check(cluster: TestCluster, tags: Sequence[str], writers: Sequence[TransactionClient]) -> None:
     """Asserts that acknowledged transactions were applied atomically and once, and rejected ones not at all."""
-    for teller in tellers:
-        assert teller.fault is None, f"{teller.name}: {teller.fault}"
+    for writer in writers:
+        assert writer.fault is None, f"{writer.name}: {writer.fault}"
     for node in cluster.running:
         for tag in tags:
             with node.client() as client:
@@ -120,9 +120,9 @@ def check(cluster: TestCluster, tags: Sequence[str], tellers: Sequence[Teller]) 
                 f"{node.name}: the counter is {value} after {marks.total()} transactions"
             )
             assert set(marks.values()) == {1}, f"{node.name}: a transaction was applied twice"
-            for teller in tellers:
-                assert teller.done[tag] <= marks.keys(), f"{node.name}: an acknowledged transaction is lost"
-                assert not teller.not_done[tag] & marks.keys(), f"{node.name}: a rejected transaction was applied"
+            for writer in writers:
+                assert writer.done[tag] <= marks.keys(), f"{node.name}: an acknowledged transaction is lost"
+                assert not writer.not_done[tag] & marks.keys(), f"{node.name}: a rejected transaction was applied"
     cluster.assert_replicas_equal()
 
 
@@ -130,24 +130,24 @@ def test_counters_lose_no_update_when_each_leader_is_killed(tmp_path: Path) -> N
     with running_cluster(tmp_path) as cluster:
         cluster.wait_preferred_leaders()
         tags = [cluster.keys_of_shard(shard, 1)[0].split("{")[1].split("}")[0] for shard in range(3)]
-        with counting(cluster, tags) as tellers:
+        with counting(cluster, tags) as writers:
             for shard in range(3):
                 leader = cluster.leader(shard)
                 leader.kill()
-                go_on([teller for teller in tellers if teller.node is not leader])
+                wait_for_progress([writer for writer in writers if writer.node is not leader])
                 leader.start()
                 cluster.wait_ready()
-                go_on(tellers)
-        assert sum(teller.called_off for teller in tellers), "the clients never conflicted"
-        check(cluster, tags, tellers)
+                wait_for_progress(writers)
+        assert sum(writer.aborted for writer in writers), "the clients never conflicted"
+        check(cluster, tags, writers)
 
 
 def test_counters_lose_no_update_when_all_nodes_are_killed(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
         tags = [cluster.keys_of_shard(0, 1)[0].split("{")[1].split("}")[0]]
-        with counting(cluster, tags) as tellers:
+        with counting(cluster, tags) as writers:
             for _ in range(2):
                 cluster.kill_all()
                 cluster.start()
-                go_on(tellers)
-        check(cluster, tags, tellers)
+                wait_for_progress(writers)
+        check(cluster, tags, writers)

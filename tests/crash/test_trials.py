@@ -11,32 +11,31 @@ from pathlib import Path
 import pytest
 
 from tests.crash import nemesis
-from tests.crash.clients import FAR_S
+from tests.crash.clients import FAR_EXPIRY_S
 from tests.crash.trial import Trial
-from tests.crash.writers import FAILOVER_TIMEOUT_MS
 
 SHORT_S = 1.2  # usually longer than an election
 
 PROCESSES = (
     "kill one node", "kill the leader", "kill a minority", "kill a majority", "kill all nodes at once",
-    "kill the leader again and again", "pause one node", "pause the leader", "pause a majority",
+    "kill the leader repeatedly", "pause one node", "pause the leader", "pause a majority",
     "pause all nodes at once", "restart all nodes one by one", "a node is killed while it starts",
 )  # fmt: skip
 FIVE = (
-    "kill a minority", "kill a majority", "split the cluster", "two nodes do not see each other",
+    "kill a minority", "kill a majority", "split the cluster", "cut the link between two nodes",
     "a leader dies while another node is cut off", "restart all nodes one by one",
 )  # fmt: skip
 NETWORK = tuple(name for name, fault in nemesis.FAULTS.items() if fault.needs_network)
-THE_REST = tuple(name for name in nemesis.FAULTS if name not in PROCESSES and name not in NETWORK)
+OTHER = tuple(name for name in nemesis.FAULTS if name not in PROCESSES and name not in NETWORK)
 
 
 @pytest.mark.parametrize(
     ("kinds", "nodes"),
-    [(PROCESSES, 3), (NETWORK, 3), (THE_REST, 3), (FIVE, 5)],
+    [(PROCESSES, 3), (NETWORK, 3), (OTHER, 3), (FIVE, 5)],
     ids=["processes", "network", "disks and clocks", "five nodes"],
 )
 def test_no_fault_causes_data_loss_or_inconsistency(tmp_path: Path, kinds: tuple[str, ...], nodes: int) -> None:
-    with Trial(tmp_path / "cluster", seed=11 + nodes, nodes=nodes, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as trial:
+    with Trial(tmp_path / "cluster", seed=11 + nodes, nodes=nodes) as trial:
         for kind in kinds:
             trial.cycle(kind, SHORT_S)
         trial.verify()
@@ -44,11 +43,11 @@ def test_no_fault_causes_data_loss_or_inconsistency(tmp_path: Path, kinds: tuple
 
 def test_a_trial_detects_a_lost_acknowledged_write(tmp_path: Path) -> None:
     with Trial(tmp_path / "cluster") as trial:
-        trial.go_on(replies=50)
+        trial.wait_for_progress(replies=50)
         trial.stop_clients()
-        write = trial.history.invoke("last", (b"SET", b"a{last}", b"v", b"EX", b"%d" % FAR_S), time.monotonic())
+        write = trial.history.invoke("last", (b"SET", b"a{last}", b"v", b"EX", b"%d" % FAR_EXPIRY_S), time.monotonic())
         with trial.cluster.nodes[0].client() as client:
-            assert client.set("a{last}", "v", ex=FAR_S)
+            assert client.set("a{last}", "v", ex=FAR_EXPIRY_S)
             write.complete(time.monotonic(), "OK")
             assert client.delete("a{last}")
         with pytest.raises(AssertionError, match="not linearizable"):

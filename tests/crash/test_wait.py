@@ -25,9 +25,9 @@ def test_wait_counts_followers_and_returns_when_there_are_enough(tmp_path: Path)
     with running_cluster(tmp_path, nodes=3, shards=2) as cluster:
         wait_until(lambda: set(cluster.leaders().values()) == {"n1", "n2"}, "n1 and n2 lead, n3 does not")
         for name in ("n1", "n2", "n3"):
-            for wanted, timeout_ms in ((0, 0), (1, 0), (2, 10_000)):
-                reply, _ = waits(cluster, name, f"WAIT {wanted} {timeout_ms}")
-                assert wanted <= reply <= 2  # type: ignore[operator]
+            for required, timeout_ms in ((0, 0), (1, 0), (2, 10_000)):
+                reply, _ = waits(cluster, name, f"WAIT {required} {timeout_ms}")
+                assert required <= reply <= 2  # type: ignore[operator]
         assert waits(cluster, "n1", "WAIT 3 50")[0] == 2
         frozen = cluster["n3"]
         frozen.freeze()

@@ -21,14 +21,15 @@ from typing import Self
 import hiredis
 
 from tests.crash import nemesis
-from tests.crash.clients import Client, Connection, Groups, Watcher, staying_keys
+from tests.crash.clients import Client, Connection, Groups, KeyspaceChecker, constant_keys
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh, Namespaces, Network
+from tests.crash.writers import FAILOVER_TIMEOUT_MS
 from tests.sim.linearizable import History, check
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
-WHOLE_S = 90.0
-GO_ON_REPLIES = 5
+HEAL_S = 90.0
+PROGRESS_REPLIES = 5
 READ_KEYS = 200
 
 
@@ -55,33 +56,33 @@ class Trial:
         self.seed = seed
         self.random = random.Random(seed)
         hosts = Namespaces.hosts(nodes) if network == "namespaces" else ()
+        options.setdefault("CLUSTER_TIMEOUT_MS", FAILOVER_TIMEOUT_MS)  # clients of spared nodes must see no error
         self.cluster = TestCluster(directory, nodes, shards, replicas, hosts, **options)
         self.replicas = min(nodes, replicas)
-        self.unreadable: set[NodeProcess] = set()  # nodes whose disks had injected read errors
         self.injectors = {node.name: Injector(node) for node in self.cluster.nodes}
         self.network: Network | None = None
         if network != "plain":
             self.network = (Mesh if network == "mesh" else Namespaces)(self.cluster.nodes)
         self.history = History()
         self.groups = Groups(seed, width=3 * nodes)
-        self.clients = self._make_clients(clients_per_node, think_s)
-        self.watchers = [Watcher(node, f"w.{node.name}") for node in self.cluster.nodes] if watchers else []
-        self.story: list[str] = []
+        self._clients_per_node, self._think_s = clients_per_node, think_s
+        self.clients = [each for number, node in enumerate(self.cluster.nodes) for each in self._clients(node, number)]
+        self.watchers = [KeyspaceChecker(node, f"w.{node.name}") for node in self.cluster.nodes] if watchers else []
+        self.event_log: list[str] = []
         self.cycles = 0
         self._began = time.monotonic()
 
-    def _make_clients(self, per_node: int, think_s: float) -> list[Client]:
-        """Creates unpipelined and pipelined clients. On every third node the latter use the cluster view."""
+    def _clients(self, node: NodeProcess, number: int) -> list[Client]:
+        """Creates a node's unpipelined and pipelined clients. On every third node the latter use the cluster view."""
         made = []
-        for number, node in enumerate(self.cluster.nodes):
-            for place in range(per_node):
-                pipelined = place % 2 == 1
-                name = f"{self.seed}.{node.name}.{place}"
-                view = pipelined and number % 3 == 2
-                pipeline = 8 if pipelined else 1
-                client = Client(node, name, self.history, self.groups, pipeline=pipeline, cluster_view=view)
-                client.think_s = think_s
-                made.append(client)
+        for place in range(self._clients_per_node):
+            pipelined = place % 2 == 1
+            name = f"{self.seed}.{node.name}.{place}"
+            view = pipelined and number % 3 == 2
+            pipeline = 8 if pipelined else 1
+            client = Client(node, name, self.history, self.groups, pipeline=pipeline, cluster_view=view)
+            client.think_s = self._think_s
+            made.append(client)
         return made
 
     @property
@@ -94,10 +95,10 @@ class Trial:
         try:
             self.cluster.start()
             with self.cluster.nodes[0].client() as client:
-                client.mset(staying_keys())
+                client.mset(constant_keys())
             for connection in self.connections:
                 connection.start()
-            self.go_on()
+            self.wait_for_progress()
         except BaseException:
             self.close()
             raise
@@ -108,7 +109,7 @@ class Trial:
     ) -> None:
         self.close()
         if error is not None:
-            error.add_note("\n".join(["what happened:", *self.story]))
+            error.add_note("\n".join(["what happened:", *self.event_log]))
 
     def close(self) -> None:
         for connection in self.connections:
@@ -118,8 +119,8 @@ class Trial:
         if self.network is not None:
             self.network.close()
 
-    def say(self, text: str) -> None:
-        self.story.append(f"{time.monotonic() - self._began:8.2f} s  {text}")
+    def record_event(self, text: str) -> None:
+        self.event_log.append(f"{time.monotonic() - self._began:8.2f} s  {text}")
 
     # -- faults
 
@@ -128,15 +129,15 @@ class Trial:
         self.cycles += 1
         fault = nemesis.FAULTS[kind]
         lasts_s = seconds if seconds is not None else self.random.uniform(*fault.lasts_s)
-        self.say(f"{kind}, for {lasts_s:.1f} s")
+        self.record_event(f"{kind}, for {lasts_s:.1f} s")
         since = time.monotonic()
         with fault.run(self) as spared:
             time.sleep(lasts_s)
-        self.make_whole()
-        self.go_on()
+        self.heal_all()
+        self.wait_for_progress()
         self._check_spared(kind, spared, since)
 
-    def make_whole(self) -> None:
+    def heal_all(self) -> None:
         """Removes every fault, restarts stopped nodes, and waits until the cluster serves."""
         if self.network is not None:
             self.network.heal()
@@ -145,17 +146,19 @@ class Trial:
             injector.shift_clock(0)
         for node in self.cluster.nodes:
             if not node.running:
-                self.say(f"{node.name} is started again")
+                self.record_event(f"{node.name} is started again")
                 node.start()
-        self.cluster.wait_ready(WHOLE_S)
+        self.cluster.wait_ready(HEAL_S)
 
-    def go_on(self, connections: Sequence[Connection] | None = None, replies: int = GO_ON_REPLIES) -> None:
+    def wait_for_progress(
+        self, connections: Sequence[Connection] | None = None, replies: int = PROGRESS_REPLIES
+    ) -> None:
         """Waits until every client, or each of `connections`, has received `replies` more replies."""
-        wanted = [(one, one.replies + replies) for one in connections or self.connections]
+        targets = [(one, one.replies + replies) for one in connections or self.connections if one.is_alive()]
         wait_until(
-            lambda: all(one.replies >= count or one.fault for one, count in wanted),
+            lambda: all(one.replies >= count or one.fault for one, count in targets),
             "the clients make progress",
-            WHOLE_S,
+            HEAL_S,
         )
 
     def clients_of(self, nodes: Sequence[NodeProcess]) -> list[Client]:
@@ -171,22 +174,20 @@ class Trial:
             return
         for client in self.clients_of(spared):
             errors = [text for at, text in client.errors if at >= since]
-            if client.node in self.unreadable:
-                errors = [text for text in errors if "this replica's data are damaged" not in text]
             assert not errors, f"{kind}: client {client.name} of {client.node.name}, which was spared, saw {errors[:3]}"
 
     # -- verification
 
     def verify(self) -> str:
         """Raises AssertionError on a violation; otherwise returns a one-line summary of what was checked."""
-        self.say("verifying")
+        self.record_event("verifying")
         self.stop_clients()
         for connection in self.connections:
             assert connection.fault is None, f"{connection.name}: {connection.fault}"
         for node in self.cluster.nodes:
             self._read_all(node)
         verdict = check(self.history.operations, expiry=False)  # no key expires during a trial
-        assert verdict.fine, str(verdict)
+        assert verdict.is_linearizable, str(verdict)
         self.cluster.assert_replicas_equal()
         outcomes = [operation.outcome for operation in self.history.operations]
         return (

@@ -63,7 +63,7 @@ class Writer(threading.Thread):
         self._random = random.Random(name)
         self._number = 0
         self._pipelines = 0  # remaining SET-only pipelines
-        self._heard_at = time.monotonic()
+        self._last_reply_at = time.monotonic()
 
     def run(self) -> None:
         try:
@@ -72,7 +72,7 @@ class Writer(threading.Thread):
                     self._connect()
                 else:
                     self._exchange(self._commands())
-        except Exception as error:  # noqa: BLE001 - told by `check`
+        except Exception as error:  # noqa: BLE001 - reported by `check`
             self.fault = f"{type(error).__name__}: {error}"
         finally:
             if self._socket is not None:
@@ -85,7 +85,7 @@ class Writer(threading.Thread):
 
     def restart_clock(self) -> None:
         """Resets `longest_pause_s`."""
-        self.longest_pause_s, self._heard_at = 0.0, time.monotonic()
+        self.longest_pause_s, self._last_reply_at = 0.0, time.monotonic()
 
     # -- internals
 
@@ -149,8 +149,8 @@ class Writer(threading.Thread):
             self._note_error(command, str(reply))
             return
         now = time.monotonic()
-        self.longest_pause_s = max(self.longest_pause_s, now - self._heard_at)
-        self._heard_at = now
+        self.longest_pause_s = max(self.longest_pause_s, now - self._last_reply_at)
+        self._last_reply_at = now
         self.acks += 1
         key = command[1]
         if command[0] == b"SET":
@@ -196,11 +196,11 @@ def writing(nodes: Sequence[NodeProcess], per_node: int = 2, *, scripts: bool = 
             writer.stop()
 
 
-def go_on(writers: Sequence[Writer], acks: int = 30, timeout_s: float = 60.0) -> None:
+def wait_for_progress(writers: Sequence[Writer], acks: int = 30, timeout_s: float = 60.0) -> None:
     """Waits until each of `writers` has had `acks` more acknowledgements."""
-    wanted = [writer.acks + acks for writer in writers]
+    targets = [writer.acks + acks for writer in writers]
     wait_until(
-        lambda: all(writer.acks >= count or writer.fault for writer, count in zip(writers, wanted, strict=True)),
+        lambda: all(writer.acks >= count or writer.fault for writer, count in zip(writers, targets, strict=True)),
         "the writers make progress",
         timeout_s,
     )
@@ -222,8 +222,8 @@ def _check_sets(node: NodeProcess, writer: Writer, client: Any) -> None:
     acknowledged = list(writer.acknowledged.items())
     for start in range(0, len(acknowledged), 500):
         part = acknowledged[start : start + 500]
-        for (key, wanted), found in zip(part, client.mget([key for key, _ in part]), strict=True):
-            assert found == wanted, f"on {node.name}, {key!r} was acknowledged but is {found!r}"
+        for (key, targets), found in zip(part, client.mget([key for key, _ in part]), strict=True):
+            assert found == targets, f"on {node.name}, {key!r} was acknowledged but is {found!r}"
     for key in writer.refused:
         assert client.get(key) is None, f"on {node.name}, {key!r} was 'not applied' but exists"
 

@@ -18,9 +18,9 @@ from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import encode_string
 from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import STRING, ReadNeedsLog
+from respkv.quoting import UnbalancedQuotesError, split_words
 from respkv.reply import Reply
 from respkv.resp.encoder import encode, encode_commands
-from respkv.resp.inline import UnbalancedQuotesError, split_words
 from respkv.resp.parser import Limits, Parser, ProtocolError
 from respkv.resp.strict import StrictParser
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written

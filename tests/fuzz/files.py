@@ -15,7 +15,7 @@ from random import Random
 
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
-from respkv.raft import journal as raft_journal
+from respkv.raft import journal_reader
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.segment import FRAME, HEAD_BYTES, MAGIC, Head, JournalCorrupt, list_segments
@@ -37,7 +37,7 @@ def _read_all(path: Path) -> Files:
     return {file.name: file.read_bytes() for file in path.iterdir() if file.name != "lock"}
 
 
-def _damage(rng: Random, files: Files, words: tuple[bytes, ...]) -> Files:
+def _corrupt(rng: Random, files: Files, words: tuple[bytes, ...]) -> Files:
     """Returns the files with some random corruption."""
     files = dict(files)
     for _ in range(rng.choice((1, 1, 2))):
@@ -84,7 +84,7 @@ def _cask_files() -> tuple[Files, dict[bytes, set[bytes | None]], int]:
                     cask.put(key, value)
                     seen.add(value)
                 if number % 5 == 0:
-                    known.setdefault(b"long", {None}).add(_change_long(cask, number))
+                    known.setdefault(b"long", {None}).add(_change_large_value(cask, number))
                 if number == 60:
                     batch = cask.batch()
                     batch.clear()
@@ -99,7 +99,7 @@ def _cask_files() -> tuple[Files, dict[bytes, set[bytes | None]], int]:
         shutil.rmtree(path)
 
 
-def _change_long(cask: Bitcask, number: int) -> bytes:
+def _change_large_value(cask: Bitcask, number: int) -> bytes:
     """Creates or partially updates a large value, and returns the whole value."""
     batch = cask.batch()
     if b"long" in cask:
@@ -117,7 +117,7 @@ def data_files(rng: Random) -> None:
     files, known, applied = _cask_files()
     path = _directory()
     try:
-        for name, data in _damage(rng, files, (b"RKVDATA1", b"RKVB", b"RKVS", b"RKVHINT1")).items():
+        for name, data in _corrupt(rng, files, (b"RKVDATA1", b"RKVB", b"RKVS", b"RKVHINT1")).items():
             (path / name).write_bytes(data)
         try:
             check(path)
@@ -126,8 +126,8 @@ def data_files(rng: Random) -> None:
                 first = _contents(cask, known)
             with Bitcask(path, segment_bytes=SEGMENT_BYTES) as cask:
                 assert _contents(cask, known) == first, "a second open gave different contents"
-        except Damaged as damaged:
-            assert damaged.file.parent == path or damaged.file == path
+        except Damaged as corrupted:
+            assert corrupted.file.parent == path or corrupted.file == path
     finally:
         shutil.rmtree(path)
 
@@ -164,7 +164,7 @@ def _journal_files() -> tuple[Files, Entries]:
                 shard_log.trim(shard_log.last_index - 1)
             journal.flush()
             if rng.randrange(3) == 0:
-                journal.ask_sync()
+                journal.start_sync()
                 journal.sync_done(journal.sequence)
                 journal.release()
         journal.close()
@@ -180,35 +180,35 @@ def journals(rng: Random) -> None:
     try:
         heads = [Head.decode(data) for data in files.values()]
         marks = [head.frame_key[0] for head in heads if head is not None]
-        damaged = _damage(rng, files, (MAGIC, rng.choice(marks), FRAME.pack(rng.choice(marks), 0, 2**63, 5, 5)))
-        for name, data in damaged.items():
+        corrupted = _corrupt(rng, files, (MAGIC, rng.choice(marks), FRAME.pack(rng.choice(marks), 0, 2**63, 5, 5)))
+        for name, data in corrupted.items():
             (path / name).write_bytes(data)
         if rng.randrange(3) == 0:
-            _make_checksums_right(rng, path)
+            _mutate_with_valid_checksums(rng, path)
         had_segments = bool(list_segments(path))
-        raft_journal.check(path)
+        journal_reader.check(path)
         try:
             journal = Journal.open(path, SHARDS, segment_bytes=1500)
         except JournalCorrupt as error:
             assert error.file.is_relative_to(path)
             return
         journal.close()
-        if damaged == files or not had_segments:
+        if corrupted == files or not had_segments:
             return
         for shard, shard_log in journal.logs.items():
             indexes = [entry[1] for entry in shard_log]
             assert indexes == list(range(indexes[0], indexes[0] + len(indexes)))
-            if not _RIGHTED:
+            if not _CHECKSUMMED:
                 assert all((entry[0], entry[2]) in ever[shard, entry[1]] for entry in shard_log[1:])
     finally:
-        _RIGHTED.clear()
+        _CHECKSUMMED.clear()
         shutil.rmtree(path)
 
 
-_RIGHTED: list[Path] = []
+_CHECKSUMMED: list[Path] = []
 
 
-def _make_checksums_right(rng: Random, path: Path) -> None:
+def _mutate_with_valid_checksums(rng: Random, path: Path) -> None:
     """Mutates a segment and recomputes its frame checksums, to simulate a faulty writer rather than a faulty disk."""
     segment = rng.choice([file for _, file in list_segments(path)] or [None])
     if segment is None:
@@ -228,7 +228,7 @@ def _make_checksums_right(rng: Random, path: Path) -> None:
         data[at + 4 : at + 8] = crc32(bytes(data[at + 8 : end]), seed + at & 0xFFFFFFFF).to_bytes(4, "little")
         at = end
     segment.write_bytes(data)
-    _RIGHTED.append(segment)
+    _CHECKSUMMED.append(segment)
 
 
 def records_and_frames(rng: Random) -> None:
@@ -255,7 +255,7 @@ def identities(rng: Random) -> None:
     """An identity file with a bad checksum is treated as missing."""
     path = _directory()
     try:
-        Identity(path).meet(0, "n2", "life")
+        Identity(path).remember(0, "n2", "life")
         content = mutate(rng, (path / "identity").read_bytes(), (b" ", b"{}", b"null"))
         if rng.randrange(2):
             body = content.partition(b" ")[2]
@@ -263,6 +263,6 @@ def identities(rng: Random) -> None:
         (path / "identity").write_bytes(content)
         identity = Identity(path, Disk())
         assert identity.incarnation
-        assert identity.met(0, "n2") is None or isinstance(identity.met(0, "n2"), str)
+        assert identity.incarnation_of(0, "n2") is None or isinstance(identity.incarnation_of(0, "n2"), str)
     finally:
         shutil.rmtree(path)

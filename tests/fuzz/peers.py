@@ -35,7 +35,7 @@ from respkv.reply import NULL_ARRAY, OK, LargeBulk, OrderedSet, Pairs, RespError
 from respkv.resp.encoder import encode as encode_reply
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
-from respkv.server.events import peer_messages as news
+from respkv.server.events import peer_messages
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.notify import Notifier
@@ -57,7 +57,7 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
 from respkv.storage.record import encode as encode_record
-from tests.fuzz.source import anything, bend, cut, mutate, some_bytes
+from tests.fuzz.source import any_value, cut, mutate, mutate_value, some_bytes
 from tests.support.one_leader import old_entry
 
 SECRET = b"secret"
@@ -133,7 +133,9 @@ def receive(link: Link, wire: Wire, chunks: list[bytes]) -> None:
 def before_the_handshake(rng: Random) -> None:
     """A peer without the secret receives at most a nonce and a proof, and none of its input is delivered."""
     peers, wire = links(), Wire()
-    peers.deliver = lambda peer, message: (_ for _ in ()).throw(AssertionError("a stranger was heard"))  # type: ignore[assignment]
+    peers.deliver = lambda peer, message: (_ for _ in ()).throw(
+        AssertionError("a message was delivered before the handshake")
+    )  # type: ignore[assignment]
     link = Link(peers, rng.choice((None, "n2")))
     link.connection_made(wire)  # type: ignore[arg-type]
     start = rng.choice((MAGIC + bytes(32), MAGIC + some_bytes(rng, 80), some_bytes(rng, 200), bytes(64)))
@@ -145,17 +147,17 @@ def before_the_handshake(rng: Random) -> None:
 def the_handshake(rng: Random) -> None:
     """A mutated handshake raises `HandshakeError` or waits for more input. Only an intact one authenticates."""
     dialer, acceptor = Handshake(SECRET, dialer=True), Handshake(SECRET, dialer=False)
-    bent = rng.randrange(3)
+    mutated = rng.randrange(3)
     steps = [(acceptor, dialer), (dialer, acceptor), (acceptor, dialer)]
     try:
         for number, (to, by) in enumerate(steps):
             data = sent = by.take_output()
-            if number == bent and rng.randrange(5):
+            if number == mutated and rng.randrange(5):
                 data = mutate(rng, sent)
             for chunk in cut(rng, data):
                 to.feed(chunk)
             if data[: len(sent)] != sent:  # truncated, or changed in a significant byte
-                assert not to.done or (bent == 1 and to is acceptor) or len(data) < len(sent)
+                assert not to.done or (mutated == 1 and to is acceptor) or len(data) < len(sent)
                 assert not (to is dialer and to.done)
     except HandshakeError:
         pass
@@ -183,12 +185,12 @@ def frames_after_the_handshake(rng: Random) -> None:
     other.feed(link._handshake._nonce + link._handshake._proof(b"acceptor"))
     hello: Any = [HELLO, "n2", *peers.hello[2:]]
     if rng.randrange(3) == 0:
-        hello = bend(rng, hello)
+        hello = mutate_value(rng, hello)
     stream = other.take_output() + frame(encode([hello]))
     for _ in range(rng.randrange(6)):
-        said = [rng.randrange(30), 0, *(anything(rng) for _ in range(rng.randrange(5)))]
-        content: Any = [[PING], said, [rng.choice((PING, LEAVING, LEFT))]]
-        payload = encode(bend(rng, content) if rng.randrange(2) else content)
+        sent = [rng.randrange(30), 0, *(any_value(rng) for _ in range(rng.randrange(5)))]
+        content: Any = [[PING], sent, [rng.choice((PING, LEAVING, LEFT))]]
+        payload = encode(mutate_value(rng, content) if rng.randrange(2) else content)
         if rng.randrange(4) == 0:
             payload = mutate(rng, payload)
         if rng.randrange(4) == 0:
@@ -345,7 +347,7 @@ class Waiter(Caller):
         assert self.ended == 1, "a client was answered twice"
 
 
-class AtOnce:
+class InlineWorker:
     """A synchronous stand-in for the worker thread."""
 
     def submit(self, job: Any, done: Any) -> Any:
@@ -357,6 +359,8 @@ class AtOnce:
             done(None)
         return lambda: None
 
+    submit_slow = submit
+
 
 class Listener:
     """A stub connection that only receives messages."""
@@ -367,7 +371,7 @@ class Listener:
         self.session = session
 
 
-class Talk:
+class EventComponents:
     """The peer-facing parts of a node's server, with one client that subscribes to and tracks everything."""
 
     def __init__(self, replica: Replica, send: Any) -> None:
@@ -375,38 +379,38 @@ class Talk:
         session = Session(cluster_view=False, user=User(b"default"), authenticated=True)
         connection: Any = Listener(session)
         outbox: Any = SimpleNamespace(push=lambda client, data: None)
-        self.news = news.PeerMessages(peers)
+        self.peer_messages = peer_messages.PeerMessages(peers)
         channels = Channels(outbox.push)
         channels.subscribe(connection, PATTERN, b"*")
         channels.subscribe(connection, CHANNEL, b"c")
         self.tracking = Tracking({session.id: connection}, outbox, [0] * 16384, 1, "life")
         self.tracking.turn_on(Tracker(connection, b"mark"), [b""])
-        self.messaging = Messaging(channels, self.news)
-        self.feed = Feed("n1", [replica.handle], self.news, self.tracking)
-        self.notifier = Notifier([replica.handle], channels, self.news, self.feed, lambda _: None)
+        self.messaging = Messaging(channels, self.peer_messages)
+        self.feed = Feed("n1", [replica.handle], self.peer_messages, self.tracking)
+        self.notifier = Notifier([replica.handle], channels, self.peer_messages, self.feed, lambda _: None)
         self.notifier.configure("KEAmn")
-        self.pause = Pause(self.news, lambda _: None)
+        self.pause = Pause(self.peer_messages, lambda _: None)
         self.feed.begin()
 
-    def turn(self) -> None:
+    def run_iteration(self) -> None:
         self.tracking.end_iteration()
         self.feed.tick()
         self.pause.tick()
-        self.news.tick()
+        self.peer_messages.tick()
 
 
-def news_message(rng: Random) -> list[Any]:
+def event_message(rng: Random) -> list[Any]:
     """Generates a message of any kind that another node's server could send."""
     key, mark = some_bytes(rng, 9), rng.choice((b"", b"mark"))
     return rng.choice(
         (
-            [news.PUBLISH, 0, 1, bool(rng.randrange(2)), b"c", some_bytes(rng)],
-            [news.PUBSUB_QUERY, 0, 1, rng.randrange(10), rng.choice(([], [b"c"], [b"*", b"c"]))],
-            [news.RESPONSE, 0, rng.randrange(3), [1, 2], [b"c"]],
-            [news.EVENT_SUBSCRIPTION, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
-            [news.EVENTS, 0, [[1 << rng.randrange(16), b"set", key]]],
-            [news.CHANGED, 0, rng.randrange(9), rng.randrange(2), bool(rng.randrange(2)), [[key, mark]]],
-            [news.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
+            [peer_messages.PUBLISH, 0, 1, bool(rng.randrange(2)), b"c", some_bytes(rng)],
+            [peer_messages.PUBSUB_QUERY, 0, 1, rng.randrange(10), rng.choice(([], [b"c"], [b"*", b"c"]))],
+            [peer_messages.RESPONSE, 0, rng.randrange(3), [1, 2], [b"c"]],
+            [peer_messages.EVENT_SUBSCRIPTION, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
+            [peer_messages.EVENTS, 0, [[1 << rng.randrange(16), b"set", key]]],
+            [peer_messages.CHANGED, 0, rng.randrange(9), rng.randrange(2), bool(rng.randrange(2)), [[key, mark]]],
+            [peer_messages.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
         )
     )
 
@@ -425,7 +429,7 @@ class FuzzedNode:
             self.journal,
             send=self._send,
             wake=lambda _: None,
-            worker=AtOnce(),
+            worker=InlineWorker(),
             fatal=_fatal,
             disk=Disk(),
             now=lambda: 0.0,  # type: ignore[arg-type]
@@ -435,12 +439,12 @@ class FuzzedNode:
         nodes = [Node(name, "127.0.0.1", 1, 2, 3) for name in ("n1", *PEERS)]
         self.endpoints = Endpoints(Topology.build(nodes, 1, len(nodes)), "n1", lambda _: None)
         links: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=self._send)
-        roll: Any = (self.replica.handle, self.replica, links, path / "users", AtOnce(), Disk())
+        roll: Any = (self.replica.handle, self.replica, links, path / "users", InlineWorker(), Disk())
         self.shared_users = SharedUsers(Access(Live(load(environ={}, flags=flags)), {}), *roll)
         self.shared_users.start()
-        self.talk = Talk(self.replica, self._send)
+        self.components = EventComponents(self.replica, self._send)
         self.replica.group.log.set_voter_status(voter_status)
-        self.turn()
+        self.run_iteration()
         for peer in PEERS:
             self.replica.link_up(peer)
 
@@ -458,16 +462,16 @@ class FuzzedNode:
             self.endpoints.receive(peer, received)
         elif received[0] in {USERS_RECORD, USERS_ACK}:
             self.shared_users.receive(peer, received)
-        elif received[0] >= news.PUBLISH:
-            self.talk.news.receive(peer, received)
+        elif received[0] >= peer_messages.PUBLISH:
+            self.components.peer_messages.receive(peer, received)
         elif received[0] >= ACKS_REQUEST:
             self.acks.receive(peer, received)
         else:
             self.replica.handle.receive(peer, received)
 
-    def turn(self) -> None:
+    def run_iteration(self) -> None:
         self.replica.pump()
-        self.talk.turn()
+        self.components.run_iteration()
         self.journal.flush()
         self.replica.apply_acknowledged()
         for shard_log in self.journal.count_written():
@@ -521,7 +525,7 @@ def messages_of_a_peer(rng: Random) -> None:
     with Time() as time:
         node = FuzzedNode(path, rng.choice((VoterStatus.VOTER, VoterStatus.VOTER, *VoterStatus)))
         try:
-            _converse(rng, node, time)
+            _exchange_messages(rng, node, time)
             group = node.replica.group
             assert group.log.base_index <= max(1, group.applied) <= group.commit <= group.log.last_index
             assert [e[1] for e in group.log] == list(range(group.log[0][1], group.log[-1][1] + 1))
@@ -541,15 +545,15 @@ def _elect(node: FuzzedNode, time: Time) -> None:
         time.at += 0.1
         node.replica.tick()
     node.deliver("n2", [raft.PREVOTED, 0, group.term + 1, True])
-    node.turn()
+    node.run_iteration()
     node.deliver("n2", [raft.VOTED, 0, group.term])
-    node.turn()
+    node.run_iteration()
     for peer in PEERS:
         node.deliver(peer, [raft.ACK, 0, group.term, group.log.last_index + 1, True, False, time.at])
-    node.turn()
+    node.run_iteration()
 
 
-def _converse(rng: Random, node: FuzzedNode, time: Time) -> None:
+def _exchange_messages(rng: Random, node: FuzzedNode, time: Time) -> None:
     group = node.replica.group
     if rng.randrange(2):
         _elect(node, time)
@@ -562,18 +566,18 @@ def _converse(rng: Random, node: FuzzedNode, time: Time) -> None:
         node.replica.handle.tick()
         if rng.randrange(4) == 0:
             node.client(rng)
-            node.turn()
+            node.run_iteration()
         kind = rng.randrange(4)
         if kind > 1:
-            fair = raft_message(rng, node.replica)
+            valid = raft_message(rng, node.replica)
         else:
-            fair = news_message(rng) if kind else shard_message(rng, node.replica, node.requests())
-        said = decode(encode(bend(rng, fair) if rng.randrange(2) else fair))
-        if not said or type(said) is not list or type(said[0]) is not int or len(said) < 2 or said[1] != 0:
+            valid = event_message(rng) if kind else shard_message(rng, node.replica, node.requests())
+        sent = decode(encode(mutate_value(rng, valid) if rng.randrange(2) else valid))
+        if not sent or type(sent) is not list or type(sent[0]) is not int or len(sent) < 2 or sent[1] != 0:
             continue  # handled by the link and the node; see `frames_after_the_handshake`
         before = (group.term, group.commit, group.log.last_index)
         try:
-            node.deliver(rng.choice(PEERS), said)
+            node.deliver(rng.choice(PEERS), sent)
         except BadMessage:
             assert (group.term, group.commit, group.log.last_index) == before
-        node.turn()
+        node.run_iteration()

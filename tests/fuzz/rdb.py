@@ -144,7 +144,18 @@ def rdb_file(rng: Random) -> bytes:
     aux = b"\xfa" + encode_string(b"repl-stream-db") + encode_string(b"3")
     module = b"\xf7\x01\x02\x02\x05\x01x\x03" + bytes(4) + b"\x00"
     hints = b"\xfb\x01\x01\xf4\x01\x01\x01\xf8\x01\xf9\x01"
-    return data[: files.HEAD_BYTES] + aux + module + hints + data[files.HEAD_BYTES : -8] + bytes(8)
+    module_key = b"\x07\x01m" + module[1:]
+    array_key = b"\x1c\x01a\x02\x01\x01\x00\x03\x01x\x01\x01" + bytes(8)
+    return (
+        data[: files.HEAD_BYTES]
+        + aux
+        + module
+        + hints
+        + module_key
+        + array_key
+        + data[files.HEAD_BYTES : -8]
+        + bytes(8)
+    )
 
 
 def rdb_files(rng: Random) -> None:

@@ -35,7 +35,7 @@ def some_bytes(rng: Random, count_max: int = 40) -> bytes:
     return rng.randbytes(rng.randrange(count_max + 1))
 
 
-def anything(rng: Random, depth: int = 3) -> Any:
+def any_value(rng: Random, depth: int = 3) -> Any:
     """Generates an arbitrary MessagePack value. Callers that need replies generate those themselves."""
     kind = rng.randrange(9 if depth else 6)
     if kind == 0:
@@ -51,11 +51,11 @@ def anything(rng: Random, depth: int = 3) -> Any:
     if kind == 5:
         return rng.randrange(-5, 300)
     if kind == 6:
-        return {rng.randrange(5): anything(rng, depth - 1) for _ in range(rng.randrange(3))}
-    return [anything(rng, depth - 1) for _ in range(rng.randrange(4))]
+        return {rng.randrange(5): any_value(rng, depth - 1) for _ in range(rng.randrange(3))}
+    return [any_value(rng, depth - 1) for _ in range(rng.randrange(4))]
 
 
-def bend(rng: Random, value: Any) -> Any:
+def mutate_value(rng: Random, value: Any) -> Any:
     """Returns `value` (nested lists, numbers and bytes) with one random element changed."""
     if isinstance(value, list | tuple) and value and rng.randrange(8):
         items = list(value)
@@ -64,18 +64,18 @@ def bend(rng: Random, value: Any) -> Any:
         if what == 0:
             del items[place]
         elif what == 1:
-            items.insert(place, anything(rng))
+            items.insert(place, any_value(rng))
         elif what == 2:
             items.append(items[place])
         else:
-            items[place] = bend(rng, items[place])
+            items[place] = mutate_value(rng, items[place])
         return items
     if isinstance(value, bytes) and value and rng.randrange(3):
         return mutate(rng, value)
     if isinstance(value, int) and rng.randrange(3):
         near = (value + 1, value - 1, value * 2, -value)
         return rng.choice(tuple(n for n in near if -(2**63) <= n < 2**64) + NUMBERS + HUGE)
-    return anything(rng)
+    return any_value(rng)
 
 
 def mutate(rng: Random, data: bytes, words: tuple[bytes, ...] = ()) -> bytes:

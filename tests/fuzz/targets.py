@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from tests.fuzz import clients, files, peers, rdb, replication
+from tests.fuzz import aof, clients, files, peers, rdb, replication
 
 Target = Callable[[Random], None]
 
@@ -30,6 +30,8 @@ TARGETS: Final[dict[str, Target]] = {
         rdb.restored_values,
         rdb.function_payloads,
         rdb.rdb_files,
+        aof.append_only_files,
+        aof.manifests,
         replication.replication_streams,
     )
 }
@@ -41,8 +43,9 @@ CASES: Final = {
     "journals": 250,
     "identities": 250,
     "restored_values": 250,
+    "append_only_files": 150,
     "replication_streams": 250,
 }
-CASES_OTHERWISE: Final = 600
+CASES_DEFAULT: Final = 600
 MEMORY_BYTES_MAX: Final = 24 << 20  # per case, above the process's baseline
 HANG_S: Final = 60

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.fuzz.source import ByteRandom
-from tests.fuzz.targets import CASES, CASES_OTHERWISE, MEMORY_BYTES_MAX, TARGETS
+from tests.fuzz.targets import CASES, CASES_DEFAULT, MEMORY_BYTES_MAX, TARGETS
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.filterwarnings("error")
 def test_every_input_is_accepted_or_cleanly_rejected(name: str) -> None:
     target = TARGETS[name]
 
-    @settings(max_examples=CASES.get(name, CASES_OTHERWISE), suppress_health_check=list(HealthCheck), database=None)
+    @settings(max_examples=CASES.get(name, CASES_DEFAULT), suppress_health_check=list(HealthCheck), database=None)
     @given(st.one_of(st.integers(0, 2**64 - 1).map(Random), st.binary(max_size=400).map(ByteRandom)))
     def cases(rng: Random) -> None:
         target(rng)

@@ -12,7 +12,8 @@ import pytest
 
 from respkv.config import ConfigError
 from respkv.server.auth.renaming import renamed
-from tests.support.running import HOST, Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import HOST, Wire, respkv
 
 
 @pytest.fixture(scope="module")
@@ -150,15 +151,15 @@ def test_disabling_the_default_user_requires_authentication(port: int, admin: Wi
 
 def test_failed_logins_are_recorded_in_the_acl_log(port: int, admin: Wire) -> None:
     admin("ACL LOG RESET")
-    with Wire(port) as stranger:
+    with Wire(port) as unauthenticated:
         for command in ("AUTH heidi x", "AUTH heidi y", "HELLO 3 AUTH heidi z"):
-            reply = str(stranger(command))
+            reply = str(unauthenticated(command))
             assert reply == "WRONGPASS invalid username-password pair or user is disabled."
     found = [(e["reason"], e["object"], e["username"], e["count"]) for e in log_of(admin)]
     assert found == [(b"auth", b"HELLO", b"heidi", 1), (b"auth", b"AUTH", b"heidi", 2)]
     admin("CONFIG SET acllog-max-len 1")
-    with Wire(port) as stranger:
-        stranger("AUTH ivan x")
+    with Wire(port) as unauthenticated:
+        unauthenticated("AUTH ivan x")
     assert [entry["username"] for entry in log_of(admin)] == [b"ivan"]
     admin("CONFIG SET acllog-max-len 128")
 
@@ -269,27 +270,29 @@ def test_protected_mode_rejects_remote_clients_until_a_password_is_set(tmp_path:
     assert address is not None
     with respkv(tmp_path, "--bind", f"{HOST} {address}") as port, Wire(port) as local:
 
-        def stranger_gets() -> bytes:
-            with socket.create_connection((address, port), 10) as stranger:
-                stranger.sendall(b"PING\r\n")
-                return stranger.recv(4096)
+        def unauthenticated_reply() -> bytes:
+            with socket.create_connection((address, port), 10) as unauthenticated:
+                unauthenticated.sendall(b"PING\r\n")
+                return unauthenticated.recv(4096)
 
         def is_open() -> bool:
             with socket.socket() as probe:
                 return probe.connect_ex((address, port)) == 0
 
-        eventually(is_open)  # the listeners open one at a time
-        assert stranger_gets().startswith(b"-DENIED Redis is running in protected mode because protected mode is")
+        wait_until(is_open)  # the listeners open one at a time
+        assert unauthenticated_reply().startswith(
+            b"-DENIED Redis is running in protected mode because protected mode is"
+        )
         assert local("CONFIG SET protected-mode no") == b"OK"
-        assert stranger_gets() == b"+PONG\r\n"
+        assert unauthenticated_reply() == b"+PONG\r\n"
         assert local("CONFIG SET protected-mode yes requirepass pw") == b"OK"
-        assert stranger_gets() == b"-NOAUTH Authentication required.\r\n"
+        assert unauthenticated_reply() == b"-NOAUTH Authentication required.\r\n"
 
 
 def test_a_unix_socket_serves_clients_and_is_removed_on_shutdown(tmp_path: Path) -> None:
     path = tmp_path / "respkv.sock"
     with respkv(tmp_path, "--unixsocket", str(path), "--unixsocketperm", "700") as port:
-        eventually(path.exists)
+        wait_until(path.exists)
         assert stat.S_IMODE(path.stat().st_mode) == 0o700
         with socket.socket(socket.AF_UNIX) as client, Wire(port) as wire:
             client.settimeout(10)
@@ -302,14 +305,14 @@ def test_a_unix_socket_serves_clients_and_is_removed_on_shutdown(tmp_path: Path)
             assert b" addr=%b:0 laddr=%b:0 " % (os.fsencode(path), os.fsencode(path)) in received
             assert b" flags=U " in received
             assert wire("GET by") == b"socket"
-    eventually(lambda: not path.exists())
+    wait_until(lambda: not path.exists())
 
 
-def assert_commands_are_told_as_redis_does(wire: Wire) -> None:
+def assert_command_info_matches_redis(wire: Wire) -> None:
     """Asserts that COMMAND looks up new names, reports original names and omits disabled commands, as Redis does."""
-    told = wire("COMMAND INFO read GET admin-config|get config|get flushall ping")
-    assert isinstance(told, list)
-    assert [entry and entry[0] for entry in told] == [b"get", None, b"config|get", None, None, b"ping"]
+    reply = wire("COMMAND INFO read GET admin-config|get config|get flushall ping")
+    assert isinstance(reply, list)
+    assert [entry and entry[0] for entry in reply] == [b"get", None, b"config|get", None, None, b"ping"]
     docs = wire("COMMAND DOCS Read get flushall")
     assert isinstance(docs, list)
     assert docs[::2] == [b"get"]
@@ -351,7 +354,7 @@ def test_commands_can_be_renamed_or_disabled(tmp_path: Path) -> None:
         assert str(wire("GET k")).startswith("ERR unknown command 'GET'")
         assert wire("read k") == b"v"
         assert wire("PING") == b"PONG"
-        assert_commands_are_told_as_redis_does(wire)
+        assert_command_info_matches_redis(wire)
         wire("ACL SETUSER alice on nopass ~* -@all +get")
         wire("AUTH alice x")
         assert wire("READ k") == b"v"

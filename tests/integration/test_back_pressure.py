@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.running import Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import Wire, respkv
 
 ECHO = [b"ECHO", bytes(1 << 20)]
 
@@ -19,7 +20,7 @@ def flood(wire: Wire) -> None:
 
 def block(wire: Wire, other: Wire, *behind: str) -> None:
     wire.send("BLPOP jobs 0", *behind)
-    eventually(lambda: "blocked_clients:1" in str(other("INFO clients")))
+    wait_until(lambda: "blocked_clients:1" in str(other("INFO clients")))
 
 
 def test_a_client_that_reads_no_replies_is_paused_again_after_a_blocking_command(tmp_path: Path) -> None:

@@ -9,7 +9,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from respkv.config import load, options
 from respkv.raft.journal import Journal
 from respkv.storage import Bitcask
 from tests.support import fake_node
-from tests.support.running import free_ports
+from tests.support.cluster import free_ports, wait_until
 
 FAKE = str(Path(fake_node.__file__))
 
@@ -30,13 +29,6 @@ FAKE = str(Path(fake_node.__file__))
 @pytest.fixture(autouse=True)
 def _processes_find_respkv(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
-
-
-def eventually(holds: Callable[[], object], timeout_s: float = 20.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not holds():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.05)
 
 
 def test_version_flag_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:
@@ -77,7 +69,10 @@ def test_server_help_shows_choices_and_defaults_in_valid_syntax() -> None:
         (["server", "--port", "x"], "--port: argument couldn't be parsed into an integer"),
         (["server", "--port", "1", "--port", "2"], "--port"),
         (["server", "--config", "/does/not/exist"], "/does/not/exist: no such file or directory"),
-        (["server", "extra"], "unexpected argument 'extra'"),
+        (["server", "extra"], "extra: no such file or directory"),
+        (["server", "--port", "1", "extra"], "unexpected argument 'extra'"),
+        (["server", "--save", "", "--prot", "1"], "--prot: unknown option"),
+        (["server", "--replicaof", "localhost", "1"], "--replicaof: respkv cannot be a replica"),
         (["server", "--log-file", "/does/not/exist"], "log-file: /does/not/exist: No such file or directory"),
         (["serve"], "serve"),
         (["cluster"], "DIR"),
@@ -197,15 +192,19 @@ def test_cluster_init_writes_an_owner_only_config_file_per_node(tmp_path: Path) 
     assert len(configs[0].cluster.secret) == 64
 
 
-@pytest.mark.parametrize(("flags", "told"), [
+@pytest.mark.parametrize(("flags", "reported"), [
     (["--hosts", "10.0.0.1"], True), (["--hosts", "127.0.0.1,10.0.0.1,10.0.0.2"], True), ([], False),
     (["--hosts", "127.0.0.2"], False),
 ])  # fmt: skip
 def test_a_cluster_on_external_addresses_warns_about_a_missing_password(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, flags: list[str], told: bool
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    flags: list[str],
+    reported: bool,
 ) -> None:
     assert main(["cluster", str(tmp_path / "data"), "--init-only", *flags]) == 0
-    assert ("set requirepass" in capsys.readouterr().err) == told
+    assert ("set requirepass" in capsys.readouterr().err) == reported
     monkeypatch.setenv("RESPKV_REQUIREPASS", "secret")
     assert main(["cluster", str(tmp_path / "data"), "--init-only"]) == 0
     assert "set requirepass" not in capsys.readouterr().err
@@ -303,50 +302,50 @@ def test_the_supervisor_starts_nodes_reports_changes_and_stops_them(
     port = free_ports(3)
     data = tmp_path / "data"
 
-    def says(text: str) -> None:
-        eventually(lambda: text in (tmp_path / "out").read_text())
+    def wait_for_output(text: str) -> None:
+        wait_until(lambda: text in (tmp_path / "out").read_text())
 
     process = start("cluster", str(data), "--port", str(port), "--shards", "3")
-    says("Ctrl-C stops the nodes")
+    wait_for_output("Ctrl-C stops the nodes")
     for text in (
         f"redis-cli -p {port} ",
         f"redis-cli -c -p {port + 1000} ",
         f"port={port}, decode",
         "3 nodes, 3 shards",
-        "needs all its keys on one shard",
+        "A hash tag keeps keys together",
     ):
-        says(text)
+        wait_for_output(text)
 
     url = f"redis://localhost:{port + 1}"
     assert main(["status", "--url", url]) == 0
     assert "leader" in capsys.readouterr().out
     assert main(["status", "--url", url, "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert sorted(node["node"] for node in told["nodes"]) == ["n1", "n2", "n3"]
-    assert told["leaders"] == {"0": "n1", "1": "n2", "2": "n3"}
+    reported = json.loads(capsys.readouterr().out)
+    assert sorted(node["node"] for node in reported["nodes"]) == ["n1", "n2", "n3"]
+    assert reported["leaders"] == {"0": "n1", "1": "n2", "2": "n3"}
     assert main(["keyslot", "foo", "--url", url]) == 0
     assert capsys.readouterr().out == f"slot 12182, shard 0, leader 127.0.0.1:{port}\n"
 
     (data / "leaders").write_text("1 n3\n")
-    says("shard 1: leader n2 -> n3")
+    wait_for_output("shard 1: leader n2 -> n3")
     os.kill(int((data / "node-2" / "respkv.pid").read_text()), signal.SIGKILL)
-    says("n2 down: killed by SIGKILL")
+    wait_for_output("n2 down: killed by SIGKILL")
     assert main(["status", "--url", f"redis://localhost:{port}"]) == 1
     shown = capsys.readouterr().out
     assert re.search(rf"n2 +│ 127.0.0.1:{port + 1} +│ down ", shown)
     assert shown.count(f"\nn2: cannot connect to 127.0.0.1:{port + 1}: Connection refused\n") == 1
 
-    by_hand = subprocess.Popen([sys.executable, FAKE, str(data / "node-2" / "respkv.toml")])
+    unsupervised = subprocess.Popen([sys.executable, FAKE, str(data / "node-2" / "respkv.toml")])
     try:
-        says(f"n2 up at 127.0.0.1:{port + 1} (process {by_hand.pid}, not started here)")
+        wait_for_output(f"n2 up at 127.0.0.1:{port + 1} (process {unsupervised.pid}, not started here)")
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 0
-        says("n2 was not started here: left running")
-        says("stopped")
-        assert by_hand.poll() is None
+        wait_for_output("n2 was not started here: left running")
+        wait_for_output("stopped")
+        assert unsupervised.poll() is None
     finally:
-        by_hand.terminate()
-        by_hand.wait(10)
+        unsupervised.terminate()
+        unsupervised.wait(10)
     assert not (data / "node-1" / "respkv.pid").exists()
     assert (data / "node-1" / "respkv.log").exists()
 
@@ -358,18 +357,18 @@ def test_the_supervisor_leaves_an_already_running_node_alone(
     data = tmp_path / "data"
     argv = ("cluster", str(data), "--nodes", "2", "--replicas", "1", "--port", str(port))
     assert main([*argv, "--init-only"]) == 0
-    with subprocess.Popen([sys.executable, FAKE, str(data / "node-1" / "respkv.toml")]) as by_hand:
-        eventually((data / "node-1" / "respkv.pid").exists)
+    with subprocess.Popen([sys.executable, FAKE, str(data / "node-1" / "respkv.toml")]) as unsupervised:
+        wait_until((data / "node-1" / "respkv.pid").exists)
         process = start(*argv)
-        eventually(lambda: "Ctrl-C stops the nodes that were started here." in (tmp_path / "out").read_text())
+        wait_until(lambda: "Ctrl-C stops the nodes that were started here." in (tmp_path / "out").read_text())
         assert (
             "n1 is already running" in (tmp_path / "out").read_text()
             or "already in use" in (tmp_path / "out").read_text()
         )
         process.terminate()
         assert process.wait(30) == 0
-        assert by_hand.poll() is None
-        by_hand.terminate()
+        assert unsupervised.poll() is None
+        unsupervised.terminate()
 
 
 def test_a_supervisor_that_started_no_nodes_exits_after_the_last_node_does(
@@ -377,11 +376,11 @@ def test_a_supervisor_that_started_no_nodes_exits_after_the_last_node_does(
 ) -> None:
     argv = ("cluster", str(tmp_path / "data"), "--nodes", "1", "--port", str(free_ports(1)))
     assert main([*argv, "--init-only"]) == 0
-    with subprocess.Popen([sys.executable, FAKE, str(tmp_path / "data" / "node-1" / "respkv.toml")]) as by_hand:
-        eventually((tmp_path / "data" / "node-1" / "respkv.pid").exists)
+    with subprocess.Popen([sys.executable, FAKE, str(tmp_path / "data" / "node-1" / "respkv.toml")]) as unsupervised:
+        wait_until((tmp_path / "data" / "node-1" / "respkv.pid").exists)
         process = start(*argv)
-        eventually(lambda: "Ctrl-C leaves them running" in (tmp_path / "out").read_text())
-        by_hand.terminate()
+        wait_until(lambda: "Ctrl-C leaves them running" in (tmp_path / "out").read_text())
+        unsupervised.terminate()
     assert process.wait(30) == 1
     assert "no node is running" in (tmp_path / "out").read_text()
 
@@ -395,21 +394,21 @@ def test_another_server_at_a_node_address_is_not_mistaken_for_the_node(
     ours, other = tmp_path / "ours", tmp_path / "other"
     assert main(["cluster", str(ours), "--init-only", *flags]) == 0
     assert main(["cluster", str(other), "--init-only", *flags]) == 0
-    file, told = other / "node-1" / "respkv.toml", "node n1 of another cluster"
+    file, reported = other / "node-1" / "respkv.toml", "node n1 of another cluster"
     if "password" in who:
         file.write_text(f'requirepass = "secret"\n{file.read_text()}')
-        told = "it replies only with NOAUTH"
+        reported = "it replies only with NOAUTH"
     if who == "not a node":
         (other / "node-1" / "plain").touch()
-        told = "not a respkv node"
-    with subprocess.Popen([sys.executable, FAKE, str(file)]) as stranger:
+        reported = "not a respkv node"
+    with subprocess.Popen([sys.executable, FAKE, str(file)]) as other_process:
         try:
-            eventually((other / "node-1" / "respkv.pid").exists)
+            wait_until((other / "node-1" / "respkv.pid").exists)
             assert start("cluster", str(ours), *flags).wait(30) == 1
         finally:
-            stranger.terminate()
+            other_process.terminate()
     out = (tmp_path / "out").read_text()
-    assert f"n1: another server responds at 127.0.0.1:{port}: {told}\n" in out
+    assert f"n1: another server responds at 127.0.0.1:{port}: {reported}\n" in out
     assert "no node is running" in out
     assert "n1 up" not in out
     assert "ready" not in out.replace("already", "")
@@ -420,10 +419,10 @@ def test_a_second_signal_kills_a_node_that_does_not_stop(
 ) -> None:
     data = tmp_path / "data"
     process = start("cluster", str(data), "--nodes", "1", "--port", str(free_ports(1)))
-    eventually(lambda: "Ctrl-C stops" in (tmp_path / "out").read_text())
+    wait_until(lambda: "Ctrl-C stops" in (tmp_path / "out").read_text())
     (data / "node-1" / "stubborn").touch()
     process.terminate()
-    eventually(lambda: "stopping n1" in (tmp_path / "out").read_text())
+    wait_until(lambda: "stopping n1" in (tmp_path / "out").read_text())
     process.terminate()
     assert process.wait(30) == 1
     assert "n1 did not stop in time: killed" in (tmp_path / "out").read_text()
@@ -450,7 +449,7 @@ def test_check_finds_a_flipped_bit_and_names_the_file(tmp_path: Path, capsys: py
             cask.put(b"key%d" % i, b"value" * 10)
         cask.flush()
     assert main(["check", str(tmp_path)]) == 0
-    assert "no damage in 1 shard and the journal" in capsys.readouterr().out
+    assert "no corruption in 1 shard and the journal" in capsys.readouterr().out
     file = max(shard.iterdir(), key=lambda path: path.stat().st_size)
     content = bytearray(file.read_bytes())
     content[content.index(b"key3value") + 5] ^= 1
@@ -458,7 +457,7 @@ def test_check_finds_a_flipped_bit_and_names_the_file(tmp_path: Path, capsys: py
     assert main(["check", str(tmp_path)]) == 1
     out = capsys.readouterr().out
     assert out.startswith(f"{file} at ")
-    assert f"{tmp_path}: 1 damaged place in 1 shard and" in out
+    assert f"{tmp_path}: 1 corrupt location in 1 shard and" in out
 
 
 def test_check_refuses_a_locked_data_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -478,7 +477,7 @@ def test_check_does_not_report_crash_leftovers_as_corruption(
     assert main(["check", str(tmp_path)]) == 0
     out = capsys.readouterr().out
     assert "leftover" in out
-    assert "no damage in 1 shard and the journal" in out
+    assert "no corruption in 1 shard and the journal" in out
 
 
 def test_check_distinguishes_a_torn_write_from_corruption(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -500,7 +499,7 @@ def test_check_distinguishes_a_torn_write_from_corruption(tmp_path: Path, capsys
         content[end + 60] ^= 1
         file.write_bytes(content)
         assert main(["check", str(tmp_path)]) == int(synced)
-        kind = "damage" if synced else "torn"
+        kind = "corruption" if synced else "torn"
         assert f": {kind}: " in capsys.readouterr().out
         if not synced:
             with Bitcask(shard) as cask:

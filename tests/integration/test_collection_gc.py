@@ -12,8 +12,9 @@ from respkv.admin.client import parse_info
 from respkv.keyspace.collections.orphans import PARTS_MAX, Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PARTS_BUCKET
+from tests.support.cluster import wait_until
 from tests.support.one_shard import OneShard
-from tests.support.running import Wire, eventually, respkv
+from tests.support.running import Wire, respkv
 
 
 @pytest.fixture
@@ -125,10 +126,10 @@ def test_a_node_collects_orphans_in_the_background_and_after_a_restart(tmp_path:
         assert wire.reply() == 1
         after = parse_info(bytes(wire.reply()).decode())  # type: ignore[call-overload]
         assert int(after["used_memory_keys"]) > 0.6 * full, "DEL must leave the parts to the background task"
-        eventually(lambda: keys_bytes(wire) < 0.6 * full)
+        wait_until(lambda: keys_bytes(wire) < 0.6 * full)
         assert wire("DEL b") == 1
     with respkv(tmp_path) as port, Wire(port) as wire:
-        eventually(lambda: keys_bytes(wire) < 0.05 * full)
+        wait_until(lambda: keys_bytes(wire) < 0.05 * full)
 
 
 def test_eviction_waits_for_gc_to_free_the_memory_of_evicted_keys(tmp_path: Path) -> None:
@@ -138,6 +139,6 @@ def test_eviction_waits_for_gc_to_free_the_memory_of_evicted_keys(tmp_path: Path
             add_by_wire(wire, key, 100_000)
         full = keys_bytes(wire)
         wire([b"CONFIG", b"SET", b"maxmemory-policy", b"allkeys-random", b"maxmemory", b"%d" % (0.95 * full)])
-        eventually(lambda: keys_bytes(wire) < 0.8 * full)
+        wait_until(lambda: keys_bytes(wire) < 0.8 * full)
         time.sleep(0.5)
         assert wire("DBSIZE") == 3

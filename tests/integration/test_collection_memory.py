@@ -17,11 +17,12 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.pages import Part
 from respkv.keyspace.collections.tree import Root
-from respkv.keyspace.values import ReadNeedsLog
+from respkv.keyspace.values import ChangeInFlight
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, divide_memory
 from respkv.storage.record import Record
+from tests.support.cluster import wait_until
 from tests.support.one_shard import OneShard
-from tests.support.running import Wire, eventually, respkv
+from tests.support.running import Wire, respkv
 
 
 @pytest.fixture
@@ -214,7 +215,7 @@ def test_unapplied_writes_stay_invisible_even_with_no_cache_memory(shard: OneSha
         db.changing(HashValue, b"h%d" % number).put(b"1", b"new")
     changes = db.end()
     for number in range(3):
-        with pytest.raises(ReadNeedsLog):
+        with pytest.raises(ChangeInFlight):
             db.collection(HashValue, b"h%d" % number)
     db.append(db.engine.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
     assert [shard(b"HGET h%d 1" % number) for number in range(3)] == [b"new"] * 3
@@ -254,9 +255,9 @@ def test_the_collection_cache_shrinks_to_make_room_for_keys(tmp_path: Path) -> N
         keys, collections = used(wire, "keys"), used(wire, "collections")
         assert collections > 10 << 20 > 10 * keys
         wire([b"CONFIG", b"SET", b"maxmemory", b"%d" % (keys + (5 << 20)), b"maxmemory-policy", b"allkeys-lru"])
-        eventually(lambda: used(wire, "collections") <= 5 << 20)
+        wait_until(lambda: used(wire, "collections") <= 5 << 20)
         assert wire("DBSIZE") == 200
         assert wire("SET more 1") == b"OK"
         wire("CONFIG SET maxmemory 0 collection-memory 0")
-        eventually(lambda: used(wire, "collections") <= 4 * COLLECTIONS_BYTES_MIN)
+        wait_until(lambda: used(wire, "collections") <= 4 * COLLECTIONS_BYTES_MIN)
         assert wire("HGET h7 10") == b"11"

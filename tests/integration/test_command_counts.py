@@ -34,11 +34,12 @@ async def ask(client: Client, commands: list[str]) -> None:
 
 
 async def _lead(node: Node) -> None:
-    while not all(handle.serves_reads for handle in node.core.handles):  # noqa: ASYNC110 - nobody tells
+    core = node.core
+    while core.maps.is_new or not all(handle.serves_reads for handle in core.handles):  # noqa: ASYNC110 - no event
         await asyncio.sleep(0.01)
 
 
-class Asking:
+class CountingNode:
     """Runs a client against an in-process node with three shards."""
 
     def __init__(self, directory: Path) -> None:
@@ -58,18 +59,20 @@ class Asking:
         try:
             client = await asyncio.open_connection("127.0.0.1", self._port + 1000 * cluster_view)
             await asyncio.wait_for(_lead(node), 30)
+            for handle in node.core.handles:
+                handle.take_command_counts()
             await act(client)
             client[1].close()
             assert all(handle.command_counts[not cluster_view] == 0 for handle in node.core.handles)
-            return [handle.command_counts[cluster_view] for handle in node.core.handles]
+            return [handle.take_command_counts().total() for handle in node.core.handles]
         finally:
             node.stop()
             await node.run_until_stopped()
 
 
 @pytest.fixture
-def asking(tmp_path: Path) -> Asking:
-    return Asking(tmp_path)
+def counting_node(tmp_path: Path) -> CountingNode:
+    return CountingNode(tmp_path)
 
 
 WAYS: list[Any] = [
@@ -86,19 +89,19 @@ WAYS: list[Any] = [
 @pytest.mark.parametrize("cluster_view", [False, True])
 @pytest.mark.parametrize(("bursts", "count"), WAYS)
 def test_commands_are_counted_on_every_route(
-    asking: Asking, bursts: list[list[str]], count: int, cluster_view: bool
+    counting_node: CountingNode, bursts: list[list[str]], count: int, cluster_view: bool
 ) -> None:
     async def act(client: Client) -> None:
         for burst in bursts:
             await ask(client, burst)
 
-    asked = asking(act, cluster_view=cluster_view)
+    asked = counting_node(act, cluster_view=cluster_view)
     assert sum(asked) == count
     assert count < 64 or all(asked), "every shard must count its own commands"
 
 
-def test_a_multi_shard_command_counts_once_per_shard(asking: Asking) -> None:
+def test_a_multi_shard_command_counts_once_per_shard(counting_node: CountingNode) -> None:
     async def act(client: Client) -> None:
         await ask(client, ["MGET " + " ".join(KEYS), "MSET " + " 1 ".join(KEYS) + " 1"])
 
-    assert asking(act) == [2, 2, 2]
+    assert counting_node(act) == [2, 2, 2]

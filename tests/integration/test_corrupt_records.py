@@ -9,13 +9,13 @@ import pytest
 
 from respkv.node.core import NodeCore
 from tests.integration.test_scheduler import cluster
-from tests.support.nodes import Waiter, alone, serving
-from tests.support.one_leader import damage
+from tests.support.nodes import Waiter, running_nodes, single_node_config
+from tests.support.one_leader import corrupt_on_disk
 
 LONG = b"x" * 9000
 
 
-class Asked(Waiter):
+class RecordingCaller(Waiter):
     """A caller that records each reply under its command's position."""
 
     def __init__(self) -> None:
@@ -28,7 +28,7 @@ class Asked(Waiter):
 
 async def run(node: NodeCore, *commands: list[bytes]) -> dict[int, object]:
     """Runs the commands as one client of `node` and returns their replies by position."""
-    part = Asked()
+    part = RecordingCaller()
     for token, args in enumerate(commands):
         node.handles[0].write(part, token, args)
     await part.wait()
@@ -47,16 +47,16 @@ async def run(node: NodeCore, *commands: list[bytes]) -> dict[int, object]:
 )
 def test_only_the_commands_of_a_batch_that_need_a_corrupt_record_fail(tmp_path: Path, needs: list[bytes]) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path, **{"read-cache-bytes": "0"})) as (node,):
+        async with running_nodes(single_node_config(tmp_path, **{"read-cache-bytes": "0"})) as (node,):
             await run(node, [b"APPEND", b"bad", LONG], [b"INCR", b"good"])
             await run(node, [b"SETRANGE", b"bad", b"0", b"x"])  # caches the length of the value
-            damage(node.replicas[0].engine, LONG)
+            corrupt_on_disk(node.replicas[0].engine, LONG)
             answers = await run(node, [b"INCR", b"good"], needs, [b"INCR", b"good"])
             assert (answers[0], answers[2]) == (2, 3)
             if needs[-1] == b"y":
                 assert answers[1] == len(LONG)
             else:
-                assert "damaged" in str(answers[1])
+                assert "corrupt on disk" in str(answers[1])
             assert await run(node, [b"DEL", b"bad"], [b"INCR", b"good"]) == {0: 1, 1: 4}
 
     asyncio.run(scenario())
@@ -65,11 +65,11 @@ def test_only_the_commands_of_a_batch_that_need_a_corrupt_record_fail(tmp_path: 
 @pytest.mark.parametrize("data", [b"y" * 6000, b"y"], ids=len)
 def test_a_write_to_a_record_corrupt_on_the_leader_is_executed_by_the_next_leader(tmp_path: Path, data: bytes) -> None:
     async def scenario() -> None:
-        async with serving(*cluster(tmp_path)) as nodes:
+        async with running_nodes(*cluster(tmp_path)) as nodes:
             (leader,) = [node for node in nodes if node.handles[0].leads]
             await run(leader, [b"APPEND", b"bad", LONG])
             await run(leader, [b"SETRANGE", b"bad", b"0", b"x"])
-            damage(leader.replicas[0].engine, LONG)
+            corrupt_on_disk(leader.replicas[0].engine, LONG)
             written = [b"SETRANGE", b"bad", b"10", data]
             answers = await asyncio.gather(*(run(node, [b"INCR", b"good"], written) for node in nodes))
             assert sorted(one[0] for one in answers) == [1, 2, 3]  # type: ignore[type-var]

@@ -21,7 +21,8 @@ from respkv.config import Config, ConfigError, Live, load
 from respkv.server.limits import fd_budget
 from respkv.server.limits.fd_budget import CLIENTS_MIN, SPARES, FdReserveDisk
 from respkv.server.limits.maxclients import ConnectionLimit
-from tests.support.running import HOST, Wire, _started, eventually, free_ports
+from tests.support.cluster import free_ports, wait_until
+from tests.support.running import HOST, Wire, running_processes
 
 LIMITS = """
 import resource, sys
@@ -44,6 +45,15 @@ def config(monkeypatch: pytest.MonkeyPatch) -> Config:
     return load(environ={}, flags={})
 
 
+def test_maxclients_leaves_descriptors_for_nodes_that_have_joined(config: Config) -> None:
+    live, nodes = Live(config), ["n1"]
+    limit = ConnectionLimit(live, [], nodes.__len__)
+    alone = live.config.maxclients
+    nodes += ["n2", "n3"]
+    limit.poll()
+    assert live.config.maxclients < alone - 2
+
+
 def test_maxclients_follows_free_descriptors_up_to_the_configured_value(config: Config) -> None:
     live = Live(config)
     live.guard(lambda _config: pytest.fail("nobody has asked for anything") if not asked else None)
@@ -52,18 +62,18 @@ def test_maxclients_follows_free_descriptors_up_to_the_configured_value(config: 
     places = ConnectionLimit(live, [replica])
     most = live.config.maxclients
     assert 500 < most < 1000
-    for replica.engine.file_count, wanted in ((100, most - 100), (5000, CLIENTS_MIN), (50, most - 50)):
+    for replica.engine.file_count, expected in ((100, most - 100), (5000, CLIENTS_MIN), (50, most - 50)):
         places.poll()
-        assert live.config.maxclients == wanted
+        assert live.config.maxclients == expected
     assert not live.changed  # otherwise CONFIG REWRITE would persist the adjusted value
     asked = True
     with pytest.raises(ConfigError, match=f"number of clients, try with {most - 50}$"):
         live.set({"maxclients": str(most)})
     live.set({"maxclients": "300"})
     asked = False
-    for replica.engine.file_count, wanted in ((0, 300), (900, CLIENTS_MIN), (0, 300)):
+    for replica.engine.file_count, expected in ((0, 300), (900, CLIENTS_MIN), (0, 300)):
         places.poll()
-        assert live.config.maxclients == wanted
+        assert live.config.maxclients == expected
     assert live.changed == {"maxclients"}
 
 
@@ -137,7 +147,7 @@ def node(directory: Path, files_max: int, *options: str) -> Iterator[int]:
     port = free_ports(1)
     limited = ["sh", "-c", f'ulimit -n {files_max}; exec "$0" "$@"']
     server = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), "--port", str(port)]
-    with _started([([*limited, *server, *options], port)], directory):
+    with running_processes([([*limited, *server, *options], port)], directory):
         yield port
 
 
@@ -151,13 +161,13 @@ def test_maxclients_covers_all_listeners_and_excess_clients_get_an_error(tmp_pat
             return parse_info(bytes(wire("INFO clients")).decode())  # type: ignore[call-overload]
 
         assert clients()["maxclients"] == str(most)
-        eventually(lambda: clients()["connected_clients"] == "1")
+        wait_until(lambda: clients()["connected_clients"] == "1")
         for number in range(most - 1):
             if number % 3:
                 stack.enter_context(socket.create_connection((HOST, port + number % 3 // 2 * 1000)))
             else:
                 stack.enter_context(socket.socket(socket.AF_UNIX)).connect(path)
-        eventually(lambda: clients()["connected_clients"] == str(most))
+        wait_until(lambda: clients()["connected_clients"] == str(most))
         for _ in range(300):  # more than there are descriptors
             with Wire(port) as other:
                 assert other.rest() == REFUSED
@@ -177,7 +187,7 @@ def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a
                 break
         assert str(replies[-1]).startswith("MISCONF writes are refused: more data files need a higher 'ulimit -n'")
         assert wire("GET key:0") == b"v" * 30_000
-        eventually(lambda: wire("CONFIG GET maxclients") == [b"maxclients", b"%d" % CLIENTS_MIN])
+        wait_until(lambda: wire("CONFIG GET maxclients") == [b"maxclients", b"%d" % CLIENTS_MIN])
     with node(tmp_path, 250, *small) as port, Wire(port) as wire:
         assert wire("GET key:0") == b"v" * 30_000
         assert wire("DBSIZE") == len(replies) - 1

@@ -17,7 +17,7 @@ from respkv.config import Config, load
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.live import Live
 from respkv.server.auth.access import Access
-from tests.integration.test_cli import free_ports
+from tests.support.cluster import free_ports
 
 ROOT = Path(__file__).parents[2]
 DOCKERFILE = (ROOT / "conf" / "Dockerfile").read_text()
@@ -59,7 +59,7 @@ def answering(reply: bytes) -> Iterator[int]:
             if self.request.recv(100):
                 self.request.sendall(reply)
 
-    with socketserver.TCPServer(("127.0.0.1", free_ports(1)), Handler) as server:
+    with socketserver.TCPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server.server_address[1]
         server.shutdown()

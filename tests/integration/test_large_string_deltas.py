@@ -14,7 +14,7 @@ from respkv.fileio.disk import Disk
 from respkv.node.core import NodeCore
 from tests.integration.test_corrupt_records import run
 from tests.integration.test_scheduler import cluster
-from tests.support.nodes import Waiter, alone, serving
+from tests.support.nodes import Waiter, running_nodes, single_node_config
 from tests.unit.cluster.test_peers import until
 
 VALUE_BYTES = 8 << 20
@@ -39,7 +39,7 @@ class Written:
 
     async def by_setting_bits(self, nodes: list[NodeCore], bits: dict[int, int], at_once: int) -> None:
         """Sets the bits in batches of `at_once` and asserts that each costs few bytes on disk and on the network."""
-        await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1, 20)
+        await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1)
         self._bytes.clear()
         self._longest = 0
         sent = -sum(node.peers.counts.sent_bytes for node in nodes)
@@ -47,7 +47,7 @@ class Written:
         for first in range(0, len(commands), at_once):
             some = commands[first : first + at_once]
             assert list((await run(nodes[0], *some)).values()) == [0] * len(some)
-        await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1, 20)
+        await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1)
         sent += sum(node.peers.counts.sent_bytes for node in nodes)
         assert self._bytes.keys() == {"journal", "shard-0"}
         assert max(self._bytes.values()) / len(nodes) / len(bits) < 500
@@ -60,27 +60,27 @@ def test_setbit_on_a_large_string_never_rewrites_the_whole_value(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     written, places = Written(monkeypatch), random.Random(count).sample(range(8 * VALUE_BYTES), 1000)
-    configs = cluster(tmp_path) if count > 1 else [alone(tmp_path, **{"cluster-shards": "1"})]
+    configs = cluster(tmp_path) if count > 1 else [single_node_config(tmp_path, **{"cluster-shards": "1"})]
 
     async def scenario() -> None:
-        async with serving(*configs) as nodes:
+        async with running_nodes(*configs) as nodes:
             part = Waiter()
             nodes[0].handles[0].batcher.join(part)
             nodes[0].handles[0].batcher.put(slot_of(KEY), KEY, bytes(VALUE_BYTES))
             await part.wait()
             await written.by_setting_bits(nodes, dict.fromkeys(places[:500], 1), at_once=1)
-        async with serving(*configs) as nodes:
+        async with running_nodes(*configs) as nodes:
             await written.by_setting_bits(nodes, dict.fromkeys(places[500:900], 1), at_once=1)
             monkeypatch.setattr("respkv.keyspace.strings.HELD_BYTES_MAX", 0)
             for node in nodes:
                 node.replicas[0].machine.db._strings.take(KEY)
             await written.by_setting_bits(nodes, dict.fromkeys(places[900:], 1), at_once=25)
-            wanted = bytearray(VALUE_BYTES)
+            expected = bytearray(VALUE_BYTES)
             for place in places:
-                wanted[place >> 3] |= 0x80 >> (place & 7)
+                expected[place >> 3] |= 0x80 >> (place & 7)
             for node in nodes:
                 found = node.replicas[0].engine.get(KEY)
                 assert found is not None
-                assert found.value == wanted
+                assert found.value == expected
 
     asyncio.run(scenario())

@@ -15,7 +15,8 @@ from respkv.server.metrics.latency import Event, LatencyMonitor, Sample, graph, 
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.shard.protocol.transaction import exec_args
-from tests.support.running import Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import Wire, respkv
 
 
 def test_the_monitor_records_only_when_enabled_and_at_or_above_the_threshold() -> None:
@@ -146,7 +147,7 @@ def events(wire: Wire) -> dict[bytes, list[int]]:
 def test_a_slow_command_is_not_also_reported_as_a_loop_stall(wire: Wire) -> None:
     wire("CONFIG SET latency-monitor-threshold 150")
     wire("DEBUG SLEEP 0.2")
-    eventually(lambda: b"command" in events(wire))
+    wait_until(lambda: b"command" in events(wire))
     _, latest_ms, max_ms = events(wire)[b"command"]
     assert 200 <= latest_ms <= max_ms
     history = wire("LATENCY HISTORY command")
@@ -166,7 +167,7 @@ def test_a_slow_fdatasync_is_recorded_as_an_event(wire: Wire) -> None:
         wire([b"SET", b"k", b"x" * 500_000])
         return b"aof-fsync-always" in events(wire)
 
-    eventually(noted)
+    wait_until(noted)
 
 
 def test_latency_histogram_counts_every_call(wire: Wire) -> None:

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from respkv.system import launch
-from tests.support.running import ROOT, Wire, eventually, free_ports
+from tests.support.cluster import ROOT, free_ports, wait_until
+from tests.support.running import Wire
 
 NAMES = ("queue", "random", "typing", "signal", "rich", "structlog")
 
@@ -41,7 +42,7 @@ def test_a_cluster_starts_in_a_directory_with_shadowing_modules(theirs: Path) ->
     with out.open("wb") as file:
         process = subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, stdout=file, stderr=file)
     try:
-        eventually(lambda: process.poll() is not None or b"Ctrl-C stops" in out.read_bytes())
+        wait_until(lambda: process.poll() is not None or b"Ctrl-C stops" in out.read_bytes())
         assert process.poll() is None, out.read_text()
         with Wire(port) as wire:
             assert wire("SET key value") == b"OK"

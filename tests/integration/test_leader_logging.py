@@ -9,9 +9,10 @@ from typing import Any
 from structlog.testing import capture_logs
 
 from respkv.shard.pipeline.leader_hint import LeaderChangeLog
-from tests.support.running import eventually, respkv_cluster
+from tests.support.cluster import wait_until
+from tests.support.running import respkv_cluster
 
-TOLD = {"event": "leader_known", "log_level": "info", "shard": 2}
+LOGGED = {"event": "leader_known", "log_level": "info", "shard": 2}
 
 
 def group(leader: str | None, term: int, *, asks: bool = False) -> Any:
@@ -20,28 +21,28 @@ def group(leader: str | None, term: int, *, asks: bool = False) -> Any:
 
 
 def test_a_new_remote_leader_or_term_is_logged_once() -> None:
-    news = LeaderChangeLog("n1", 5.0, 0.0)
+    change_log = LeaderChangeLog("n1", 5.0, 0.0)
     with capture_logs() as events:
         for at, now in enumerate([("n2", 1), ("n2", 1), ("n3", 2), ("n3", 2), ("n1", 3), ("n3", 4), ("n3", 5)]):
-            news.poll(group(*now), float(at))
-    told = [("n2", 1), ("n3", 2), ("n3", 4), ("n3", 5)]
-    assert events == [TOLD | {"leader": leader, "term": term} for leader, term in told]
+            change_log.poll(group(*now), float(at))
+    leaders = [("n2", 1), ("n3", 2), ("n3", 4), ("n3", 5)]
+    assert events == [LOGGED | {"leader": leader, "term": term} for leader, term in leaders]
 
 
 def test_a_missing_leader_is_logged_once_after_a_delay_and_so_is_the_next_leader() -> None:
     """The leader counts as missing both when it is unknown and while the replica runs a pre-vote."""
-    news = LeaderChangeLog("n1", 5.0, 0.0)
+    change_log = LeaderChangeLog("n1", 5.0, 0.0)
     with capture_logs() as events:
-        news.poll(group("n2", 1), 10.0)
+        change_log.poll(group("n2", 1), 10.0)
         for now in range(11, 30):
-            news.poll(group("n2", 1, asks=True) if now % 2 else group(None, 1), float(now))
-        news.poll(group("n2", 1), 30.0)
-        news.poll(group(None, 1), 31.0)
+            change_log.poll(group("n2", 1, asks=True) if now % 2 else group(None, 1), float(now))
+        change_log.poll(group("n2", 1), 30.0)
+        change_log.poll(group(None, 1), 31.0)
     missed = {"event": "no_leader", "log_level": "warning", "shard": 2, "term": 1, "missed_s": 5.0}
-    assert events == [TOLD | {"leader": "n2", "term": 1}, missed, TOLD | {"leader": "n2", "term": 1}]
+    assert events == [LOGGED | {"leader": "n2", "term": 1}, missed, LOGGED | {"leader": "n2", "term": 1}]
 
 
 def test_followers_in_a_running_cluster_log_their_leader(tmp_path: Path) -> None:
     with respkv_cluster(tmp_path, 3, shards=1, replicas=3) as ports:
         for port in ports[1:]:
-            eventually(lambda port=port: b"leader_known" in (tmp_path / f"{port}.log").read_bytes())  # type: ignore[misc]
+            wait_until(lambda port=port: b"leader_known" in (tmp_path / f"{port}.log").read_bytes())  # type: ignore[misc]

@@ -12,13 +12,13 @@ import uvloop
 from respkv.config import ConfigError
 from respkv.net import listener
 from respkv.net.listener import ACCEPTS_PER_ITERATION, connect, listen
-from tests.support.running import free_ports
+from tests.support.cluster import free_ports
 
 HOST = "127.0.0.1"
 MISSING = "192.0.2.1"  # reserved for documentation, so no machine has it
 
 
-class Guest(asyncio.Protocol):
+class RecordingProtocol(asyncio.Protocol):
     def __init__(self, arrived: list[int]) -> None:
         self._arrived = arrived
 
@@ -26,15 +26,15 @@ class Guest(asyncio.Protocol):
         self._arrived.append(1)
 
 
-async def turns_until_all_are_in(guests: int) -> int:
+async def iterations_until_all_accepted(accepted: int) -> int:
     loop = asyncio.get_running_loop()
     arrived: list[int] = []
-    servers = await listen(loop, lambda: Guest(arrived), [HOST], 0, backlog=guests)
+    servers = await listen(loop, lambda: RecordingProtocol(arrived), [HOST], 0, backlog=accepted)
     port = servers[0].sockets[0].getsockname()[1]
-    clients = [socket.create_connection((HOST, port)) for _ in range(guests)]
+    clients = [socket.create_connection((HOST, port)) for _ in range(accepted)]
     try:
         turns = 0
-        while len(arrived) < guests:
+        while len(arrived) < accepted:
             await asyncio.sleep(0)
             turns += 1
         return turns
@@ -46,13 +46,13 @@ async def turns_until_all_are_in(guests: int) -> int:
 
 
 def test_many_connections_are_accepted_per_loop_iteration() -> None:
-    guests = 8 * ACCEPTS_PER_ITERATION
-    assert uvloop.run(turns_until_all_are_in(guests)) < guests / 4
+    accepted = 8 * ACCEPTS_PER_ITERATION
+    assert uvloop.run(iterations_until_all_accepted(accepted)) < accepted / 4
 
 
 def test_closing_all_servers_closes_the_listening_socket() -> None:
     async def scenario() -> int:
-        servers = await listen(asyncio.get_running_loop(), lambda: Guest([]), [HOST], 0, backlog=5)
+        servers = await listen(asyncio.get_running_loop(), lambda: RecordingProtocol([]), [HOST], 0, backlog=5)
         port = servers[0].sockets[0].getsockname()[1]
         for server in servers:
             server.close()
@@ -65,7 +65,9 @@ def test_closing_all_servers_closes_the_listening_socket() -> None:
 
 async def listen_and_close(addresses: Sequence[str], port: int = 0, option: str = "port") -> set[str]:
     """Listens, closes the listeners again, and returns the addresses that were bound."""
-    servers = await listen(asyncio.get_running_loop(), lambda: Guest([]), addresses, port, backlog=5, option=option)
+    servers = await listen(
+        asyncio.get_running_loop(), lambda: RecordingProtocol([]), addresses, port, backlog=5, option=option
+    )
     found = {sock.getsockname()[0] for server in servers for sock in server.sockets}
     for server in servers:
         server.close()
@@ -111,8 +113,10 @@ def test_a_bind_timeout_reports_the_cause_and_the_remedy(
 ) -> None:
     monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 0.0)
     port = outgoing.getsockname()[1]
-    told = f"peer-port: {port} at {HOST}: Address already in use: an outgoing connection uses it; choose a port outside"
-    with pytest.raises(ConfigError, match=told):
+    expected = (
+        f"peer-port: {port} at {HOST}: Address already in use: an outgoing connection uses it; choose a port outside"
+    )
+    with pytest.raises(ConfigError, match=expected):
         uvloop.run(listen_and_close([HOST], port, "peer-port"))
 
 
@@ -120,8 +124,8 @@ def test_bind_fails_immediately_if_another_server_listens_on_the_port(monkeypatc
     monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 1e9)
     with socket.create_server((HOST, 0)) as server:
         port = server.getsockname()[1]
-        told = f"tls-port: {port} at {HOST}: Address already in use: stop the process that listens there, or"
-        with pytest.raises(ConfigError, match=told):
+        expected = f"tls-port: {port} at {HOST}: Address already in use: stop the process that listens there, or"
+        with pytest.raises(ConfigError, match=expected):
             uvloop.run(listen_and_close([HOST], port, "tls-port"))
 
 

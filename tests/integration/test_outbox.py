@@ -14,7 +14,8 @@ from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.peer_messages import PUBLISH, RESPONSE, RESPONSE_TIMEOUT_S, PeerMessages, Publish, Response
-from tests.support.running import Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import Wire, respkv
 
 
 class Client:
@@ -87,7 +88,7 @@ def test_only_the_slow_subscriber_is_disconnected_and_logged(tmp_path: Path) -> 
         slow("SUBSCRIBE a")
         good("SUBSCRIBE b")
         message = b"x" * 100_000
-        eventually(lambda: publisher([b"PUBLISH", b"a", message]) == 0)
+        wait_until(lambda: publisher([b"PUBLISH", b"a", message]) == 0)
         (log,) = tmp_path.glob("*.log")
         assert "slow_subscriber" in log.read_text()
         assert publisher("PUBLISH b x") == 1
@@ -125,20 +126,20 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeyp
     now = 1000.0
     monkeypatch.setattr(Clock, "now", lambda: now)
     peers, answers = Peers(), []
-    news = PeerMessages(peers)  # type: ignore[arg-type]
-    news.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
+    peer_messages = PeerMessages(peers)  # type: ignore[arg-type]
+    peer_messages.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
     request = peers.sent[0][1][2]
     assert peers.sent == [(name, (PUBLISH, 0, request, False, b"c", b"m")) for name in ("a", "b")]
-    news.receive("a", [RESPONSE, 0, request, [2], []])
-    news.receive("a", [RESPONSE, 0, request, [9], []])  # a duplicate reply
+    peer_messages.receive("a", [RESPONSE, 0, request, [2], []])
+    peer_messages.receive("a", [RESPONSE, 0, request, [9], []])  # a duplicate reply
     assert answers == []
-    news.link_down("b")
+    peer_messages.link_down("b")
     assert answers == [[Response(0, request, [2], [])]]
-    news.receive("b", [RESPONSE, 0, request, [1], []])  # too late
+    peer_messages.receive("b", [RESPONSE, 0, request, [1], []])  # too late
 
-    news.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
+    peer_messages.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
     now += RESPONSE_TIMEOUT_S
-    news.tick()
+    peer_messages.tick()
     assert answers[1:] == [[]]
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.shard.pipeline.leader import HELD_BYTES_MAX
 from respkv.shard.pipeline.pace import HOLD_MAX_S, TRUSTED, BatchPacer
-from tests.support.nodes import Waiter, alone, serving
+from tests.support.nodes import Waiter, running_nodes, single_node_config
 from tests.support.raft_world import World, writes
 from tests.support.worlds import idle, outcome, worlds
 
@@ -21,7 +21,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
 
 
 @pytest.mark.parametrize(
-    ("gathered", "held"),
+    ("batched", "held"),
     [
         ([0], [False]),
         ([1], [False]),  # a single client
@@ -35,10 +35,10 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
         ([16, 16, 0, 4, 4, 0, 13], [True, False, False, True, False, False, True]),
     ],
 )
-def test_a_batch_is_held_while_each_loop_iteration_adds_writes(gathered: list[int], held: list[bool]) -> None:
+def test_a_batch_is_held_while_each_loop_iteration_adds_writes(batched: list[int], held: list[bool]) -> None:
     pace = BatchPacer(lambda: 0.0)
     found = []
-    for count in gathered:
+    for count in batched:
         pace.poll(count)
         found.append(pace.holds)
     assert found == held
@@ -46,8 +46,8 @@ def test_a_batch_is_held_while_each_loop_iteration_adds_writes(gathered: list[in
 
 def test_clients_split_into_two_batches_are_merged_again() -> None:
     pace = BatchPacer(lambda: 0.0)
-    for gathered in 1, 25:  # a single client, then the first half of the clients
-        pace.poll(gathered)
+    for batched in 1, 25:  # a single client, then the first half of the clients
+        pace.poll(batched)
     held = []
     for _ in range(2 * TRUSTED):
         pace.poll(25)
@@ -104,14 +104,14 @@ def test_a_shard_holds_only_small_batches(
 
 def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
             node.pace._now = lambda: 0.0  # freeze the clock so that the delay never expires
             handles = node.handles
             before = [handle.leader_role.proposed for handle in handles]
             part = Waiter()
-            for each_brings, proposed in (1, [0, 0, 0]), (2, [0, 0, 0]), (0, [1, 1, 0]):
+            for commands_per_iteration, proposed in (1, [0, 0, 0]), (2, [0, 0, 0]), (0, [1, 1, 0]):
                 for handle in handles[:2]:
-                    for _ in range(each_brings):
+                    for _ in range(commands_per_iteration):
                         handle.write(part, 0, [b"INCR", b"key"])
                 node.scheduler.run()
                 assert [

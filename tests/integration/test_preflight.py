@@ -12,10 +12,11 @@ import pytest
 
 from respkv.config import ConfigError, load
 from respkv.server import preflight
-from tests.support.running import HOST, ROOT, free_ports
+from tests.support.cluster import ROOT, free_ports
+from tests.support.running import HOST
 
 
-def refusal(flags: dict[str, str]) -> str:
+def startup_error(flags: dict[str, str]) -> str:
     with pytest.raises(ConfigError) as refused:
         preflight.check(load(environ={}, flags=flags))
     return str(refused.value)
@@ -54,7 +55,7 @@ def test_invalid_settings_are_reported_before_any_file_is_created(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("junk").write_text("junk")
-    found = refusal(flags)
+    found = startup_error(flags)
     assert found.startswith(line)
     assert "no change to" not in found
     assert [path.name for path in tmp_path.iterdir()] == ["junk"]
@@ -64,7 +65,7 @@ def test_tls_ca_cert_dir_must_exist(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     """OpenSSL does not check that the directory exists."""
     monkeypatch.setattr("ssl.SSLContext.load_cert_chain", lambda *_: None)
     flags = {"tls-port": "7000", "tls-cert-file": __file__, "tls-ca-cert-dir": str(tmp_path / "none")}
-    assert refusal(flags) == f"tls-ca-cert-dir: {tmp_path / 'none'}: no such directory"
+    assert startup_error(flags) == f"tls-ca-cert-dir: {tmp_path / 'none'}: no such directory"
 
 
 def test_valid_settings_pass(tmp_path: Path) -> None:
@@ -87,7 +88,7 @@ def test_an_invalid_setting_prints_one_line_and_exits_with_status_2(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("flags", "told"),
+    ("flags", "expected"),
     [
         ("--port {free} --bind 300.1.1.1", "bind: 300.1.1.1, port {free}: "),
         ("--port {taken}", "port: {taken} at 127.0.0.1: Address already in use: stop the process that listens there"),
@@ -95,7 +96,7 @@ def test_an_invalid_setting_prints_one_line_and_exits_with_status_2(tmp_path: Pa
         ("--port {free} --unixsocket data", "unixsocket: data: Address already in use"),
     ],
 )
-def test_a_bind_failure_logs_the_option_and_exits_with_status_1(flags: str, told: str, tmp_path: Path) -> None:
+def test_a_bind_failure_logs_the_option_and_exits_with_status_1(flags: str, expected: str, tmp_path: Path) -> None:
     free = free_ports(1)
     with socket.create_server((HOST, 0)) as other:
         taken = other.getsockname()[1]
@@ -103,5 +104,5 @@ def test_a_bind_failure_logs_the_option_and_exits_with_status_1(flags: str, told
         done = server(tmp_path, *ports, *flags.format(free=free, taken=taken).split())
     assert done.returncode == 1
     assert "node_cannot_start" in done.stderr
-    assert told.format(free=free, taken=taken) in done.stderr
+    assert expected.format(free=free, taken=taken) in done.stderr
     assert "Traceback" not in done.stderr

@@ -18,7 +18,8 @@ from respkv.cli.supervisor import node_environment
 from respkv.config import ConfigError
 from respkv.fileio.disk import Disk
 from respkv.system.threads import THREADS, check_threads
-from tests.support.running import ROOT, Wire, eventually, free_ports
+from tests.support.cluster import ROOT, free_ports, wait_until
+from tests.support.running import Wire
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if key != "PYTHONUNBUFFERED"} | {"PYTHONPATH": str(ROOT)}
 ALL_CLOSED = "<&- >&- 2>&-"
@@ -45,7 +46,7 @@ def node(directory: Path, *options: str, redirections: str = "", before: str = "
         return True
 
     try:
-        eventually(answers)
+        wait_until(answers)
         yield process.pid, port
     finally:
         process.send_signal(signal.SIGTERM)
@@ -66,17 +67,17 @@ def test_a_node_runs_without_standard_streams(tmp_path: Path, redirections: str)
 
 
 @pytest.mark.parametrize(
-    ("redirections", "status", "said"),
+    ("redirections", "status", "output"),
     [
         (">&-", 0, ""),
         (ALL_CLOSED, 0, ""),
         (">/dev/full", 1, "respkv: standard output: No space left on device\n"),
     ],
 )
-def test_the_exit_status_is_correct_when_stdout_is_closed_or_full(redirections: str, status: int, said: str) -> None:
+def test_the_exit_status_is_correct_when_stdout_is_closed_or_full(redirections: str, status: int, output: str) -> None:
     command = in_shell(redirections, "-m", "respkv", "keyslot", "key")
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (status, said)
+    assert (done.returncode, done.stderr) == (status, output)
 
 
 def test_a_fatal_error_exits_even_if_stderr_is_a_broken_pipe() -> None:
@@ -111,9 +112,9 @@ def test_a_low_thread_limit_gives_a_one_line_error(
     assert not any(thread.is_alive() for thread in started)
     started.clear()
     assert main(["server", "--dir", str(tmp_path / "data"), "--log-file", str(tmp_path / "log")]) == 2
-    said = capsys.readouterr().err
-    assert said.startswith("respkv: ulimit -u: ")
-    assert said.count("\n") == 1
+    output = capsys.readouterr().err
+    assert output.startswith("respkv: ulimit -u: ")
+    assert output.count("\n") == 1
 
 
 @pytest.mark.parametrize(

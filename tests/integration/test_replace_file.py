@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from respkv.fileio.disk import Disk, make_directory, replace_file
-from tests.sim.disk import Died, SimDisk
+from tests.sim.disk import ProcessDied, SimDisk
 from tests.support.running import Wire, respkv
 
 OLD, NEW = b"old" * 3000, b"new" * 4000
@@ -22,7 +22,7 @@ def test_a_replaced_file_survives_a_power_loss(tmp_path: Path, seed: int) -> Non
     file = disk.root / "file"
     for content in (OLD, NEW):
         replace_file(file, content, disk=disk)
-        disk.process_ends()
+        disk.on_process_exit()
         disk.lose_power()
         assert file.read_bytes() == content
 
@@ -34,9 +34,9 @@ def test_a_power_loss_during_replacement_leaves_the_old_or_the_new_file(tmp_path
         file = disk.root / "file"
         replace_file(file, OLD, disk=disk)
         disk.dies_in = step
-        with pytest.raises(Died):
+        with pytest.raises(ProcessDied):
             replace_file(file, NEW, disk=disk)
-        disk.process_ends()
+        disk.on_process_exit()
         disk.lose_power()
         assert file.read_bytes() in {OLD, NEW}
 
@@ -44,12 +44,12 @@ def test_a_power_loss_during_replacement_leaves_the_old_or_the_new_file(tmp_path
 def test_new_directories_are_synced_from_the_top_down(tmp_path: Path) -> None:
     synced: list[Path] = []
 
-    class Noting(Disk):
+    class RecordingDisk(Disk):
         def sync_dir(self, path: Path) -> None:
             synced.append(path)
 
-    make_directory(tmp_path / "a" / "b" / "c", Noting())
-    make_directory(tmp_path / "a" / "b", Noting())
+    make_directory(tmp_path / "a" / "b" / "c", RecordingDisk())
+    make_directory(tmp_path / "a" / "b", RecordingDisk())
     assert (tmp_path / "a" / "b" / "c").is_dir()
     assert synced == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
 

@@ -24,14 +24,14 @@ from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Entry, decode_entry, encode_entry
 from respkv.shard.state import executor
-from tests.integration.test_cli import free_ports
-from tests.support.nodes import Waiter, alone, serving
+from tests.support.cluster import free_ports
+from tests.support.nodes import Waiter, running_nodes, single_node_config
 from tests.unit.cluster.test_peers import until
 
 
 def cluster(tmp_path: Path) -> list[Config]:
-    wanted = ClusterFlags(nodes=3, shards=1, replicas=3, port=free_ports(3), hosts=None)
-    assert write_cluster(tmp_path, wanted, init_only=True) == 0
+    flags = ClusterFlags(nodes=3, shards=1, replicas=3, port=free_ports(3), hosts=None)
+    assert write_cluster(tmp_path, flags, init_only=True) == 0
     return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}) for i in (1, 2, 3)]
 
 
@@ -42,7 +42,7 @@ def incr(node: NodeCore, key: bytes) -> Waiter:
     return part
 
 
-async def nothing_open(node: NodeCore) -> None:
+async def wait_until_applied(node: NodeCore) -> None:
     """Waits until every replica has applied its whole log, so that leaders can execute commands."""
     groups = [replica.group for replica in node.replicas.values()]
     await until(lambda: all(group.applied == group.log.last_index for group in groups))
@@ -53,8 +53,8 @@ def test_small_writes_to_a_fast_disk_are_synced_within_the_loop_iteration(
     tmp_path: Path, key_bytes: int, at_once: bool
 ) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
-            await nothing_open(node)
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
+            await wait_until_applied(node)
             node.journal_sync.syncer._is_fast = True
             part = incr(node, b"k" * key_bytes)
             node.scheduler.run()
@@ -68,36 +68,36 @@ def test_small_writes_to_a_fast_disk_are_synced_within_the_loop_iteration(
 
 
 def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(tmp_path: Path) -> None:
-    story: list[str] = []
+    events: list[str] = []
 
     class Put(Waiter):
         def done(self) -> None:
-            story.append("answered")
+            events.append("answered")
             super().done()
 
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
-            await nothing_open(node)
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
+            await wait_until_applied(node)
             node.journal_sync.syncer._is_fast = True
             sync_all, send = node.journal_sync.syncer._sync_all, node.server.writer.send_queued
             applier = node.replicas[0].handle.applier
             apply = applier.apply
 
-            def noted(what: str, call: Callable[..., Any]) -> Callable[..., Any]:
-                def told(*args: Any) -> Any:
-                    story.append(what)
+            def recorded(what: str, call: Callable[..., Any]) -> Callable[..., Any]:
+                def wrapper(*args: Any) -> Any:
+                    events.append(what)
                     return call(*args)
 
-                return told
+                return wrapper
 
-            node.journal_sync.syncer._sync_all = noted("synced", sync_all)  # type: ignore[method-assign]
-            node.server.writer.send_queued = noted("sent", send)  # type: ignore[method-assign]
-            applier.apply = noted("applied", apply)  # type: ignore[method-assign]
+            node.journal_sync.syncer._sync_all = recorded("synced", sync_all)  # type: ignore[method-assign]
+            node.server.writer.send_queued = recorded("sent", send)  # type: ignore[method-assign]
+            applier.apply = recorded("applied", apply)  # type: ignore[method-assign]
             part = Put()
             node.handles[0].batcher.join(part)
             node.handles[0].batcher.put(0, b"key", b"value")
             node.scheduler.run()
-            assert story == ["sent", "synced", "answered", "sent", "applied", "sent"]
+            assert events == ["sent", "synced", "answered", "sent", "applied", "sent"]
             assert part.ended.is_set()
             assert node.handles[0].get_plain(0, b"key") == b"value"
             assert node.replicas[0].group.lease_until > Clock.now()  # the lease is valid after the apply
@@ -107,21 +107,21 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(tmp_path:
 
 @pytest.mark.parametrize("own", [True, False])
 def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(tmp_path: Path, own: bool) -> None:
-    told, sent = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$3\r\nkey\r\n", []
+    invalidation, sent = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$3\r\nkey\r\n", []
 
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
             port = node.config.port
             (reader, caching), (others_reader, other) = [await asyncio.open_connection("127.0.0.1", port) for _ in "12"]
             caching.write(b"HELLO 3\r\nCLIENT TRACKING ON\r\nGET key\r\n")
             await reader.readuntil(b"+OK\r\n_\r\n")
             send = node.server.writer.send_queued
 
-            def noted() -> None:
+            def recorded() -> None:
                 sent.extend(data for _, data in node.server.writer.queued)
                 send()
 
-            node.server.writer.send_queued = noted  # type: ignore[method-assign]
+            node.server.writer.send_queued = recorded  # type: ignore[method-assign]
             (caching if own else other).write(b"SET key value\r\n")
             await (reader if own else others_reader).readuntil(b"+OK\r\n")
             await until(lambda: b"invalidate" in b"".join(sent))
@@ -129,34 +129,34 @@ def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(tm
                 writer.close()
 
     asyncio.run(scenario())
-    assert sent == ([b"+OK\r\n" + told] if own else [told, b"+OK\r\n"])
+    assert sent == ([b"+OK\r\n" + invalidation] if own else [invalidation, b"+OK\r\n"])
 
 
 @pytest.mark.parametrize("is_suspended", [True, False])
 def test_replies_are_sent_before_a_suspended_execution_resumes(tmp_path: Path, is_suspended: bool) -> None:
-    story: list[str] = []
+    events: list[str] = []
 
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
-            await nothing_open(node)
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
+            await wait_until_applied(node)
             replica = node.replicas[0]
-            pump, send, running = replica.pump, node.server.writer.send_queued, replica.leader_role._running
-            replica.pump = lambda: story.append("the run goes on")  # type: ignore[method-assign]
-            node.server.writer.send_queued = lambda: story.append("sent")  # type: ignore[method-assign]
+            pump, send, running = replica.pump, node.server.writer.send_queued, replica.leader_role.is_suspended
+            replica.pump = lambda: events.append("execution resumes")  # type: ignore[method-assign]
+            node.server.writer.send_queued = lambda: events.append("sent")  # type: ignore[method-assign]
             if is_suspended:
-                replica.leader_role._running = [MagicMock()]
+                replica.leader_role.is_suspended = True
             node.scheduler.wake(replica)
             node.scheduler.run()
             replica.pump, node.server.writer.send_queued = pump, send  # type: ignore[method-assign]
-            replica.leader_role._running = running
+            replica.leader_role.is_suspended = running
 
     asyncio.run(scenario())
-    assert story[:2] == (["sent", "the run goes on"] if is_suspended else ["the run goes on", "sent"])
+    assert events[:2] == (["sent", "execution resumes"] if is_suspended else ["execution resumes", "sent"])
 
 
 def test_a_large_write_completes_over_several_loop_iterations(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
             node.journal_sync.syncer._update_is_fast = lambda seconds: None  # keeps the disk classified as fast
             node.journal_sync.syncer._is_fast = True
             for value_bytes in (1 << 10, 9 << 20, 1 << 10):
@@ -173,8 +173,8 @@ def test_a_large_write_completes_over_several_loop_iterations(tmp_path: Path) ->
 
 def test_a_large_write_extends_its_deadline(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
-            await nothing_open(node)
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
+            await wait_until_applied(node)
             part, handle = Waiter(), node.handles[0]
             handle.write(part, 0, [b"SETRANGE", b"key", b"%d" % (32 << 20), b"end"])
             while not handle.inflight.proposals:
@@ -189,17 +189,17 @@ def test_a_large_write_extends_its_deadline(tmp_path: Path) -> None:
 
 def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
-            await nothing_open(node)
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
+            await wait_until_applied(node)
             node.journal_sync.syncer._is_fast = True
             first, second = incr(node, b"a"), Waiter()
             sync_all = node.journal_sync.syncer._sync_all
 
-            def come_in_between(descriptors: tuple[int, ...]) -> Any:
+            def interleave(descriptors: tuple[int, ...]) -> Any:
                 node.handles[0].write(second, 0, [b"INCR", b"a"])
                 return sync_all(descriptors)
 
-            node.journal_sync.syncer._sync_all = come_in_between  # type: ignore[method-assign]
+            node.journal_sync.syncer._sync_all = interleave  # type: ignore[method-assign]
             node.scheduler.run()
             assert first.replies == [1]
             assert not second.ended.is_set()
@@ -212,7 +212,7 @@ def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(tmp_pat
 
 def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path, appendfsync="no")) as (node,):
+        async with running_nodes(single_node_config(tmp_path, appendfsync="no")) as (node,):
             node.journal_sync.syncer._is_fast = True
             synced = node.journal.synced
             await incr(node, b"key").wait()
@@ -230,7 +230,7 @@ def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(tmp_path: Path) -> 
 def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    story: list[tuple[Any, ...]] = []
+    events: list[tuple[Any, ...]] = []
 
     def follow(follower: NodeCore, leader: str) -> None:
         """Records the loop iterations, syncs and acknowledgements of `follower`."""
@@ -238,25 +238,25 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
         sync_all = follower.journal_sync.syncer._sync_all
         send_now = link.send_now
 
-        def noted_turn() -> None:
-            story.append(("turn",))
+        def recorded_iteration() -> None:
+            events.append(("turn",))
             turn()
-            story.append(("end",))
+            events.append(("end",))
 
-        def noted_sync(descriptors: tuple[int, ...]) -> Any:
-            story.append(("sync",))
+        def recorded_sync(descriptors: tuple[int, ...]) -> Any:
+            events.append(("sync",))
             return sync_all(descriptors)
 
-        def noted_send(messages: list[Any]) -> None:
-            story.extend(("ack", message[3]) for message in messages if message[0] == ACK)
+        def recorded_send(messages: list[Any]) -> None:
+            events.extend(("ack", message[3]) for message in messages if message[0] == ACK)
             send_now(messages)
 
-        monkeypatch.setattr(follower.scheduler, "run", noted_turn)
-        monkeypatch.setattr(follower.journal_sync.syncer, "_sync_all", noted_sync)
-        monkeypatch.setattr(link, "send_now", noted_send)
+        monkeypatch.setattr(follower.scheduler, "run", recorded_iteration)
+        monkeypatch.setattr(follower.journal_sync.syncer, "_sync_all", recorded_sync)
+        monkeypatch.setattr(link, "send_now", recorded_send)
 
     async def scenario() -> None:
-        async with serving(*cluster(tmp_path)) as nodes:
+        async with running_nodes(*cluster(tmp_path)) as nodes:
             (leader,) = [node for node in nodes if node.handles[0].leads]
             follower = nodes[nodes.index(leader) - 1]
             follower.journal_sync.syncer._is_fast = True
@@ -264,11 +264,11 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
             part = incr(leader, b"k" * (64 << 10))
             index = leader.replicas[0].group.log[-1][1] + 1
             await part.wait()
-            await until(lambda: ("ack", index + 1) in story)
-            at = story.index(("ack", index + 1))
-            began = len(story[:at]) - story[:at][::-1].index(("turn",))
-            assert ("sync",) in story[began:at]
-            assert ("end",) not in story[began:at]
+            await until(lambda: ("ack", index + 1) in events)
+            at = events.index(("ack", index + 1))
+            began = len(events[:at]) - events[:at][::-1].index(("turn",))
+            assert ("sync",) in events[began:at]
+            assert ("end",) not in events[began:at]
 
     asyncio.run(scenario())
 
@@ -277,14 +277,14 @@ def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.Mo
     decoded: list[tuple[str, bytes]] = []
     for module in validation, applier_module:
 
-        def noted(command: bytes, name: str = module.__name__) -> Entry:
+        def recorded(command: bytes, name: str = module.__name__) -> Entry:
             decoded.append((name, command))
             return decode_entry(command)
 
-        monkeypatch.setattr(module, "decode_entry", noted)
+        monkeypatch.setattr(module, "decode_entry", recorded)
 
     async def scenario() -> None:
-        async with serving(*cluster(tmp_path)) as nodes:
+        async with running_nodes(*cluster(tmp_path)) as nodes:
             (leader,) = [node for node in nodes if node.handles[0].leads]
             part = incr(leader, b"key")
             index = leader.replicas[0].group.log[-1][1] + 1
@@ -322,19 +322,27 @@ def test_queued_commands_do_not_time_out_while_slow_commands_make_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        async with serving(alone(tmp_path)) as (node,):
-            await nothing_open(node)
+        async with running_nodes(single_node_config(tmp_path)) as (node,):
+            await wait_until_applied(node)
             monkeypatch.setattr(executor, "SLOW_RUN_S", 0.0)  # treats every command as slow
             handle, now, passed_s = node.handles[0], node.handles[0].batcher.now, 0.0
             handle.batcher.now = lambda: now() + passed_s
-            parts = []
-            for _ in range(20):
-                parts.append(incr(node, b"k"))
+
+            class SlowCommand(Waiter):
+                """Advances the clock as it completes, so that time passes only with progress."""
+
+                def done(self) -> None:
+                    nonlocal passed_s
+                    passed_s += handle.timeout_s / 5
+                    asyncio.get_running_loop().call_soon(handle.tick)
+                    super().done()
+
+            parts = [SlowCommand() for _ in range(20)]
+            for part in parts:
+                handle.write(part, 0, [b"INCR", b"k"])
                 handle.inflight.close(handle.batcher)
             for part in parts:
                 await part.wait()
-                passed_s += handle.timeout_s / 5
-                handle.tick()
             assert [part.replies for part in parts] == [[number] for number in range(1, 21)]
 
     asyncio.run(scenario())

@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lupa import lua51
 
 from respkv.reply import RespError
 from respkv.scripting import Ended
+from respkv.scripting.bytecode import can_pass_many_arguments
 from respkv.scripting.engine import Engine
 from tests.support.cluster import running_cluster
 from tests.support.running import Wire
@@ -158,6 +160,80 @@ def test_a_string_repeated_as_many_arguments_is_refused_before_it_is_copied(sour
             tracemalloc.stop()
         assert peak_bytes < 8 * LIMIT_BYTES, call
         assert "arguments of a call exceed" in reply.text, call
+
+
+SMALL_HEAP = "local s = string.rep('x', 2e5) "
+LONG_LISTS = {
+    "varargs": "local function f(n, ...) if n > 0 then return f(n - 1, s, ...) end return redis.call(...) end f(1e3)",
+    "results": "local function f(n) if n > 0 then return s, f(n - 1) end end redis.call(f(1e3))",
+    "assert": "local function f(n) if n > 0 then return assert(s, f(n - 1)) end end redis.call(f(1e3))",
+    "select": "local function f(n) if n > 0 then return select(1, s, f(n - 1)) end end redis.call(f(1e3))",
+    "yield": (
+        "local function g() return coroutine.yield(s, s, s, s, s, s, s, s, s, s, coroutine.yield()) end "
+        "local function f(n) if n == 0 then return end "
+        "local c = coroutine.wrap(g) c() return c(f(n - 1)) end redis.call(f(100))"
+    ),
+    "loadstring": (
+        "local f = loadstring('local s = ... local function f(n) if n > 0 then return s, f(n - 1) end end return f')"
+        " redis.call(f(s)(1e3))"
+    ),
+    "literal": "redis.call(" + ", ".join(["s"] * 240) + ")",
+    "literal before a call": "redis.call(" + "s, " * 240 + "type(s))",
+}
+
+
+@pytest.mark.parametrize("case", LONG_LISTS)
+@pytest.mark.parametrize("is_function", [False, True], ids=["script", "function"])
+def test_a_long_argument_list_is_checked_although_the_heap_is_small(case: str, is_function: bool) -> None:
+    engine, body = Engine(time.perf_counter, 2 * LIMIT_BYTES), SMALL_HEAP + LONG_LISTS[case]
+    if is_function:
+        function = engine.load(f"redis.register_function('f', function() {body} end)".encode(), HANG_S)[b"f"].function
+    else:
+        function = engine.compile(body.encode())
+    run(engine, "for i = 1, 1e4 do end")  # removes the call hook
+    tracemalloc.start()
+    try:
+        reply: Any = engine.run(function, b"name", (), (), Host())
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < LIMIT_BYTES
+    assert "arguments of a call exceed" in reply.text
+
+
+def test_ordinary_scripts_do_not_need_the_call_hook() -> None:
+    script = b"""
+        local function score(key) return tonumber(redis.call('zscore', key, tostring(ARGV[1]))), true, 1.5 end
+        for _, key in ipairs(KEYS) do redis.call('hset', key, 'dots ...', score(key)) end
+        return redis.call('del', unpack(KEYS))
+    """
+    dump = lua51.LuaRuntime(encoding=None).eval("function(text) return string.dump(loadstring(text)) end")
+    assert not can_pass_many_arguments(dump(script))
+    assert can_pass_many_arguments(dump(b"local function a() end " + script.replace(b"true, 1.5", b"a()")))
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        ("assert(false)", "assertion failed!"),
+        ("assert(nil, '100%')", "100%"),
+        ("assert()", "bad argument #1 to 'assert' (value expected)"),
+        ("select(0)", "bad argument #1 to 'select' (index out of range)"),
+    ],
+)
+def test_errors_of_assert_and_select_have_the_line_of_the_call(engine: Engine, call: str, error: str) -> None:
+    assert run(engine, f"return select(2, pcall(function()\n{call}\nend))") == f"user_script:2: {error}".encode()
+
+
+@pytest.mark.parametrize("use", ["pcall(bit.tobit, s)", "return {map = {[{s}] = 1}}", "redis.log(0, s, s)"])
+def test_a_large_string_is_not_quoted(use: str) -> None:
+    engine = Engine(time.perf_counter, 8 * LIMIT_BYTES)
+    tracemalloc.start()
+    try:
+        run(engine, f"local s = string.rep('\\255', {LIMIT_BYTES}) {use}")
+        assert tracemalloc.get_traced_memory()[1] < 3 * LIMIT_BYTES
+    finally:
+        tracemalloc.stop()
 
 
 def test_arguments_may_exceed_the_memory_limit(engine: Engine) -> None:

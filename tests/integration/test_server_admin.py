@@ -12,7 +12,8 @@ import pytest
 from respkv.admin.client import parse_info, parse_shards
 from respkv.commands.core.describe import children
 from respkv.commands.core.table import all_specs
-from tests.support.running import Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import Wire, respkv
 
 
 @pytest.fixture(scope="module")
@@ -221,7 +222,7 @@ def test_info_counts_client_network_bytes(wire: Wire, port: int) -> None:
     with Wire(port) as other:
         other([b"SET", b"k", b"v" * 50_000])
         other("GET k")
-    eventually(lambda: all(new - old > 50_000 for new, old in zip(total(), before, strict=True)))
+    wait_until(lambda: all(new - old > 50_000 for new, old in zip(total(), before, strict=True)))
 
 
 def test_info_counts_socket_reads_and_writes_separately_from_commands(wire: Wire) -> None:
@@ -232,8 +233,8 @@ def test_info_counts_socket_reads_and_writes_separately_from_commands(wire: Wire
     before = counted()
     for _ in range(10):
         wire("PING")
-    lone = tuple(new - old for new, old in zip(counted(), before, strict=True))
-    assert lone == (11, 11, 11)
+    unpipelined = tuple(new - old for new, old in zip(counted(), before, strict=True))
+    assert unpipelined == (11, 11, 11)
     before = counted()
     wire.send(*["PING"] * 200)
     for _ in range(200):
@@ -256,7 +257,7 @@ def test_info_reports_stale_keys_and_active_expiry_statistics(wire: Wire) -> Non
     assert (stats["expired_stale_perc"], stats["expired_keys"]) == ("75.00", "0")
     assert stats["expired_time_cap_reached_count"] == "0"
     wire("DEBUG SET-ACTIVE-EXPIRE 1")
-    eventually(lambda: info(wire, "stats")["expired_stale_perc"] == "0.00")
+    wait_until(lambda: info(wire, "stats")["expired_stale_perc"] == "0.00")
     stats = info(wire, "stats")
     assert (stats["expired_keys"], stats["expired_time_cap_reached_count"]) == ("300", "1")
     wire("CONFIG RESETSTAT")
@@ -277,7 +278,7 @@ def test_info_stats_reports_commands_per_second(wire: Wire) -> None:
             wire("PING")
         return int(info(wire, "stats")["instantaneous_ops_per_sec"]) > 50
 
-    eventually(busy)
+    wait_until(busy)
 
 
 # --- COMMAND ---
@@ -387,7 +388,7 @@ def test_debug_object_sees_an_expired_key_until_it_is_removed(wire: Wire) -> Non
     assert b"encoding:quicklist " in bytes(wire("DEBUG OBJECT list"))  # type: ignore[call-overload]
     assert wire("EXISTS key list") == 0
     wire("DEBUG SET-ACTIVE-EXPIRE 1")
-    eventually(lambda: str(wire("DEBUG OBJECT key")) == "ERR no such key")
+    wait_until(lambda: str(wire("DEBUG OBJECT key")) == "ERR no such key")
 
 
 def test_debug_digest_value_is_equal_for_copies(wire: Wire) -> None:

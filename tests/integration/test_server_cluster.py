@@ -15,7 +15,8 @@ from redis.cluster import RedisCluster
 from respkv.admin.client import parse_info
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import redis_id
-from tests.support.running import HOST, Wire, eventually, respkv, respkv_cluster
+from tests.support.cluster import wait_until
+from tests.support.running import HOST, Wire, respkv, respkv_cluster
 
 CLUSTER_PORT = 1000  # offset of the cluster port from the standalone port
 
@@ -130,9 +131,22 @@ def test_the_key_counts_of_the_masters_add_up_to_the_total(client: Any) -> None:
     for number in range(100):
         client.set(f"k{number}", 1)
 
-    told = [client.info("keyspace", target_nodes=node)["db0"]["keys"] for node in client.get_primaries()]
-    assert len(told) == 3
-    assert sum(told) == 100
+    reported = [client.info("keyspace", target_nodes=node)["db0"]["keys"] for node in client.get_primaries()]
+    assert len(reported) == 3
+    assert sum(reported) == 100
+
+
+def test_scan_returns_a_large_slot_in_parts_through_any_node(ports: list[int], client: Any) -> None:
+    keys = [b"{large}:%d" % number for number in range(1200)]
+    assert client.mset(dict.fromkeys(keys, b"v"))
+    cursor, calls = b"0", list[list[bytes]]()
+    while cursor != b"0" or not calls:
+        with Wire(ports[len(calls) % len(ports)]) as node:
+            cursor, found = node([b"SCAN", cursor, b"MATCH", b"{large}:*", b"COUNT", b"100"])
+        calls.append(found)
+    assert client.delete(*keys) == len(keys)
+    assert sorted(key for found in calls for key in found) == sorted(keys)
+    assert max(map(len, calls)) < 600
 
 
 def test_cluster_commands_count_and_list_the_keys_of_a_slot(client: Any, wire: Wire) -> None:
@@ -169,11 +183,11 @@ def test_failover_transfers_leadership_to_the_target(tmp_path: Path) -> None:
     with respkv_cluster(tmp_path, 3, shards=1, replicas=3) as ports, ExitStack() as stack:
         wires = [stack.enter_context(Wire(port)) for port in ports]
         first, last = (b"%d" % (port + CLUSTER_PORT) for port in (ports[0], ports[2]))
-        eventually(lambda: leader(wires[0]) == first)
+        wait_until(lambda: leader(wires[0]) == first)
         assert wires[0]("SET k v") == b"OK"
         assert error(wires[0](f"FAILOVER TO {HOST} 1")) == "ERR FAILOVER target HOST and PORT is not a replica."
         assert wires[0](f"FAILOVER TO {HOST} {ports[2]} TIMEOUT 1000") == b"OK"
-        eventually(lambda: leader(wires[0]) == leader(wires[1]) == last)
+        wait_until(lambda: leader(wires[0]) == leader(wires[1]) == last)
         assert [wire("GET k") for wire in wires] == [b"v"] * 3
 
 
@@ -214,7 +228,7 @@ def test_replicas_have_the_same_digest(client: Any, ports: list[int]) -> None:
         return found
 
     for shard in range(3):
-        eventually(lambda shard=shard: len(set(digests(shard))) == 1)  # type: ignore[misc]
+        wait_until(lambda shard=shard: len(set(digests(shard))) == 1)  # type: ignore[misc]
         assert len(digests(shard)) == 3
         assert digests(shard)[0] != b"0" * 40
 
@@ -233,7 +247,7 @@ def test_redis_py_connects_with_resp2_and_resp3(ports: list[int]) -> None:
 def test_a_single_node_serves_cluster_clients(tmp_path_factory: pytest.TempPathFactory) -> None:
     with respkv(tmp_path_factory.mktemp("alone"), "--cluster-shards", "8") as port:
         with Wire(port + CLUSTER_PORT) as wire:
-            eventually(lambda: b"cluster_state:ok" in bytes(wire("CLUSTER INFO")))  # type: ignore[call-overload]
+            wait_until(lambda: b"cluster_state:ok" in bytes(wire("CLUSTER INFO")))  # type: ignore[call-overload]
             line = bytes(wire("CLUSTER NODES")).decode().split()  # type: ignore[call-overload]
             assert line[2] == "myself,master"
             assert line[8:] == ["0-16383"]
@@ -250,7 +264,7 @@ def test_cluster_info_counts_peer_messages_in_the_redis_format(ports: list[int],
         found = dict(line.removeprefix("cluster_stats_messages_").split(":") for line in lines[9:-1])
         return {name: int(count) for name, count in found.items()}
 
-    eventually(lambda: list(messages()) == ["ping_sent", "sent", "ping_received", "received"])
+    wait_until(lambda: list(messages()) == ["ping_sent", "sent", "ping_received", "received"])
     before = messages()
     with Wire(ports[0]) as client:
         for number in range(100):
@@ -268,12 +282,12 @@ def test_info_counts_replication_bytes_separately_and_in_the_totals(ports: list[
     with Wire(ports[0]) as wire:
         before = stats()
         wire([b"SET", b"k", b"v" * 300_000])  # replicated to two followers, or received from the leader
-        eventually(lambda: stats()["total_net_repl_input_bytes"] + stats()["total_net_repl_output_bytes"]
+        wait_until(lambda: stats()["total_net_repl_input_bytes"] + stats()["total_net_repl_output_bytes"]
                    > sum(before[f"total_net_repl_{way}_bytes"] for way in ("input", "output")) + 300_000)  # fmt: skip
         now = stats()
         for way in ("input", "output"):
             assert now[f"total_net_{way}_bytes"] > now[f"total_net_repl_{way}_bytes"] > 0
-        eventually(lambda: stats()["instantaneous_output_repl_kbps"] > 0)
+        wait_until(lambda: stats()["instantaneous_output_repl_kbps"] > 0)
 
 
 # --- redirection ---
@@ -304,7 +318,7 @@ def test_readonly_lets_a_follower_serve_reads_from_its_replica(ports: list[int],
             assert error(follower("SET follow x")) == moved
             if str(follower("GET follow")) == moved:
                 continue  # this node has no replica of the shard
-            eventually(lambda follower=follower: follower("GET follow") == b"me")  # type: ignore[misc]
+            wait_until(lambda follower=follower: follower("GET follow") == b"me")  # type: ignore[misc]
             answered += 1
             assert follower("READWRITE") == b"OK"
             assert error(follower("GET follow")) == moved
@@ -335,7 +349,7 @@ def test_announced_addresses_propagate_to_other_nodes(ports: list[int], wire: Wi
     with Wire(ports[1]) as announcer, Wire(ports[0]) as asked:
         announcer("CONFIG SET cluster-announce-ip 10.9.8.7 cluster-announce-port 77 cluster-announce-hostname two.test")
         address = b"10.9.8.7:77@%d,two.test " % (ports[1] + 10_000)
-        eventually(lambda: address in bytes(wire("CLUSTER NODES")))  # type: ignore[call-overload]
+        wait_until(lambda: address in bytes(wire("CLUSTER NODES")))  # type: ignore[call-overload]
         assert error(wire([b"GET", key])) == moved + "10.9.8.7:77"
         for command in ([b"SPUBLISH", key, b"m"], [b"SSUBSCRIBE", key]):
             assert error(wire(command)) == moved + "10.9.8.7:77"
@@ -350,7 +364,7 @@ def test_announced_addresses_propagate_to_other_nodes(ports: list[int], wire: Wi
         announcer([b"CONFIG", b"SET", b"cluster-announce-ip", b"", b"cluster-announce-port", b"0",
                    b"cluster-announce-hostname", b""])  # fmt: skip
         own = f"{HOST}:{ports[1] + CLUSTER_PORT}@{ports[1] + 10_000} ".encode()
-        eventually(lambda: own in bytes(wire("CLUSTER NODES")))  # type: ignore[call-overload]
+        wait_until(lambda: own in bytes(wire("CLUSTER NODES")))  # type: ignore[call-overload]
 
 
 def test_failure_reports_are_zero_and_cluster_slaves_is_an_alias(wire: Wire) -> None:

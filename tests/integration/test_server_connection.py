@@ -22,7 +22,8 @@ from respkv.resp.limits import Limits
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_writer import DIRECT_BYTES, ReplyWriter
 from respkv.server.clients.slow_path import PAUSED
-from tests.support.running import HOST, Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import HOST, Wire, respkv
 
 
 @pytest.fixture(scope="module")
@@ -260,27 +261,27 @@ def listed(wire: Wire, port: int, *commands: bytes) -> Iterator[Callable[[], dic
 def test_client_list_counts_a_partially_received_command(wire: Wire, port: int) -> None:
     half = pack("SET", "key", b"v" * 200_000)[:-100_000]
     with listed(wire, port, half) as line:
-        eventually(lambda: line()["qbuf"] >= 100_000)
+        wait_until(lambda: line()["qbuf"] >= 100_000)
         assert (line()["argv-mem"], line()["multi-mem"], line()["omem"]) == (len("SETkey"), 0, 0)
 
 
 def test_client_list_counts_unread_replies(wire: Wire, port: int) -> None:
     wire([b"SET", b"k", b"v" * 4_000_000])
     with listed(wire, port, pack("GET", "k") * 20) as line:
-        eventually(lambda: line()["omem"] > 1_000_000)
-        eventually(lambda: line()["qbuf"] >= 10 * len("GETk"))  # the deferred commands
+        wait_until(lambda: line()["omem"] > 1_000_000)
+        wait_until(lambda: line()["qbuf"] >= 10 * len("GETk"))  # the deferred commands
         assert (line()["oll"], line()["argv-mem"]) == (1, 0)
 
 
 def test_client_list_counts_commands_queued_by_multi(wire: Wire, port: int) -> None:
     with listed(wire, port, pack("MULTI"), pack("SET", "k", b"v" * 100_000)) as line:
-        eventually(lambda: line()["multi-mem"] > 100_000)
+        wait_until(lambda: line()["multi-mem"] > 100_000)
 
 
 def test_client_list_counts_a_blocked_command_and_the_replies_queued_after_it(wire: Wire, port: int) -> None:
     sent = pack("WAIT", "5", "0") + pack("ECHO", "x" * 1000)
     with listed(wire, port, sent) as line:
-        eventually(lambda: line()["argv-mem"] == len(sent))
+        wait_until(lambda: line()["argv-mem"] == len(sent))
         assert (line()["oll"], line()["omem"]) == (1, len("$1000\r\n") + 1000 + len("\r\n"))
 
 
@@ -296,7 +297,7 @@ def test_a_disconnected_client_leaves_client_list(wire: Wire, port: int) -> None
     with Wire(port) as other:
         number = other("CLIENT ID")
         assert clients(wire, f"CLIENT LIST ID {number}")
-    eventually(lambda: not clients(wire, f"CLIENT LIST ID {number}"))
+    wait_until(lambda: not clients(wire, f"CLIENT LIST ID {number}"))
 
 
 def test_client_names_with_spaces_or_special_characters_are_rejected(wire: Wire) -> None:
@@ -330,15 +331,15 @@ def test_client_list_and_client_kill_support_the_same_filters(wire: Wire, port: 
     with Wire(port) as other:
         for line in ("CLIENT SETNAME seeker", "CLIENT SETINFO LIB-NAME lib", "CLIENT SETINFO LIB-VER 1", "SELECT 3"):
             assert other(line) == b"OK"
-        wanted = other("CLIENT ID")
+        client_id = other("CLIENT ID")
         address = "{}:{}".format(*other.socket.getsockname())
         for filters in (
-            "NAME seeker", "LIB-NAME lib LIB-VER 1", "DB 3", f"ADDR {address}", f"ID {wanted} 999999", f"NOT-ID {own}",
-            "IP 127.0.0.1 USER default TYPE normal FLAGS N SKIPME YES", "NOT-NAME x NOT-DB 0",
+            "NAME seeker", "LIB-NAME lib LIB-VER 1", "DB 3", f"ADDR {address}", f"ID {client_id} 999999",
+            f"NOT-ID {own}", "IP 127.0.0.1 USER default TYPE normal FLAGS N SKIPME YES", "NOT-NAME x NOT-DB 0",
             f"LADDR 127.0.0.1:{port} DB 3",
         ):  # fmt: skip
-            assert listed(filters) == {wanted}, filters
-        assert listed("NOT-TYPE pubsub") == {own, wanted}
+            assert listed(filters) == {client_id}, filters
+        assert listed("NOT-TYPE pubsub") == {own, client_id}
         for filters in ("MAXAGE 1000", "IDLE 1000", "NAME x", "NOT-IP 127.0.0.1"):
             assert listed(filters) == set(), filters
         for filters, text in (
@@ -374,7 +375,7 @@ def test_shutdown_stops_the_node_without_a_reply(tmp_path: Path) -> None:
         assert error(wire("SHUTDOWN ABORT")) == "ERR No shutdown in progress."
         wire.send("SHUTDOWN NOSAVE")
         assert wire.rest() == b""
-        eventually(lambda: not (tmp_path / "data" / "respkv.pid").exists())
+        wait_until(lambda: not (tmp_path / "data" / "respkv.pid").exists())
 
 
 # --- socket writes ---
@@ -436,7 +437,7 @@ def test_a_partial_socket_write_is_buffered_by_the_transport_in_order(outlet: Ou
         sent += part
     taken = arrived(client)
     assert taken + transport.kept == sent
-    send(b"behind")  # the socket has room again
+    send(b"behind")  # the socket is writable again
     assert arrived(client) == b""
     assert taken + transport.kept == sent + b"behind"
 
@@ -493,13 +494,12 @@ def two_on_one_shard() -> tuple[str, str]:
     return next((a, b) for a, b in pairs if slots[a] != slots[b] and shard_of[slots[a]] == shard_of[slots[b]])
 
 
-def test_only_fan_out_commands_accept_keys_in_two_slots_of_one_shard(tmp_path: Path) -> None:
-    """Whether a command is rejected must not depend on how slots are assigned to shards."""
+def test_any_command_accepts_keys_in_two_slots_of_one_shard(tmp_path: Path) -> None:
     a, b = two_on_one_shard()
     with respkv(tmp_path, "--cluster-shards", "3") as port, Wire(port) as wire:
-        assert wire(f"MSET {a} 1 {b} 2") == b"OK"
-        for line in (f"RENAME {a} {b}", f"COPY {a} {b} REPLACE", f"MSETNX {a} 3 {b} 3", f"BITOP NOT {a} {b}"):
-            assert str(wire(line)).startswith("CROSSSLOT"), line
+        assert wire(f"MSET {a} 2 {b} 1") == b"OK"
+        lines = (f"RENAME {a} {b}", f"COPY {b} {a}", f"MSETNX {a} 3 {b} 3", f"DECR {a}")
+        assert list(map(wire, lines)) == [b"OK", 1, 0, 1]
         assert wire(f"MGET {a} {b}") == [b"1", b"2"]
         assert wire(f"RENAME {a} {{{a}}}") == b"OK"
         assert wire(f"DEL {{{a}}} {b}") == 2

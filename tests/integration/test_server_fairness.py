@@ -10,7 +10,8 @@ import pytest
 from respkv.admin.client import parse_info
 from respkv.server.dispatch.runner import SEGMENT_COMMANDS, SEGMENTS_IN_FLIGHT_MAX
 from respkv.server.limits.fairness import ITERATION_S, SHARE_S, TimeSlices
-from tests.support.running import Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import Wire, respkv
 
 MANY = 4000
 
@@ -61,6 +62,21 @@ def test_a_long_pipeline_has_a_bounded_number_of_writes_in_flight(port: int) -> 
             assert done - at_once <= SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS
 
 
+def test_a_second_pipeline_waits_while_the_first_fills_the_limit_of_writes_in_flight(port: int) -> None:
+    limit = SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS
+    with Wire(port) as one, Wire(port) as other:
+        for _ in range(30):
+            one("SET n 0")
+            for _ in range(4):  # separate reads, each of which ends with a full segment
+                one.send(*["INCR n"] * limit)
+            done = 0
+            while done < 4 * limit:
+                other.send("GET n", "INCR other", "GET n")
+                at_once, _, done = (int(cast("bytes", other.reply())) for _ in range(3))
+                assert done - at_once <= limit
+            assert [one.reply() for _ in range(4 * limit)] == list(range(1, 4 * limit + 1))
+
+
 def test_a_client_that_quits_or_half_closes_gets_all_its_replies(port: int) -> None:
     with Wire(port) as wire:
         wire.send(*["DEBUG DIGEST"] * 500, "QUIT")
@@ -76,7 +92,7 @@ def test_the_pipeline_of_a_disconnected_client_is_discarded(port: int) -> None:
         wire.send(*["DEBUG DIGEST"] * MANY)
         assert wire.reply()
     with Wire(port) as wire:
-        eventually(lambda: bytes(cast("bytes", wire("CLIENT LIST"))).count(b"\n") == 1)
+        wait_until(lambda: bytes(cast("bytes", wire("CLIENT LIST"))).count(b"\n") == 1)
         wire("CONFIG RESETSTAT")
         assert "cmdstat_debug" not in str(wire("INFO commandstats"))
 
@@ -124,10 +140,10 @@ def test_an_exception_affects_only_its_own_client() -> None:
 
     shares = TimeSlices(lambda: None)
     order: list[Client] = []
-    faulty, sound = Faulty(), Client(shares, order)
-    for client in (faulty, sound):
+    faulty, healthy = Faulty(), Client(shares, order)
+    for client in (faulty, healthy):
         shares.defer_commands(cast("Any", client))
-    told: list[tuple[object, str]] = []
-    shares.begin_iteration(lambda client, error: told.append((client, str(error))))
-    assert told == [(faulty, "a fault")]
-    assert order == [sound]
+    reported: list[tuple[object, str]] = []
+    shares.begin_iteration(lambda client, error: reported.append((client, str(error))))
+    assert reported == [(faulty, "a fault")]
+    assert order == [healthy]

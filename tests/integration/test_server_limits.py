@@ -19,7 +19,8 @@ from respkv.config.limits import Limit
 from respkv.config.rewrite import rewritten
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import STRING
-from tests.support.running import Wire, eventually, respkv, respkv_cluster
+from tests.support.cluster import wait_until
+from tests.support.running import Wire, respkv, respkv_cluster
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +70,7 @@ def test_a_filling_disk_rejects_deletes_last_also_in_transactions(
     wire(f"CONFIG SET maxmemory {maxmemory}")  # exceeding maxmemory must not bypass the disk check
     wire(f"CONFIG SET disk-headroom-bytes {int(shutil.disk_usage(tmp_path).free / share)}")
     try:
-        eventually(lambda: str(wire("SET a 1")).startswith("MISCONF "))
+        wait_until(lambda: str(wire("SET a 1")).startswith("MISCONF "))
         for line in refused:
             assert str(wire(line)).startswith("MISCONF "), line
         for line in [line for line in refused if not line.startswith("ACL")]:
@@ -85,7 +86,7 @@ def test_a_filling_disk_rejects_deletes_last_also_in_transactions(
     finally:
         wire([b"CONFIG", b"SET", b"disk-headroom-bytes", usual])
         wire("CONFIG SET maxmemory 0")
-        eventually(lambda: wire("SET a 1") == b"OK")
+        wait_until(lambda: wire("SET a 1") == b"OK")
         wire("ACL DELUSER late")
 
 
@@ -104,7 +105,7 @@ def test_noeviction_rejects_only_commands_that_may_use_more_memory(wire: Wire) -
     assert "calls=0," in stats
     assert "rejected_calls=1,failed_calls=0" in stats
     wire("FLUSHALL")
-    eventually(lambda: wire("SET a 1") == b"OK")
+    wait_until(lambda: wire("SET a 1") == b"OK")
 
 
 def test_info_reports_the_time_spent_above_maxmemory(wire: Wire) -> None:
@@ -116,7 +117,7 @@ def test_info_reports_the_time_spent_above_maxmemory(wire: Wire) -> None:
     fill(wire, 10)
     assert exceeded_ms() == (0, 0)
     wire("CONFIG SET maxmemory 1")
-    eventually(lambda: exceeded_ms()[1] > 0)
+    wait_until(lambda: exceeded_ms()[1] > 0)
     wire("CONFIG SET maxmemory 0")
     total_ms, current_ms = exceeded_ms()
     assert total_ms > 0
@@ -139,7 +140,7 @@ def test_lru_eviction_gets_below_the_limit_and_keeps_recent_keys(wire: Wire) -> 
     fill(wire, 100, 400)
     limit = int(info(wire, "memory")["used_memory_keys"]) * 3 // 4
     wire(f"CONFIG SET maxmemory {limit} maxmemory-policy allkeys-lru maxmemory-samples 64")
-    eventually(lambda: int(info(wire, "memory")["used_memory_keys"]) <= limit)
+    wait_until(lambda: int(info(wire, "memory")["used_memory_keys"]) <= limit)
     assert wire("SET one-more 1") == b"OK"
     wire("CONFIG SET maxmemory 0")  # memory use is an estimate, so another pass could evict one more key
     left = {number for number in range(500) if wire(f"EXISTS key:{number}")}
@@ -152,9 +153,9 @@ def test_volatile_policies_evict_only_keys_with_a_ttl_and_then_reject_writes(wir
     fill(wire, 100)
     fill(wire, 100, 100, b"EX", b"1000")
     wire("CONFIG SET maxmemory 1000 maxmemory-policy volatile-random")
-    eventually(lambda: wire("DBSIZE") == 100)
+    wait_until(lambda: wire("DBSIZE") == 100)
     assert all(wire(f"EXISTS key:{number}") for number in range(100))
-    eventually(lambda: str(wire("SET a 1")) == OOM)
+    wait_until(lambda: str(wire("SET a 1")) == OOM)
 
 
 def test_object_freq_and_idletime_follow_the_policy(wire: Wire) -> None:
@@ -206,21 +207,21 @@ def test_replicas_agree_after_eviction_and_every_node_rejects_writes_to_a_full_s
         fill(wires[0], 600)
         for wire in wires:
             wire("CONFIG SET maxmemory 20000 maxmemory-policy allkeys-random")
-        eventually(lambda: all(int(info(wire, "memory")["used_memory_keys"]) <= 20_000 for wire in wires))
+        wait_until(lambda: all(int(info(wire, "memory")["used_memory_keys"]) <= 20_000 for wire in wires))
 
         def agree(shard: int) -> bool:
             digests = {str(wire(f"DEBUG DIGEST SHARD {shard}")) for wire in wires}
             return sum("holds no replica" not in digest for digest in digests) == 1
 
         for shard in range(3):
-            eventually(lambda shard=shard: agree(shard))  # type: ignore[misc]
+            wait_until(lambda shard=shard: agree(shard))  # type: ignore[misc]
         for wire in wires:
             wire("CONFIG SET maxmemory 1 maxmemory-policy noeviction")
 
         def all_refuse() -> bool:
             return all(str(wire(f"SET key:{number} v")) == OOM for wire in wires for number in range(20))
 
-        eventually(all_refuse)
+        wait_until(all_refuse)
         assert wires[1]("DEL key:1") in (0, 1)
         for wire in wires:
             wire.socket.close()
@@ -241,7 +242,7 @@ def test_a_client_above_the_soft_output_limit_is_eventually_disconnected(wire: W
         slow("CLIENT SETNAME slow")
         slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)  # limits how much the kernel buffers
         slow.send(*["GET k"] * 40)
-        eventually(lambda: b"name=slow" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
+        wait_until(lambda: b"name=slow" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
 
 
 def test_maxmemory_clients_evicts_the_largest_clients(wire: Wire, port: int) -> None:
@@ -253,7 +254,7 @@ def test_maxmemory_clients_evicts_the_largest_clients(wire: Wire, port: int) -> 
         for client, count in ((spared, 40), (large, 40)):
             client.send(*["GET k"] * count)
         wire("CONFIG SET maxmemory-clients 100kb")
-        eventually(lambda: b"name=large" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
+        wait_until(lambda: b"name=large" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
         listed = bytes(wire("CLIENT LIST"))  # type: ignore[call-overload]
         assert b"name=spared" in listed
         assert b"name=small" in listed
@@ -266,7 +267,7 @@ def test_queued_transaction_commands_count_towards_maxmemory_clients(wire: Wire,
         large("MULTI")
         large([b"SET", b"k", b"x" * 1_000_000])
         wire("CONFIG SET maxmemory-clients 100kb")
-        eventually(lambda: b"name=large" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
+        wait_until(lambda: b"name=large" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
 
 
 # --- DEBUG ---
@@ -293,7 +294,7 @@ def test_debug_set_active_expire_pauses_the_removal_of_expired_keys(wire: Wire) 
     assert wire("EXISTS k") == 0
     assert info(wire, "stats")["expired_keys"] == before
     wire("DEBUG SET-ACTIVE-EXPIRE 1")
-    eventually(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
+    wait_until(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
 
 
 def test_debug_pause_cron_pauses_active_expiry(wire: Wire) -> None:
@@ -303,7 +304,7 @@ def test_debug_pause_cron_pauses_active_expiry(wire: Wire) -> None:
     time.sleep(0.4)
     assert info(wire, "stats")["expired_keys"] == before
     wire("DEBUG PAUSE-CRON 0")
-    eventually(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
+    wait_until(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
 
 
 # --- CONFIG REWRITE ---

@@ -14,7 +14,8 @@ import pexpect
 import pytest
 
 from respkv.cli.process import running_pid
-from tests.support.running import ROOT, Wire, eventually, free_ports
+from tests.support.cluster import ROOT, free_ports, wait_until
+from tests.support.running import Wire
 
 LIVED_THROUGH = ("HUP", "USR1", "USR2", "ALRM", "PIPE", "WINCH", "CHLD")
 
@@ -70,13 +71,13 @@ def start(tmp_path: Path, environ: dict[str, str], port: int) -> Iterator[Start]
         process.wait()
 
 
-def said(tmp_path: Path, text: str) -> bool:
+def is_logged(tmp_path: Path, text: str) -> bool:
     return text in (tmp_path / "out").read_text()
 
 
 def test_a_node_survives_signals_that_do_not_ask_it_to_stop(start: Start, tmp_path: Path, port: int) -> None:
     process = start("-m", "respkv")
-    eventually(lambda: said(tmp_path, "node_started"))
+    wait_until(lambda: is_logged(tmp_path, "node_started"))
     for name in LIVED_THROUGH:
         process.send_signal(signal.Signals[f"SIG{name}"])
         with Wire(port) as wire:
@@ -84,28 +85,28 @@ def test_a_node_survives_signals_that_do_not_ask_it_to_stop(start: Start, tmp_pa
     process.send_signal(signal.SIGTERM)
     process.send_signal(signal.SIGTERM)
     assert process.wait(30) == 0
-    assert said(tmp_path, "node_stopped")
+    assert is_logged(tmp_path, "node_stopped")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_that_is_still_loading_exits_immediately_on_a_signal(number: int, start: Start, tmp_path: Path) -> None:
     process = start("-c", SLOW)
-    eventually(lambda: said(tmp_path, "reading"))
+    wait_until(lambda: is_logged(tmp_path, "reading"))
     assert (tmp_path / "data" / "respkv.pid").read_text() == f"{process.pid}\n"
     process.send_signal(number)
     assert process.wait(30) == 0
     assert not (tmp_path / "data" / "respkv.pid").exists()
-    assert not said(tmp_path, "Traceback")
+    assert not is_logged(tmp_path, "Traceback")
 
 
 def test_a_second_ctrl_c_exits_without_waiting_for_clients(start: Start, tmp_path: Path) -> None:
     process = start("-c", BUSY)
-    eventually(lambda: said(tmp_path, "node_started"))
+    wait_until(lambda: is_logged(tmp_path, "node_started"))
     process.send_signal(signal.SIGINT)
-    eventually(lambda: said(tmp_path, "node_stopping"))
+    wait_until(lambda: is_logged(tmp_path, "node_stopping"))
     process.send_signal(signal.SIGINT)
     assert process.wait(30) == 1
-    assert not said(tmp_path, "node_stopped")
+    assert not is_logged(tmp_path, "node_stopped")
 
 
 @pytest.fixture
@@ -124,18 +125,20 @@ def test_cluster_nodes_shut_down_cleanly_after_the_terminal_or_stdout_is_closed(
     command = [sys.executable, "-m", "respkv", "cluster", str(data), "--nodes", "1", "--port", str(port)]
     log = data / "node-1" / "respkv.log"
     if closed.startswith("its"):
-        heard = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # SIGHUP is ignored under nohup
-        terminal = pexpect.spawn(command[0], command[1:], env=environ, timeout=60, use_poll=True, preexec_fn=heard)
+        reset_sighup = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # SIGHUP is ignored under nohup
+        terminal = pexpect.spawn(
+            command[0], command[1:], env=environ, timeout=60, use_poll=True, preexec_fn=reset_sighup
+        )
         terminal.expect("Ctrl-C stops")
         terminal.ptyproc.fileobj.close()  # like closing a terminal window: the kernel sends SIGHUP
         terminal.closed, terminal.child_fd, terminal.ptyproc.closed = True, -1, True
-        eventually(lambda: not terminal.isalive())
+        wait_until(lambda: not terminal.isalive())
     else:
         with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE) as process:
             assert process.stdout is not None
             process.stdout.close()
-            eventually(lambda: log.exists() and "node_started" in log.read_text())
+            wait_until(lambda: log.exists() and "node_started" in log.read_text())
             process.send_signal(signal.SIGINT)
             assert process.wait(30) == 0
-    eventually(lambda: "node_stopped" in log.read_text())
+    wait_until(lambda: "node_stopped" in log.read_text())
     assert running_pid(data / "node-1") is None

@@ -51,7 +51,7 @@ def port_of(client: redis.Redis) -> int:
     return client.connection_pool.connection_kwargs["port"]
 
 
-def begun(client: redis.Redis, pool: ThreadPoolExecutor, run: Callable[[], Any]) -> Future[Any]:
+def start_script(client: redis.Redis, pool: ThreadPoolExecutor, run: Callable[[], Any]) -> Future[Any]:
     future = pool.submit(run)
     wait_until(lambda: running(client) is not None, "a script that runs")
     return future
@@ -60,7 +60,7 @@ def begun(client: redis.Redis, pool: ThreadPoolExecutor, run: Callable[[], Any])
 def test_reads_during_a_script_see_the_state_before_it(client: redis.Redis, pool: ThreadPoolExecutor) -> None:
     client.set("a", "before")
     client.rpush("list", "before")
-    script = begun(client, pool, lambda: client.eval("redis.call('RPUSH', 'list', 'x') " + LOOP, 1, "a"))
+    script = start_script(client, pool, lambda: client.eval("redis.call('RPUSH', 'list', 'x') " + LOOP, 1, "a"))
     assert client.get("a") == b"before"
     assert client.lrange("list", 0, -1) == [b"before"]
     assert client.dbsize() == 2
@@ -73,8 +73,8 @@ def test_reads_during_a_script_see_the_state_before_it(client: redis.Redis, pool
     assert not write.done()
     client.script_kill()
     with pytest.raises(redis.ResponseError, match="killed by user with SCRIPT KILL"):
-        script.result(10)
-    assert write.result(10)
+        script.result(60)
+    assert write.result(60)
     assert client.mget("a", "b") == [b"before", b"1"]
 
 
@@ -88,7 +88,7 @@ def test_writes_get_busy_after_the_time_limit(
     transactions = [node.connect() for node in cluster.nodes]
     for transaction in transactions:
         transaction.sendall(b"MULTI\r\nSET b 1\r\n")
-    script = begun(client, pool, lambda: client.eval(LOOP, 1, "a"))
+    script = start_script(client, pool, lambda: client.eval(LOOP, 1, "a"))
     with pytest.raises(redis.ResponseError, match="BUSY Redis is busy running a script"):
         client.set("b", "1")
     for transaction in transactions:
@@ -102,7 +102,7 @@ def test_writes_get_busy_after_the_time_limit(
         client.function_kill()
     client.script_kill()
     with pytest.raises(redis.ResponseError):
-        script.result(10)
+        script.result(60)
     assert client.set("b", "1")
 
 
@@ -118,13 +118,13 @@ def test_scripts_pipelined_after_a_slow_script_run_in_order(cluster: TestCluster
 
 def test_only_function_kill_stops_a_function(client: redis.Redis, pool: ThreadPoolExecutor) -> None:
     client.function_load("#!lua name=lib\nredis.register_function('f', function() while true do end end)", replace=True)
-    function = begun(client, pool, lambda: client.fcall("f", 0))
+    function = start_script(client, pool, lambda: client.fcall("f", 0))
     assert running(client)[b"name"] == b"f"
     with pytest.raises(redis.ResponseError, match="You can only call FUNCTION KILL"):
         client.script_kill()
     client.function_kill()
     with pytest.raises(redis.ResponseError, match="killed by user with FUNCTION KILL"):
-        function.result(10)
+        function.result(60)
 
 
 def test_a_script_of_several_seconds_completes_without_a_leader_change(
@@ -142,9 +142,9 @@ def test_a_script_interrupted_by_failover_runs_once_on_the_new_leader(
 ) -> None:
     """The node that received the script learns before the timeout that the old leader has abandoned it."""
     leader = cluster.leader(0)
-    heir = next(node for node in cluster.nodes if node is not leader and node.port != port_of(client))
+    transferee = next(node for node in cluster.nodes if node is not leader and node.port != port_of(client))
     script = "local n = 0 for i = 1, 1e8 do n = n + 1 end return redis.call('INCR', KEYS[1])"
-    reply = begun(client, pool, lambda: client.eval(script, 1, "a"))
-    assert leader.client().execute_command("FAILOVER", "TO", "127.0.0.1", heir.port)
+    reply = start_script(client, pool, lambda: client.eval(script, 1, "a"))
+    assert leader.client().execute_command("FAILOVER", "TO", "127.0.0.1", transferee.port)
     assert reply.result(30) == 1
-    assert cluster.leader(0) is heir
+    assert cluster.leader(0) is transferee

@@ -16,7 +16,8 @@ from respkv.server.events.monitor import redacted
 from respkv.server.metrics.slowlog import Slowlog, trimmed
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import LOG_INTERVAL_S, Timekeeper
-from tests.support.running import Wire, eventually, respkv
+from tests.support.cluster import wait_until
+from tests.support.running import Wire, respkv
 
 
 def test_the_newest_entries_are_kept_and_their_ids_never_repeat() -> None:
@@ -93,7 +94,7 @@ def test_very_slow_commands_are_logged_by_name_at_most_once_a_second(monkeypatch
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     with respkv(tmp_path_factory.mktemp("node"), "--slowlog-log-slower-than", "-1") as port:
         with Wire(port) as wire:  # without a leader, a command would be logged both when queued and when applied
-            eventually(lambda: b"shards_led:1\r\n" in bytes(wire("INFO respkv")))  # type: ignore[call-overload]
+            wait_until(lambda: b"shards_led:1\r\n" in bytes(wire("INFO respkv")))  # type: ignore[call-overload]
         yield port
 
 

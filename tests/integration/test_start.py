@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from respkv.cli import commands, server
-from tests.support.running import ROOT, Wire, _answers, eventually, free_ports
+from tests.support.cluster import ROOT, free_ports, wait_until
+from tests.support.running import Wire, accepts_connections
 
 TELLING = (
     "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from respkv.cli import main; sys.exit(main())"
@@ -30,7 +31,7 @@ def test_server_startup_imports_no_optional_modules(tmp_path: Path) -> None:
     environ = os.environ | {"PYTHONPATH": str(ROOT)}
     with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as node:
         try:
-            eventually(lambda: _answers(node, port))
+            wait_until(lambda: accepts_connections(node, port))
             with Wire(port) as wire:
                 assert wire("SET key value") == b"OK"
         finally:

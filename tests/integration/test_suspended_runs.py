@@ -5,14 +5,19 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import redis
 
+from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.usage import LFU_INIT, Frequency
 from respkv.shard.protocol.runs import Ops, sent_by
 from respkv.shard.protocol.transaction import exec_args
+from respkv.shard.state.executor import CommandAborted, CommandHitCorruption
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Record
 from tests.support.cluster import NodeProcess, running_cluster, wait_until
 from tests.support.one_leader import leading
 from tests.support.running import Wire
@@ -60,6 +65,49 @@ def test_a_large_value_is_read_in_chunks_for_get_in_lower_case(tmp_path: Path) -
         value = leader.machine.large_value([b"get", b"k"])
         assert value is not None
         value.close()
+
+
+@pytest.mark.parametrize("line", ["MGET k", "GETRANGE k 0 1", "DUMP k", "STRLEN k"])
+def test_the_event_loop_runs_before_a_very_large_string_is_loaded(
+    tmp_path: Path, line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("respkv.keyspace.view.SLOW_LOAD_BYTES", 1 << 20)
+    with leading(tmp_path) as leader:
+        leader.put(b"k", bytes(9 << 20))
+        with pytest.raises(ReadTooSlow):
+            leader.machine.read(line.encode().split())
+        assert not leader.machine.suspender.begin(lambda: leader(line))
+        assert any(leader.machine.suspender.resume() for _ in range(3))
+
+
+@pytest.mark.parametrize(
+    ("fault", "expected"),
+    [(ValueError("a bug"), CommandAborted), (Damaged(Path("file"), 0, "checksum"), CommandHitCorruption)],
+)
+@pytest.mark.parametrize(
+    ("lines", "position"),
+    [
+        (["INCR n", "RPUSH queue new", "RPUSH other new", "LLEN queue"], 1),
+        (["INCR n", "EVAL redis.call('rpush','queue','new') 0", "GET n"], 1),
+    ],
+    ids=["command", "undeclared key"],
+)
+def test_a_failure_while_a_collection_is_encoded_fails_only_its_command(
+    tmp_path: Path, fault: Exception, expected: type[CommandAborted], lines: list[str], position: int
+) -> None:
+    record = Page.record
+
+    def failing(page: Page, expire_ms: int = 0) -> Record:
+        if page.key == b"queue":
+            raise fault
+        return record(page, expire_ms)
+
+    with leading(tmp_path) as leader:
+        leader("RPUSH queue old")
+        with patch.object(Page, "record", failing), pytest.raises(expected) as failure:
+            leader(*lines)
+        assert failure.value.position == position
+        assert leader("LRANGE queue 0 -1", "EXISTS n other") == [[b"old"], 0]
 
 
 @pytest.fixture(scope="module")

@@ -27,10 +27,10 @@ var jobs = map[string]func(address string) step{
 	"go-redis": func(address string) step {
 		client := goredis.NewClient(&goredis.Options{Addr: address})
 		return func(number int) error {
-			if err := client.Set("{g}a", number, time.Minute).Err(); err != nil {
+			if err := client.Set("g:a", number, time.Minute).Err(); err != nil {
 				return err
 			}
-			found, err := client.Eval(script, []string{"{g}a"}).Result()
+			found, err := client.Eval(script, []string{"g:a"}).Result()
 			if err != nil {
 				return err
 			}
@@ -42,10 +42,10 @@ var jobs = map[string]func(address string) step{
 		return func(number int) error {
 			connection := pool.Get()
 			defer connection.Close()
-			if _, err := connection.Do("SET", "{h}a", number); err != nil {
+			if _, err := connection.Do("SET", "h:a", number); err != nil {
 				return err
 			}
-			found, err := redis.Int64(redis.NewScript(1, script).Do(connection, "{h}a"))
+			found, err := redis.Int64(redis.NewScript(1, script).Do(connection, "h:a"))
 			return same(found, int64(number+1), err)
 		}
 	},

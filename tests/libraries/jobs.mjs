@@ -59,8 +59,8 @@ const jobs = {
     const { default: Redis } = await import("ioredis");
     const redis = new Redis(port).on("error", () => {});
     return async (number) => {
-      assert.deepEqual(await redis.multi().set("{i}a", number).incr("{i}a").exec(), [[null, "OK"], [null, number + 1]]);
-      assert.equal(await redis.eval("return redis.call('GET', KEYS[1])", 1, "{i}a"), String(number + 1));
+      assert.deepEqual(await redis.multi().set("i:a", number).incr("i:a").exec(), [[null, "OK"], [null, number + 1]]);
+      assert.equal(await redis.eval("return redis.call('GET', KEYS[1])", 1, "i:a"), String(number + 1));
     };
   },
 
@@ -88,8 +88,8 @@ const jobs = {
   async "node-redis"(port) {
     const client = await connected(port);
     return async (number) => {
-      assert.deepEqual(await client.multi().set("{n}a", number).incr("{n}a").exec(), ["OK", number + 1]);
-      assert.equal(await client.get("{n}a"), String(number + 1));
+      assert.deepEqual(await client.multi().set("n:a", number).incr("n:a").exec(), ["OK", number + 1]);
+      assert.equal(await client.get("n:a"), String(number + 1));
     };
   },
 

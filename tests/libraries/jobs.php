@@ -15,8 +15,8 @@ $jobs = [
         return function (int $number) use ($port): void {
             $redis = new Redis(); // as every page does
             $redis->connect("127.0.0.1", $port);
-            same($redis->multi()->set("{p}a", (string) $number)->incr("{p}a")->exec(), [true, $number + 1]);
-            same($redis->eval("return redis.call('GET', KEYS[1])", ["{p}a"], 1), (string) ($number + 1));
+            same($redis->multi()->set("p:a", (string) $number)->incr("p:a")->exec(), [true, $number + 1]);
+            same($redis->eval("return redis.call('GET', KEYS[1])", ["p:a"], 1), (string) ($number + 1));
         };
     },
     "phpredis_sessions" => function (int $port): callable {
@@ -38,9 +38,9 @@ $jobs = [
         require "Predis/autoload.php";
         $redis = new Predis\Client(["port" => $port]);
         return function (int $number) use ($redis): void {
-            $done = $redis->transaction(fn ($transaction) => $transaction->set("{q}a", $number)->incr("{q}a"));
+            $done = $redis->transaction(fn ($transaction) => $transaction->set("q:a", $number)->incr("q:a"));
             same([(string) $done[0], $done[1]], ["OK", $number + 1]);
-            same($redis->eval("return redis.call('GET', KEYS[1])", 1, "{q}a"), (string) ($number + 1));
+            same($redis->eval("return redis.call('GET', KEYS[1])", 1, "q:a"), (string) ($number + 1));
         };
     },
 ];

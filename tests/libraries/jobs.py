@@ -1,4 +1,4 @@
-"""Typical workloads of Python libraries: `python jobs.py NAME PORT`.
+"""Typical workloads of Python libraries: `python jobs.py NAME PORT...`.
 
 Each function connects in the library's usual way, starts its workers, and returns a step that is run repeatedly.
 Handling of broken connections is left to each library's defaults.
@@ -11,7 +11,6 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import ExitStack
 from typing import Any
 
 WAIT_S = 15
@@ -19,7 +18,6 @@ PAUSE_S = 0.1
 Step = Callable[[int], object]
 
 loop = asyncio.new_event_loop()
-workers = ExitStack()
 
 
 def wait(awaited: Coroutine[Any, Any, Any]) -> Any:
@@ -82,11 +80,20 @@ def arq(port: int) -> Step:
 
 
 def celery(port: int) -> Step:
+    return celery_at(f"redis://127.0.0.1:{port}/2")
+
+
+def celery_sentinel(*ports: int) -> Step:
+    return celery_at(";".join(f"sentinel://127.0.0.1:{port}/2" for port in ports), master_name="mymaster")
+
+
+def celery_at(url: str, **transport_options: object) -> Step:
     from celery import Celery, chord
+    from celery.bootsteps import RUN
     from celery.contrib.testing.worker import start_worker
 
-    url = f"redis://127.0.0.1:{port}/2"
     app = Celery("jobs", broker=url, backend=url, set_as_current=True)
+    app.conf.update(broker_transport_options=transport_options, result_backend_transport_options=transport_options)
     task, total = app.task(double, name="double"), app.task(add_up, name="add_up")
 
     @app.task(bind=True, max_retries=3)
@@ -100,7 +107,16 @@ def celery(port: int) -> Step:
         assert chord((task.s(each) for each in range(5)), total.s())().get(timeout=WAIT_S) == 20
         assert flaky.delay().get(timeout=WAIT_S) == 7
 
-    workers.enter_context(start_worker(app, perform_ping_check=False, pool="threads", concurrency=2))
+    def work() -> None:
+        """Returns when the worker exits, which it may do if its connection breaks while it acknowledges a task."""
+        with start_worker(app, perform_ping_check=False, pool="threads", concurrency=2) as worker:
+            started.set()
+            while worker.blueprint.state == RUN:
+                time.sleep(PAUSE_S)
+
+    started = threading.Event()
+    supervise(lambda: asyncio.to_thread(work))
+    started.wait()
     return step
 
 
@@ -412,9 +428,13 @@ JOBS: dict[str, Callable[[int], Step]] = {
 }  # fmt: skip
 
 
-def main(name: str, port: str) -> None:
+SENTINEL_JOBS: dict[str, Callable[..., Step]] = {"celery_sentinel": celery_sentinel}
+"""The workloads that take the Sentinel ports of all nodes instead of one data port."""
+
+
+def main(name: str, *ports: str) -> None:
     threading.Thread(target=loop.run_forever, daemon=True).start()
-    step = JOBS[name](int(port))
+    step = (JOBS | SENTINEL_JOBS)[name](*map(int, ports))
     number = 0
     while True:
         number += 1

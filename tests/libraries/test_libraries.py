@@ -27,7 +27,7 @@ pytestmark = pytest.mark.timeout(600)
 
 HERE = Path(__file__).parent
 AWAY_S = 1.0
-GOES_ON_S = 120.0  # some libraries first time out waiting for a result
+PROGRESS_S = 120.0  # some libraries first time out waiting for a result
 JOBS = 3
 
 PROGRAMS = {
@@ -85,7 +85,7 @@ def working(program: str, port: int, logs: Path, *, cluster_view: bool = False) 
         yield libraries
 
 
-def go_on(libraries: Libraries) -> dict[str, dict[str, int]]:
+def wait_for_progress(libraries: Libraries) -> dict[str, dict[str, int]]:
     """Waits until each library has completed a few more jobs. Returns the errors since the previous call."""
     wanted = {name: library.done + JOBS for name, library in libraries.items()}
 
@@ -93,7 +93,7 @@ def go_on(libraries: Libraries) -> dict[str, dict[str, int]]:
         return {name: library.errors for name, library in libraries.items() if library.done < wanted[name]}
 
     try:
-        wait_until(lambda: not stuck(), "all libraries make progress", GOES_ON_S)
+        wait_until(lambda: not stuck(), "all libraries make progress", PROGRESS_S)
     except AssertionError as error:
         error.add_note(str(stuck()))
         raise
@@ -112,20 +112,22 @@ def program(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: str) -> None:
-    with running_cluster(tmp_path / "cluster", shards=1) as cluster:
+@pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
+def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: str, shards: int) -> None:
+    """No library uses hash tags. The leader of shard 0 also coordinates the cross-shard commands."""
+    with running_cluster(tmp_path / "cluster", shards=shards) as cluster:
         leader, node = cluster.leader(0), cluster.followers(0)[0]
         with working(program, node.port, tmp_path) as libraries:
-            go_on(libraries)
+            wait_for_progress(libraries)
             leader.kill()
-            told = list(go_on(libraries).items())
+            told = list(wait_for_progress(libraries).items())
             cluster.start()
-            for name, errors in told + list(go_on(libraries).items()):
+            for name, errors in told + list(wait_for_progress(libraries).items()):
                 assert all(text.startswith(AT_FAILOVER.get(name, "nothing")) for text in errors), (name, errors)
             node.kill()
             time.sleep(AWAY_S)
             cluster.start()
-            for name, errors in go_on(libraries).items():
+            for name, errors in wait_for_progress(libraries).items():
                 print(f"{name}, while its node was away: {errors}")
 
 
@@ -147,19 +149,20 @@ def balancer(cluster: TestCluster, directory: Path) -> Iterator[int]:
         process.wait()
 
 
-def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Path, program: str) -> None:
+@pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
+def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Path, program: str, shards: int) -> None:
     with (
-        running_cluster(tmp_path / "cluster", shards=1) as cluster,
+        running_cluster(tmp_path / "cluster", shards=shards) as cluster,
         balancer(cluster, tmp_path) as port,
         working(program, port, tmp_path) as libraries,
     ):
-        go_on(libraries)
+        wait_for_progress(libraries)
         for node in cluster.nodes:
             node.kill()
-            for name, errors in go_on(libraries).items():
+            for name, errors in wait_for_progress(libraries).items():
                 print(f"{name}, behind a load balancer while {node.name} was away: {errors}")
             cluster.start()
-            go_on(libraries)
+            wait_for_progress(libraries)
 
 
 @pytest.mark.parametrize("program", [each for each in PROGRAMS if OF_CLUSTERS in PROGRAMS[each]], indirect=True)
@@ -169,8 +172,8 @@ def test_cluster_view_clients_fail_over_to_other_nodes(tmp_path: Path, program: 
         working(program, cluster.nodes[0].cluster_port, tmp_path, cluster_view=True) as libraries,
     ):
         cluster.wait_preferred_leaders()
-        go_on(libraries)
+        wait_for_progress(libraries)
         for node in cluster.nodes:
             node.kill()
-            assert not go_on(libraries), f"while {node.name} was down"
+            assert not wait_for_progress(libraries), f"while {node.name} was down"
             cluster.start()

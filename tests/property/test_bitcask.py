@@ -227,7 +227,7 @@ def shape(cask: Bitcask) -> Shape:
 def abandon(cask: Bitcask | None) -> None:
     """Drops the store without closing it, as a process exit would."""
     if cask is not None and not cask.closed:
-        for file in cask.files:
+        for file in filter(None, cask.numbered):
             file.close()
         os.close(cask._lock_fd)
 
@@ -235,7 +235,7 @@ def abandon(cask: Bitcask | None) -> None:
 # --- power loss at every call of a fixed scenario
 
 
-class Story:
+class WriteScenario:
     """A scenario of writes, rollovers, seals, merges, a clear and an install, and the states valid after power loss."""
 
     def __init__(self, root: Path, disk: CrashDisk) -> None:
@@ -245,7 +245,7 @@ class Story:
         self.synced = 0
         self.cask: Bitcask | None = None
 
-    def tell(self) -> None:
+    def run(self) -> None:
         cask = self.cask = open_cask(self.path, self.disk)
         for number in range(30):
             self._write(cask, number)
@@ -315,7 +315,7 @@ class Story:
         self.synced = max(self.synced, cask.synced)
 
 
-def _survives(image: Path, story: Story, rng: random.Random) -> None:
+def _survives(image: Path, scenario: WriteScenario, rng: random.Random) -> None:
     """Asserts that the directory opens to an earlier state and works, even after another power loss during recovery."""
     for _ in range(2):
         disk = CrashDisk(image)
@@ -328,66 +328,66 @@ def _survives(image: Path, story: Story, rng: random.Random) -> None:
             shutil.rmtree(image)
             again.rename(image)
     cask = open_cask(image / "log", CrashDisk(image))
-    assert cask.applied >= story.synced
-    assert contents(cask) == story.states[cask.applied]
+    assert cask.applied >= scenario.synced
+    assert contents(cask) == scenario.states[cask.applied]
     cask.put(b"more", b"1")
     cask.merge()
-    assert contents(cask) == story.states[cask.applied - 1] | {b"more": Record(1, 0, b"1")}
+    assert contents(cask) == scenario.states[cask.applied - 1] | {b"more": Record(1, 0, b"1")}
     cask.close()
     assert [one for one in check(image / "log", **LAYOUT) if one.kind != "leftover"] == []
 
 
-def _begin(tmp_path: Path, name: str) -> Story:
+def _begin(tmp_path: Path, name: str) -> WriteScenario:
     root = tmp_path / name
     root.mkdir()
-    return Story(root, CrashDisk(root))
+    return WriteScenario(root, CrashDisk(root))
 
 
-def _cut_the_power(story: Story, rng: random.Random, tmp_path: Path) -> None:
+def _cut_the_power(scenario: WriteScenario, rng: random.Random, tmp_path: Path) -> None:
     """Simulates power loss after the process has ended, and checks the surviving log against the scenario."""
-    abandon(story.cask)
+    abandon(scenario.cask)
     image = tmp_path / "image"
-    story.disk.power_cut(rng, image)
-    _survives(image, story, rng)
+    scenario.disk.power_cut(rng, image)
+    _survives(image, scenario, rng)
     shutil.rmtree(image)
-    shutil.rmtree(story.disk.root)
+    shutil.rmtree(scenario.disk.root)
 
 
 @pytest.mark.parametrize("part", range(4))
 def test_power_loss_at_any_call_recovers_a_committed_state(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path, "whole")
-    whole.tell()
+    whole.run()
     calls = whole.disk.calls
     assert calls > 150
     for at in range(part, calls, 4):
-        story = _begin(tmp_path, str(at))
-        story.disk.calls_left = at
+        scenario = _begin(tmp_path, str(at))
+        scenario.disk.calls_left = at
         with pytest.raises(PowerCutError):
-            story.tell()
-        _cut_the_power(story, random.Random(at), tmp_path)
+            scenario.run()
+        _cut_the_power(scenario, random.Random(at), tmp_path)
 
 
 @pytest.mark.parametrize("part", range(4))
 def test_writes_dropped_by_a_failed_sync_are_durable_after_reopening(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path, "whole")
-    whole.tell()
+    whole.run()
     syncs = whole.disk.syncs
     assert syncs > 40
     for at in range(part, syncs, 4):
         rng = random.Random(at)
-        story = _begin(tmp_path, str(at))
-        story.disk.failing_sync = at
+        scenario = _begin(tmp_path, str(at))
+        scenario.disk.failing_sync = at
         with pytest.raises(OSError, match="Input/output error"):
-            story.tell()
-        abandon(story.cask)
-        cask = story.cask = open_cask(story.path, story.disk)
-        assert contents(cask) == story.states[cask.applied]
-        assert story.synced <= cask.applied == cask.synced
-        story.synced = cask.synced
-        story.disk.calls_left = rng.randint(0, 12)
+            scenario.run()
+        abandon(scenario.cask)
+        cask = scenario.cask = open_cask(scenario.path, scenario.disk)
+        assert contents(cask) == scenario.states[cask.applied]
+        assert scenario.synced <= cask.applied == cask.synced
+        scenario.synced = cask.synced
+        scenario.disk.calls_left = rng.randint(0, 12)
         with contextlib.suppress(PowerCutError):
             cask.merge()
-        _cut_the_power(story, rng, tmp_path)
+        _cut_the_power(scenario, rng, tmp_path)
 
 
 # --- random scenarios
@@ -466,10 +466,10 @@ class BitcaskMachine(RuleBasedStateMachine):
         self.cask.commit(batch, index, index // 10, index * 7)
         self._committed()
 
-    @precondition(lambda self: self._long_strings())
+    @precondition(lambda self: self._large_strings())
     @rule(data=st.data(), commits=st.lists(st.lists(CHANGES, max_size=2), min_size=1, max_size=6))
-    def change_long_strings(self, data: st.DataObject, commits: list[list[Change]]) -> None:
-        keys = data.draw(st.lists(st.sampled_from(self._long_strings()), min_size=2, max_size=2))
+    def change_large_strings(self, data: st.DataObject, commits: list[list[Change]]) -> None:
+        keys = data.draw(st.lists(st.sampled_from(self._large_strings()), min_size=2, max_size=2))
         for changes in commits:
             batch = self.cask.batch()
             for key, change in zip(keys, changes, strict=False):
@@ -491,7 +491,7 @@ class BitcaskMachine(RuleBasedStateMachine):
         self.cask.commit(batch, self.cask.applied + 1, 1, 1)
         self._committed()
 
-    def _long_strings(self) -> list[bytes]:
+    def _large_strings(self) -> list[bytes]:
         return [key for key, one in self.model.items() if one.type == 1 and len(one.value) >= LARGE_BYTES]
 
     def _change(self, batch: Batch, key: bytes, pieces: list[tuple[float, bytes]], expire_ms: int) -> None:
@@ -591,7 +591,7 @@ class BitcaskMachine(RuleBasedStateMachine):
         self.states = {index: state for index, state in self.states.items() if index <= self.cask.applied}
 
     @invariant()
-    def it_is_the_model(self) -> None:
+    def matches_the_model(self) -> None:
         assert contents(self.cask) == self.model
         assert len(self.cask) == len(self.model)
         assert sorted(self.cask.keys_in(3)) == sorted(key for key in self.model if self.cask.bucket_of(key) == 3)

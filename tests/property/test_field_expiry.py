@@ -137,7 +137,7 @@ def test_fields_exist_until_they_expire(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(timers, "FIELDS_MAX", rng.choice((100, 30_000)))
     monkeypatch.setattr(memory, "_ROOT_BYTES_MAX", rng.choice((400, 32 << 10)))
     world, width = World(tmp_path, rng), rng.choice((20, 300))
-    doubts = 0
+    slow_reads = 0
     for _ in range(800):
         world.now_ms += rng.choice((0, 0, 1, 10, 100, 3000))
         with world.run():
@@ -152,14 +152,14 @@ def test_fields_exist_until_they_expire(tmp_path: Path, monkeypatch: pytest.Monk
         try:
             world.check()
         except ReadNeedsLog:
-            doubts += 1
+            slow_reads += 1
             world.check_single_fields()
         if rng.random() < 0.02:
             world.engine.merge()
         if rng.random() < 0.02:
             world.engine.close()
             world.open()
-    assert 0 < doubts < 700
+    assert 0 < slow_reads < 700
     with world.run():
         world.check()
     world.now_ms += 100_000

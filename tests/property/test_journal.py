@@ -13,7 +13,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from respkv.raft.journal import Journal, check
+from respkv.raft.journal import Journal
+from respkv.raft.journal_reader import check
 from respkv.raft.log import NO_OP, ShardLog, VoterStatus
 from tests.support.raft_world import VolatileDisk
 
@@ -52,7 +53,7 @@ class JournalMachine(RuleBasedStateMachine):
         self.model = {shard: [0, None, [(NO_OP, 1, 0)]] for shard in SHARDS}
         self.turns = [(self.journal.sequence, self._model())]
         self.rolls: list[tuple[int, dict[int, Model]]] = []
-        self.under_way: list[tuple[tuple[int, ...], int]] = []
+        self.in_flight: list[tuple[tuple[int, ...], int]] = []
 
     def _open(self) -> Journal:
         return Journal.open(self.path, SHARDS, segment_bytes=1500, disk=self.disk)
@@ -110,13 +111,13 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        before, segments = self.journal.sequence, len(self.journal._segments)
+        before, segments = self.journal.sequence, len(self.journal._files.segments)
         self.journal.flush()
-        if len(self.journal._segments) > segments:
+        if len(self.journal._files.segments) > segments:
             self.rolls.append((self.journal.sequence, self._only_checkpoint()))
         if self.journal.sequence > before:
             self.turns.append((self.journal.sequence, self._model()))
-            self.under_way.append((self.journal.ask_sync(), self.journal.sequence))
+            self.in_flight.append((self.journal.start_sync(), self.journal.sequence))
 
     def _only_checkpoint(self) -> dict[int, Model]:
         """Returns the state after a crash in which only the checkpoint of a rollover reached the disk.
@@ -131,12 +132,12 @@ class JournalMachine(RuleBasedStateMachine):
             left[shard] = (term, vote, (log[0], *kept) if log[0][1] >= old[0][1] else old)
         return left
 
-    @precondition(lambda self: self.under_way)
+    @precondition(lambda self: self.in_flight)
     @rule(whole=st.booleans())
     def sync(self, whole: bool) -> None:
         """Completes the newest sync request, or only the oldest while newer ones stay pending."""
-        descriptors, sequence = self.under_way.pop(-1 if whole else 0)
-        self.under_way = [request for request in self.under_way if request[1] > sequence]
+        descriptors, sequence = self.in_flight.pop(-1 if whole else 0)
+        self.in_flight = [request for request in self.in_flight if request[1] > sequence]
         for descriptor in descriptors:
             self.disk.sync(descriptor)
         self.journal.sync_done(sequence)
@@ -170,18 +171,18 @@ class JournalMachine(RuleBasedStateMachine):
         assert found in possible
         self.model = {shard: [term, vote, list(log)] for shard, (term, vote, log) in found.items()}
         self.turns = [(self.journal.sequence, found)]
-        self.under_way = []
+        self.in_flight = []
         self.rolls = []
 
     @invariant()
-    def the_logs_are_those_of_the_model(self) -> None:
+    def logs_match_the_model(self) -> None:
         for shard, shard_log in self.journal.logs.items():
             assert seen(shard_log) == self._model()[shard]
             assert shard_log.bytes == sum(len(command) for command, _, _ in shard_log[1:])
             assert 0 < shard_log.durable <= shard_log.last_index
 
     @invariant()
-    def what_is_durable_is_in_every_state_that_a_crash_could_leave(self) -> None:
+    def durable_entries_survive_any_crash(self) -> None:
         for shard, shard_log in self.journal.logs.items():
             for entry in shard_log[1:]:
                 if entry[1] <= shard_log.durable:

@@ -91,13 +91,13 @@ def test_a_key_present_throughout_the_scan_is_returned(
         found: list[bytes] = []
         cursor, turn = b"0", 0
         while True:
-            size, replica, doings = script[turn % len(script)]
+            size, replica, actions = script[turn % len(script)]
             options = [b"COUNT", b"%d" % size, *([b"MATCH", b"stay:*", b"TYPE", b"string"] if match else [])]
             cursor, some = cluster.scan(cursor, options, replica)
             found += some
             if cursor == b"0":
                 break
-            for what, number in doings:
+            for what, number in actions:
                 if what == "merge":
                     cluster.merge(number)
                 elif what == "overwrite" and staying:

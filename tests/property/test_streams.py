@@ -36,7 +36,7 @@ class World:
     def open(self) -> None:
         self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=self.rng.choice((30_000, 1 << 20)))
         self.db = Db(self.engine)
-        self.db.pages.memory_bytes = self.rng.choice((1 << 14, 1 << 28))
+        self.db.pages.limit(self.rng.choice((1 << 14, 1 << 28)))
 
     @property
     def stream(self) -> StreamValue:

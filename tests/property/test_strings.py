@@ -40,7 +40,7 @@ class Strings:
         db.now_ms = self.now_ms
         return db
 
-    def turn(self) -> None:
+    def run_iteration(self) -> None:
         """Runs one transaction, usually a short one, and then random events between transactions."""
         self.leader.begin()
         self.seen = self.truth.copy()
@@ -133,5 +133,5 @@ def test_strings_match_a_plain_bytes_model(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(batch, "DELTA_COST", 50)
     strings = Strings(tmp_path, Random(seed))
     for _ in range(150):
-        strings.turn()
+        strings.run_iteration()
     strings.close()

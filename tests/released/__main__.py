@@ -54,7 +54,7 @@ def write(version: Version, directory: Path) -> None:
             if name == "stopped":
                 assert node.stop() == 0
         if name == "powerless":
-            take_back(directory / name)
+            roll_back(directory / name)
     program.python("-m", "respkv", "cluster", str(directory / "cluster"), "--init-only", "--shards", "3")
     with cluster(directory / "cluster", program, **SMALL) as nodes:
         contents["cluster"] = fill(version, nodes.nodes[0], directory / "cluster" / "node-1")
@@ -83,14 +83,14 @@ def fill(version: Version, node: NodeProcess, data: Path, *, lose_power: bool = 
             for shard in data.glob("shard-*"):
                 shutil.copytree(shard, data / f"synced.{shard.name}")
             node.thaw()
-        workload.go_on(client)
+        workload.resume(client)
         if version.strings_only:
             return workload.contents(client)
         datatypes.write(node)
         return workload.contents(client) | {"datatypes": datatypes.contents(node)}
 
 
-def take_back(data: Path) -> None:
+def roll_back(data: Path) -> None:
     """Rolls the shards back to their state in the middle of the workload."""
     for synced in data.glob("synced.*"):
         shard = data / synced.name.removeprefix("synced.")

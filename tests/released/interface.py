@@ -39,7 +39,7 @@ for name in sys.argv[2:] or module.__all__:
 print(json.dumps(found))
 """
 
-OF_WHAT_HAPPENED = {"Commandstats", "Errorstats", "Latencystats"}  # INFO sections whose fields depend on past activity
+ACTIVITY_SECTIONS = {"Commandstats", "Errorstats", "Latencystats"}  # INFO sections whose fields depend on past activity
 
 
 def interface(program: Program, directory: Path) -> dict[str, Any]:
@@ -102,7 +102,7 @@ def info(node: NodeProcess) -> dict[str, list[str]]:
         fields = []
         for name, value in (line.split(":", 1) for line in lines):
             fields += [name, *(f"{name}.{inner}" for inner in re.findall(r"(?:^|,)(\w+)=", value))]
-        found[title.removeprefix("# ")] = [] if title.removeprefix("# ") in OF_WHAT_HAPPENED else fields
+        found[title.removeprefix("# ")] = [] if title.removeprefix("# ") in ACTIVITY_SECTIONS else fields
     return found
 
 
@@ -125,7 +125,7 @@ def missing(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
             found += [place] if place not in new[kind] else []
             found += [f"{place} {name}" for name in names if name not in new[kind].get(place, ())]
     for kind in ("storage", "embedded"):
-        found += [name for name, wanted in old.get(kind, {}).items() if not _takes(new[kind].get(name), wanted)]
+        found += [name for name, expected in old.get(kind, {}).items() if not _takes(new[kind].get(name), expected)]
     return found
 
 

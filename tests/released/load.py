@@ -116,6 +116,6 @@ def writing_collections(nodes: Sequence[NodeProcess], prefixes: Sequence[str]) -
 
 def wait_for_round(writers: Sequence[CollectionWriter]) -> None:
     """Waits until every writer has written to all of its keys, from now on, without an error."""
-    wanted = {writer: writer.rounds + 2 for writer in writers}
-    wait_until(lambda: all(w.rounds >= count or w.unexpected for w, count in wanted.items()), "all writers progress")
+    targets = {writer: writer.rounds + 2 for writer in writers}
+    wait_until(lambda: all(w.rounds >= count or w.unexpected for w, count in targets.items()), "all writers progress")
     assert not [error for writer in writers for error in writer.unexpected]

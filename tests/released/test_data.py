@@ -19,55 +19,58 @@ from tests.support.cluster import ROOT, START_S, NodeProcess, environment, free_
 pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
-def change(node: NodeProcess, wanted: dict[str, Any]) -> dict[str, Any]:
+def change(node: NodeProcess, expected: dict[str, Any]) -> dict[str, Any]:
     """Adds and overwrites keys, and returns the expected contents."""
     with node.client() as client:
         client.mset({"user:1": "changed", "added": "value"})
-        assert client.incr("counter:1") == int(wanted["keys"]["counter:1"][0]) + 1
+        assert client.incr("counter:1") == int(expected["keys"]["counter:1"][0]) + 1
         assert client.delete("user:2", "kept:2") == 2
         client.execute_command("ACL", "DELUSER", "alice")
-    keys = {key: value for key, value in wanted["keys"].items() if key not in ("user:2", "kept:2")}
+    keys = {key: value for key, value in expected["keys"].items() if key not in ("user:2", "kept:2")}
     keys |= {"user:1": ["changed", -1], "added": ["value", -1]}
-    keys["counter:1"] = [str(int(wanted["keys"]["counter:1"][0]) + 1), -1]
-    return wanted | {"keys": keys, "users": [user for user in wanted["users"] if not user.startswith("user alice ")]}
+    keys["counter:1"] = [str(int(expected["keys"]["counter:1"][0]) + 1), -1]
+    return expected | {
+        "keys": keys,
+        "users": [user for user in expected["users"] if not user.startswith("user alice ")],
+    }
 
 
-def assert_holds(node: NodeProcess, wanted: dict[str, Any]) -> None:
+def assert_holds(node: NodeProcess, expected: dict[str, Any]) -> None:
     with node.client() as client:
         found = contents(client)
-    assert found["users"] == wanted["users"]
-    assert found["keys"] == wanted["keys"]
-    if "datatypes" in wanted:
-        assert datatypes.contents(node) == wanted["datatypes"]
+    assert found["users"] == expected["users"]
+    assert found["keys"] == expected["keys"]
+    if "datatypes" in expected:
+        assert datatypes.contents(node) == expected["datatypes"]
 
 
 @pytest.mark.parametrize("name", ["stopped", "killed", "powerless"])
 def test_a_node_keeps_released_data_and_accepts_new_writes(version: Version, name: str, tmp_path: Path) -> None:
-    data, wanted = version.unpack(name, tmp_path), version.json("contents")[name]
+    data, expected = version.unpack(name, tmp_path), version.json("contents")[name]
     check_data(data)
     with single(data) as node:
-        assert_holds(node, wanted)
-        wanted = change(node, wanted)
-        assert_holds(node, wanted)
+        assert_holds(node, expected)
+        expected = change(node, expected)
+        assert_holds(node, expected)
         assert node.stop() == 0
     check_data(data)
     with single(data) as node:
-        assert_holds(node, wanted)
+        assert_holds(node, expected)
 
 
 def test_a_cluster_keeps_released_data_and_accepts_new_writes(version: Version, tmp_path: Path) -> None:
-    directory, wanted = version.unpack("cluster", tmp_path), version.json("contents")["cluster"]
+    directory, expected = version.unpack("cluster", tmp_path), version.json("contents")["cluster"]
     with cluster(directory) as nodes:
         for node in nodes.nodes:
-            assert_holds(node, wanted)
-        wanted = change(nodes.nodes[0], wanted)
+            assert_holds(node, expected)
+        expected = change(nodes.nodes[0], expected)
         nodes.assert_replicas_equal()
         nodes.stop()
         for node in nodes.nodes:
             check_data(node.directory)
         nodes.start()
         for node in nodes.nodes:
-            assert_holds(node, wanted)
+            assert_holds(node, expected)
 
 
 def without_hints(data: Path) -> None:

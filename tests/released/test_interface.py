@@ -11,13 +11,13 @@ import pytest
 
 from respkv.config import load
 from tests.released.interface import interface, missing
-from tests.released.version import TODAY, VERSIONS, Version
+from tests.released.version import CURRENT, VERSIONS, Version
 
 pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
 def test_the_released_interface_is_still_available(version: Version, tmp_path: Path) -> None:
-    assert missing(version.json("interface"), interface(TODAY, tmp_path)) == []
+    assert missing(version.json("interface"), interface(CURRENT, tmp_path)) == []
 
 
 def as_text(value: Any) -> str:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import io
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import redis
 
-from tests.crash.writers import check, go_on, writing
+from respkv.admin.client import Address
+from respkv.admin.transfer.backup import write_backup
+from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
 from tests.released.load import wait_for_round, writing_collections
 from tests.released.test_data import assert_holds, change
-from tests.released.version import TODAY, VERSIONS, Program, Version, cluster, single
+from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, single
 from tests.support.cluster import START_S, NodeProcess, TestCluster, wait_until
 
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
@@ -52,7 +55,7 @@ def test_rolling_upgrade_and_rollback_under_load_lose_no_acknowledged_write(rele
         prefixes = [nodes.keys_of_shard(shard, 1)[0] for shard in range(nodes.shard_count)]
         with writing(nodes.nodes, 1) as writers, writing_collections(nodes.nodes, prefixes) as collection_writers:
             wait_for_round(collection_writers)
-            for program in (TODAY, released):
+            for program in (CURRENT, released):
                 for node in nodes.nodes:
                     if node.name == "n2":
                         node.kill()  # the other version has to recover from its journal
@@ -61,7 +64,7 @@ def test_rolling_upgrade_and_rollback_under_load_lose_no_acknowledged_write(rele
                     program.run(node)
                     nodes.start()
                     transfer_leadership(nodes, node)
-                    go_on(writers)
+                    wait_for_progress(writers)
                     wait_for_round(collection_writers)
         check(nodes, writers)
         for node in nodes.nodes:
@@ -75,25 +78,84 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
     data = version.unpack("cluster", tmp_path)
     with cluster(data, released, start=False, **STABLE) as nodes, single(reference_data) as reference:
         current, old, _ = nodes.nodes
-        TODAY.run(current)
+        CURRENT.run(current)
         nodes.start()
         nodes.wait_preferred_leaders()
         for number, node in enumerate(nodes.nodes, 1):
             assert datatypes.modify(node, number) == datatypes.modify(reference, number)
         for node in (current, old):
             with node.client() as client:
-                workload.go_on(client)
-        wanted = datatypes.contents(reference)
+                workload.resume(client)
+        expected = datatypes.contents(reference)
         for node in nodes.nodes:
-            assert datatypes.contents(node) == wanted
+            assert datatypes.contents(node) == expected
         for first, second in ((current, old), (old, current)):
             check_users(first, second)
             check_scripts(nodes, first, second)
             check_blocking(nodes, first, second)
             check_publish(first, second)
+        check_database_rules(current, old)
+        check_scan(nodes)
+        for node in (current, old):
+            check_no_cross_shard_transactions(nodes, node)
+        check_export(current, "the cluster version is 1")
+        transfer_leadership(nodes, old)
+        check_export(current, "the server runs an earlier release")
         nodes.assert_replicas_equal()
         for node in nodes.nodes:
             assert "peer_link_broken" not in node.log()
+
+
+def check_database_rules(current: NodeProcess, old: NodeProcess) -> None:
+    """The release cannot enforce `db=`, so it gives such a user no permissions."""
+    current.call("ACL", "SETUSER", "tenant", "on", ">secret", "~*", "+@all", "db=1", timeout_s=START_S)
+    with current.client(username="tenant", password="secret", db=1) as client:
+        assert client.get("missing") is None
+    for node in (current, old):
+        with (
+            node.client(username="tenant", password="secret") as client,
+            pytest.raises(redis.exceptions.NoPermissionError),
+        ):
+            client.get("missing")
+
+
+def check_no_cross_shard_transactions(nodes: TestCluster, node: NodeProcess) -> None:
+    """At cluster version 1, MSET and the like fan out, and whatever must be atomic needs keys of one slot."""
+    first, second = (nodes.keys_of_shard(shard, 1, "cross")[0] for shard in (0, 1))
+    with node.client() as client:
+        assert client.mset({first: "1", second: "2"})
+        for command in (
+            ["RENAME", first, second],
+            ["BLPOP", first, second, "1"],
+            ["EVAL", "return 1", "2", first, second],
+        ):
+            with pytest.raises(redis.ResponseError, match="same slot"):
+                client.execute_command(*command)
+        with pytest.raises(redis.ResponseError, match="same slot"):
+            client.pipeline().set(first, "3").set(second, "3").execute()
+        with pytest.raises(redis.ResponseError, match="non local key"):
+            client.eval("return redis.call('SET', ARGV[1], '3')", 1, first, second)
+        with pytest.raises(redis.ResponseError, match="denied in Cluster mode"):
+            client.sort(first, by="weight*")
+        assert client.mget(first, second) == [b"1", b"2"]
+        assert client.delete(first, second) == 2
+
+
+def check_scan(nodes: TestCluster) -> None:
+    """A scan of large slots is complete although the release understands no cursor inside a slot."""
+    tags = [nodes.keys_of_shard(shard, 1, "tag")[0] for shard in range(nodes.shard_count)]
+    keys = {f"{{{tag}}}:scanned:{number}".encode() for tag in tags for number in range(600)}
+    nodes.nodes[0].call("MSET", *(word for key in keys for word in (key.decode(), "v")), timeout_s=START_S)
+    for node in nodes.nodes:
+        with node.client() as client:
+            assert set(client.scan_iter(match="*:scanned:*", count=100)) == keys
+
+
+def check_export(node: NodeProcess, reason: str) -> None:
+    """The export works without a cut, and warns that it has none."""
+    warnings: list[str] = []
+    assert write_backup(Address(node.host, node.port), io.BytesIO(), lambda *_: None, warnings.append)
+    assert [f"different points in time, because {reason}" in warning for warning in warnings] == [True]
 
 
 def check_users(admin: NodeProcess, other: NodeProcess) -> None:
@@ -156,7 +218,7 @@ def is_trimmed(node: NodeProcess) -> bool:
 def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
     version: Version, released: Program, receiver: str, tmp_path: Path
 ) -> None:
-    sending, receiving = (TODAY, released) if receiver == "released" else (released, TODAY)
+    sending, receiving = (CURRENT, released) if receiver == "released" else (released, CURRENT)
     options = STABLE | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
     with cluster(version.unpack("cluster", tmp_path), sending, start=False, **options) as nodes:
         first, second, lagging = nodes.nodes
@@ -168,35 +230,41 @@ def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
             for shard in range(nodes.shard_count):
                 for key in nodes.keys_of_shard(shard, 30, "filler"):
                     client.set(key, b"x" * 100_000)
-        wanted = datatypes.contents(first)
+        expected = datatypes.contents(first)
         wait_until(lambda: is_trimmed(first) and is_trimmed(second), "the journals are trimmed")
         receiving.run(lagging)
         nodes.start()
         nodes.assert_replicas_equal()
         assert "snapshot_installed" in lagging.log()
-        assert datatypes.contents(lagging) == wanted
+        assert datatypes.contents(lagging) == expected
 
 
 def test_the_release_opens_a_single_node_that_the_current_version_modified(
     version: Version, released: Program, tmp_path: Path
 ) -> None:
-    data, wanted = version.unpack("stopped", tmp_path), version.json("contents")["stopped"]
+    data, expected = version.unpack("stopped", tmp_path), version.json("contents")["stopped"]
     with single(data) as node:
-        change(node, wanted)
+        change(node, expected)
         datatypes.modify(node, 1)
         with node.client() as client:
-            wanted = workload.contents(client) | {"datatypes": datatypes.contents(node)}
+            expected = workload.contents(client) | {"datatypes": datatypes.contents(node)}
     with single(data, released) as node:
-        assert_holds(node, wanted)
+        assert_holds(node, expected)
 
 
-def test_the_release_opens_a_cluster_that_the_current_version_created(released: Program, tmp_path: Path) -> None:
-    with cluster(tmp_path / "data", TODAY, **STABLE) as nodes:
+def test_the_release_refuses_a_new_cluster_and_leaves_its_data_intact(released: Program, tmp_path: Path) -> None:
+    """A cluster that the current version founds starts at the newest cluster version."""
+    with cluster(tmp_path / "data", CURRENT, **STABLE) as nodes:
         datatypes.write(nodes.nodes[0])
-        wanted = datatypes.contents(nodes.nodes[0])
+        expected = datatypes.contents(nodes.nodes[0])
+        wait_until(lambda: all("cluster_version_raised" in node.log() for node in nodes.nodes), "version 2")
         nodes.stop()
         for node in nodes.nodes:
             released.run(node)
+            node.start()
+            assert node.process is not None
+            assert node.process.wait(START_S) != 0
+            CURRENT.run(node)
         nodes.start()
-        assert datatypes.contents(nodes.nodes[1]) == wanted
-        nodes.assert_replicas_equal()
+        assert datatypes.contents(nodes.nodes[1]) == expected
+        assert not any("replica_damaged" in node.log() for node in nodes.nodes)

@@ -21,15 +21,15 @@ def held(directory: Path) -> dict[str, list[str | int]]:
 
 
 def test_a_store_keeps_released_data_and_accepts_new_writes(version: Version, tmp_path: Path) -> None:
-    store, wanted = version.unpack("store", tmp_path), version.json("contents")["store"]
+    store, expected = version.unpack("store", tmp_path), version.json("contents")["store"]
     assert check(store) == []
-    assert held(store) == wanted
+    assert held(store) == expected
     with Bitcask(store) as cask:
         cask.put(b"added", b"value")
         assert cask.delete(b"last")
         cask.merge()
-    del wanted["last"]
-    assert held(store) == wanted | {"added": ["value", 0]}
+    del expected["last"]
+    assert held(store) == expected | {"added": ["value", 0]}
     assert check(store) == []
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.writers import check, go_on, writing
+from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import workload
-from tests.released.version import TODAY, VERSIONS, Version, cluster
+from tests.released.version import CURRENT, VERSIONS, Version, cluster
 from tests.support.cluster import NodeProcess
 
 
@@ -20,20 +20,22 @@ def test_nodes_replaced_one_by_one_lose_nothing_and_converge(version: Version, t
         with writing(nodes.nodes, 1) as writers:
             first, second, third = writers
             replace(first.node)
-            go_on([second, third])  # the first writer waits: its node cannot replicate with the earlier version
+            wait_for_progress(
+                [second, third]
+            )  # the first writer waits: its node cannot replicate with the earlier version
             replace(second.node)
-            go_on([first, second])  # now the third writer waits
+            wait_for_progress([first, second])  # now the third writer waits
             replace(third.node)
             nodes.wait_ready()
-            go_on(writers)
+            wait_for_progress(writers)
         check(nodes, writers)
         with nodes.nodes[0].client() as client:
-            workload.go_on(client)
+            workload.resume(client)
         nodes.assert_replicas_equal()
 
 
 def replace(node: NodeProcess) -> None:
     """Restarts a node of the released version with the current version."""
     assert node.stop() == 0
-    TODAY.run(node)
+    CURRENT.run(node)
     node.start()

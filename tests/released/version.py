@@ -105,15 +105,15 @@ class Program:
 
     def run(self, node: NodeProcess) -> None:
         """Makes `node` run this program from its next start on."""
-        node.prefix = [] if self == TODAY else ["env", f"--chdir={self.root}"]
+        node.prefix = [] if self == CURRENT else ["env", f"--chdir={self.root}"]
         node.variables = self.variables
 
 
-TODAY = Program(ROOT)
+CURRENT = Program(ROOT)
 
 
 @contextmanager
-def single(data: Path, program: Program = TODAY, **options: str) -> Iterator[NodeProcess]:
+def single(data: Path, program: Program = CURRENT, **options: str) -> Iterator[NodeProcess]:
     """Runs one node with its data in `data` and its other files next to it. Kills it at the end if needed."""
     (data.parent / "respkv.toml").write_text(f'dir = "{data.name}"\n')
     port = free_ports(1)
@@ -121,14 +121,16 @@ def single(data: Path, program: Program = TODAY, **options: str) -> Iterator[Nod
     program.run(node)
     try:
         node.start()
-        wait_until(lambda: serves(node), "the node serves")
+        wait_until(lambda: is_serving(node), "the node serves")
         yield node
     finally:
         node.kill()
 
 
 @contextmanager
-def cluster(directory: Path, program: Program = TODAY, *, start: bool = True, **options: str) -> Iterator[TestCluster]:
+def cluster(
+    directory: Path, program: Program = CURRENT, *, start: bool = True, **options: str
+) -> Iterator[TestCluster]:
     """Yields the three-node cluster stored in `directory`, with its ports overridden by free ones."""
     port = free_ports(3)
     nodes = ",".join(f"n{i + 1}=127.0.0.1:{port + i}" for i in range(3))
@@ -143,11 +145,11 @@ def cluster(directory: Path, program: Program = TODAY, *, start: bool = True, **
         found.kill_all()
 
 
-def serves(node: NodeProcess) -> bool:
+def is_serving(node: NodeProcess) -> bool:
     """Whether each shard has a leader that answers."""
     return node.call("DBSIZE") >= 0
 
 
 def check_data(directory: Path) -> None:
     """Asserts that the current `respkv check` finds no corruption."""
-    TODAY.python("-m", "respkv", "check", str(directory))
+    CURRENT.python("-m", "respkv", "check", str(directory))

@@ -58,7 +58,7 @@ ACL DELUSER bob
 
 
 def begin(client: redis.Redis) -> None:
-    """Writes the data that `go_on` modifies: enough, in small files, that some are merged and others are full."""
+    """Writes the data that `resume` modifies: enough, in small files, that some are merged and others are full."""
     client.set("cleared", "value")
     client.flushall()
     client.set("cleared", "again")
@@ -69,7 +69,7 @@ def begin(client: redis.Redis) -> None:
     client.mset({f"counter:{i}": i for i in range(10)})
 
 
-def go_on(client: redis.Redis) -> None:
+def resume(client: redis.Redis) -> None:
     for line in COMMANDS.strip().splitlines():
         client.execute_command(*line.split())
     dumped = client.dump("plain")

@@ -6,6 +6,7 @@
     python -m tests.sim regressions            run the seeds in seeds.txt
     python -m tests.sim mutations [name ...]   search for a seed that detects each planted bug
     python -m tests.sim mutations known        the same search, starting at the recorded seeds
+    python -m tests.sim mutations record       the same as `known`, and records the seeds that it finds
     python -m tests.sim planted NAME           print the event log of a seed that detects this bug
 
 The exit status is 1 if an invariant is violated or a planted bug goes undetected.
@@ -13,6 +14,7 @@ The exit status is 1 if an invariant is violated or a planted bug goes undetecte
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import time
@@ -58,12 +60,12 @@ def run_all(seeds: Iterable[int], seconds: float = float("inf")) -> int:
     if failed is not None:
         print(failed)
         print(f"replay it: python -m tests.sim replay {failed.seed}")
-    print(f"{done} seeds, {operations} operations, {simulated_s:.0f} simulated seconds: {_most(counts)}")
+    print(f"{done} seeds, {operations} operations, {simulated_s:.0f} simulated seconds: {_most_common(counts)}")
     return int(failed is not None)
 
 
-def _most(counts: Counter[str]) -> str:
-    return ", ".join(f"{what} {count}" for what, count in counts.most_common(40))
+def _most_common(counts: Counter[str]) -> str:
+    return ", ".join(f"{what} {count}" for what, count in counts.most_common())
 
 
 def replay(seed: int, nodes: str) -> int:
@@ -86,12 +88,12 @@ def main(args: list[str]) -> int:
             return replay(int(seed), "".join(nodes).replace(",", ""))
         case ["regressions"]:
             return run_all(regressions())
-        case ["mutations", "known"]:
-            return mutations.search_known()
+        case ["mutations", "known" | "record" as mode, *names]:
+            return mutations.search(names, mutations.recorded_seeds(), records=mode == "record")
         case ["mutations", *names]:
             return mutations.search(names)
         case ["planted", name]:
-            count, result = mutations.find(name, range(mutations.FOUND_BY[name], 10**6))
+            count, result = mutations.find(name, range(mutations.recorded_seeds()[name], 10**6))
             print(result, f"found in {count} seeds", sep="\n")
             return 0
         case _:
@@ -101,4 +103,6 @@ def main(args: list[str]) -> int:
 
 if __name__ == "__main__":
     fix_hashing()
+    gc.freeze()
+    gc.set_threshold(50_000)  # with the default, collections take a tenth of the time
     sys.exit(main(sys.argv[1:]))

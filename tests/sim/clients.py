@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 import hiredis
 
 from respkv.server.clients.connection import Connection
-from tests.sim.guards import Guard
+from tests.sim.invariants import Broken
 from tests.sim.linearizable import FOREVER, Operation
-from tests.sim.model import BLOCKING, CLEARS, Failure, commands_of, keys_of, reply_of
-from tests.sim.watch import Broken
+from tests.sim.model import BLOCKING, CLEARS, SCRIPTS, TRANSACTIONS, Failure, commands_of, keys_of, reply_of
+from tests.sim.watch_check import WatchedExec
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -69,27 +69,27 @@ class Client:
         self.waiting: list[Operation] = []
         self._replies: list[Any] = []
         self._unsent: list[bytes] = []
-        self._life = 0
+        self._incarnation = 0
         self._receives_at = 0.0
-        self._guarded = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
+        self._watch_times = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
         self._epoch = 0
         self._connection: Connection | None = None
         self._reader = hiredis.Reader()
         self._rng = world.rng
-        self._later(self._rng.random() * 0.1, self._go)
+        self._later(self._rng.random() * 0.1, self._begin_operation)
 
     def _later(self, seconds: float, action: Callable[[], None]) -> None:
-        self.world.at(self.world.now + seconds, None, partial(self._if_same, self._epoch, action))
+        self.world.at(self.world.now + seconds, None, partial(self._if_same_epoch, self._epoch, action))
 
-    def _if_same(self, epoch: int, action: Callable[[], None]) -> None:
+    def _if_same_epoch(self, epoch: int, action: Callable[[], None]) -> None:
         if epoch == self._epoch:
             action()
 
     # -- connecting
 
-    def lost(self, life: int) -> None:
+    def lost(self, incarnation: int) -> None:
         """Handles the end of the node's process. The outcome of outstanding commands stays unknown."""
-        if self.node is not None and self._life < life:
+        if self.node is not None and self._incarnation < incarnation:
             self._leave()
 
     def _leave(self) -> None:
@@ -97,36 +97,41 @@ class Client:
         if self.node is not None and self.node.up:
             self._note_abandoned_pops(self.waiting)
         self.waiting, self._replies, self._unsent = [], [], []
-        if self.node is not None and self.node.up and self.node.life == self._life and self._connection is not None:
+        if (
+            self.node is not None
+            and self.node.up
+            and self.node.incarnation == self._incarnation
+            and self._connection is not None
+        ):
             self.world.at(self.world.now, self.node, partial(self._connection.connection_lost, None))
         self.node = self._connection = None
-        self._later(self._rng.uniform(0.01, 0.1), self._go)
+        self._later(self._rng.uniform(0.01, 0.1), self._begin_operation)
 
     def _note_abandoned_pops(self, operations: list[Operation]) -> None:
         """Records the abandoned blocking pops, whose items the server may push back."""
         self.world.abandoned_pops += [op for op in operations if op.args[0] in BLOCKING and op.args[0] != b"BLMOVE"]
 
-    def connect(self) -> bool:
-        """Chooses a node that accepts clients; returns False if there is none."""
-        up = [node for node in self.world.nodes.values() if node.accepts_clients]
+    def connect(self, *nodes: SimNode) -> bool:
+        """Chooses one of `nodes`, by default of all nodes, that accepts clients; returns False if there is none."""
+        up = [node for node in nodes or self.world.nodes.values() if node.accepts_clients]
         if not up:
             return False
-        crowded = self.world.scenario.crowd and self._rng.random() < 0.9
+        crowded = self.world.scenario.skewed_clients and self._rng.random() < 0.9
         self.node = up[0] if crowded else self._rng.choice(up)
-        self._life = self.node.life
+        self._incarnation = self.node.incarnation
         self._reader = hiredis.Reader()
         return True
 
     # -- commands
 
-    def _go(self) -> None:
+    def _begin_operation(self) -> None:
         if self.stopped:
             return
         if self.node is not None and self._rng.random() < 0.03:
             self._leave()
             return
         if self.node is None and not self.connect():
-            self._later(0.1, self._go)
+            self._later(0.1, self._begin_operation)
             return
         count = self._rng.randint(1, self.world.scenario.pipeline_max)
         may_wait = self.number > 0  # client 0 never blocks, so that it can push what the others wait for
@@ -150,7 +155,7 @@ class Client:
         """Sends the transaction, now or after a delay, once WATCH and the GET of its key have been answered."""
         now, watch_delay_s = self.world.now, self.world.scenario.watch_delay_s
         sends_at = now + self._rng.random() * watch_delay_s if watch_delay_s else now
-        self._guarded = now, sends_at
+        self._watch_times = now, sends_at
         if sends_at > now:
             self._later(sends_at - now, self._send_next)
         else:
@@ -184,17 +189,18 @@ class Client:
             if len(self._replies) < len(_sent(self.waiting[0].args)):
                 continue
             operation, replies, self._replies = self.waiting.pop(0), self._replies, []
-            if operation.args[0] in {b"TRANSACTION", b"SCRIPT"}:
+            if operation.args[0] in TRANSACTIONS:
                 self._complete_transaction(operation, replies)
             else:
                 self._complete(operation, reply)
             if not self.waiting:
-                self._later(self._rng.expovariate(1 / self.world.scenario.think_s), self._go)
+                self._later(self._rng.expovariate(1 / self.world.scenario.think_s), self._begin_operation)
 
     def _complete(self, operation: Operation, reply: Any) -> None:
         error = isinstance(reply, Exception)
-        if error and operation.args[0] in CLEARS and len(self.world.topology.shards) > 1:
-            return  # some shards may have been flushed, so the outcome is unknown
+        scenario = self.world.scenario
+        if error and operation.args[0] in CLEARS and scenario.shards > 1 and not scenario.cross_shard:
+            return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
         operation.complete(self.world.now, reply_of(operation.args, str(reply) if error else reply, error=error))
         if operation.outcome == "unknown":
             self._note_abandoned_pops([operation])
@@ -207,15 +213,15 @@ class Client:
         if isinstance(result, Exception):
             self._complete(operation, result)
         elif isinstance(result, list):
-            told = [
+            results = [
                 reply_of(words, reply, error=isinstance(reply, Exception))
                 for words, reply in zip(commands_of(operation.args), result, strict=True)
             ]
             if is_guarded:
-                self.world.guards.append(Guard(operation.args[1], *self._guarded, operation))
+                self.world.watched_execs.append(WatchedExec(operation.args[1], *self._watch_times, operation))
             if not has_read:
                 operation.args = (operation.args[0], b"", *operation.args[2:])
-            operation.complete(now, [replies[1], *told] if has_read else told)
+            operation.complete(now, [replies[1], *results] if has_read else results)
         elif has_read:
             operation.args = (b"GET", operation.args[1])
             self._complete(operation, replies[1])
@@ -255,20 +261,20 @@ def _chunks(commands: list[list[bytes]]) -> list[bytes]:
         for number, words in enumerate(_sent(args)):
             if number == WATCH_AND_GET and _watches(args):
                 chunks.append(b"")
-            chunks[-1] += _encoded(words)
+            chunks[-1] += encoded(words)
     return chunks
 
 
 def _sent(args: Sequence[bytes]) -> list[Sequence[bytes]]:
     """Returns the commands that one operation consists of."""
-    if args[0] == b"SCRIPT":
-        keys = keys_of(args)
-        return [[b"EVAL", RUN_ALL, b"%d" % len(keys), *keys, *args[2:]]]
+    if args[0] in SCRIPTS:
+        keys = keys_of(args)[: SCRIPTS[args[0]]]
+        return [[b"EVAL_RO" if args[0] == b"SCRIPT_RO" else b"EVAL", RUN_ALL, b"%d" % len(keys), *keys, *args[2:]]]
     if args[0] != b"TRANSACTION":
         return [args]
     watch: list[Sequence[bytes]] = [[b"WATCH", args[1]], [b"GET", args[1]]] if args[1] else []
     return [*watch, [b"MULTI"], *commands_of(args), [b"EXEC"]]
 
 
-def _encoded(args: Sequence[bytes]) -> bytes:
+def encoded(args: Sequence[bytes]) -> bytes:
     return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)

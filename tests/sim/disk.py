@@ -25,7 +25,7 @@ FOREVER = float("inf")
 Image = dict[str, bytes]  # the content of each file, by relative path
 
 
-class Died(BaseException):
+class ProcessDied(BaseException):
     """Ends the simulated process. It is not an `Exception`, so that the code under test cannot catch it."""
 
 
@@ -48,7 +48,7 @@ class _File:
         self.durable = bytearray()
         self.pending: list[tuple[int, int, bytes | None]] = []
 
-    def settle(self, up_to: int) -> None:
+    def mark_durable(self, up_to: int) -> None:
         """Makes all changes up to number `up_to` durable."""
         count = 0
         for number, at, data in self.pending:
@@ -128,7 +128,7 @@ class SimDisk(Disk):
         if self.dies_in:
             self.dies_in -= 1
             if not self.dies_in:
-                raise Died
+                raise ProcessDied
         left = self.fails.get(kind)
         if left is not None:
             if left <= 1:
@@ -138,7 +138,7 @@ class SimDisk(Disk):
                 raise Injected(code, os.strerror(code))
             self.fails[kind] = left - 1
 
-    def spoil(self, path: Path, at: int) -> None:
+    def flip_bit(self, path: Path, at: int) -> None:
         """Silently flips one bit of a file."""
         self.is_corrupt = True
         with path.open("r+b") as file:
@@ -150,7 +150,7 @@ class SimDisk(Disk):
         if at < len(durable):
             durable[at] ^= 4
 
-    def process_ends(self) -> None:
+    def on_process_exit(self) -> None:
         """Closes the descriptors that the process left open and cancels pending faults."""
         self.dies_in = 0
         self.has_failed = False
@@ -162,7 +162,7 @@ class SimDisk(Disk):
         """Replaces the real files with what a power loss leaves. The process must have ended."""
         rng = self._rng
         kept = rng.choice((0, len(self._changes), rng.randint(0, len(self._changes))))
-        self._settle_names(self._changes[:kept])
+        self._persist_names(self._changes[:kept])
         self._changes = []
         shutil.rmtree(self.root)
         self.root.mkdir(parents=True)
@@ -200,7 +200,7 @@ class SimDisk(Disk):
         self._changes.append(change)
         _rename(self._names, [change])
 
-    def _settle_names(self, changes: Iterable[Change]) -> None:
+    def _persist_names(self, changes: Iterable[Change]) -> None:
         _rename(self._durable_names, changes)
 
     # -- Disk
@@ -253,7 +253,7 @@ class SimDisk(Disk):
         except Injected:
             file.pending = [change for change in file.pending if change[2] is None]
             raise
-        file.settle(self._number if begun is None else begun)
+        file.mark_durable(self._number if begun is None else begun)
 
     def sync_dir(self, path: Path) -> None:
         self._step("sync_dir")
@@ -262,13 +262,20 @@ class SimDisk(Disk):
         for position, (_, one, other) in enumerate(self._changes):
             if one.startswith(inside) or (isinstance(other, str) and other.startswith(inside)):
                 last = position + 1
-        self._settle_names(self._changes[:last])
+        self._persist_names(self._changes[:last])
         del self._changes[:last]
 
     def rename(self, old: Path, new: Path) -> None:
         self._step("rename")
+        self._note_removed_trees(old, new)
         super().rename(old, new)
         self._change(("rename", str(old), str(new)))
+
+    def _note_removed_trees(self, *directories: Path) -> None:
+        """Records the files that `shutil.rmtree` has deleted, so that they cannot reappear in a renamed directory."""
+        prefixes = tuple(f"{each}/" for each in directories)
+        for name in [name for name in self._names if name.startswith(prefixes) and not Path(name).exists()]:
+            self._change(("unlink", name, None))
 
     def unlink(self, path: Path) -> None:
         self._step("unlink")

@@ -8,19 +8,21 @@ from functools import partial
 
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
-from tests.sim.mistakes import MISTAKES, correct
+from tests.sim.aimed_faults import aim_at_round
+from tests.sim.data_loss import DATA_LOSS
 from tests.sim.node import SimNode
+from tests.sim.operator_mistakes import MISTAKES, restore_own_directory
 from tests.sim.world import World
 
 Fault = Callable[[World, random.Random], None]
 
 
-def disturb(world: World, rng: random.Random) -> None:
+def inject_fault(world: World, rng: random.Random) -> None:
     """Injects one randomly chosen fault."""
     weights = world.scenario.faults
     (name,) = rng.choices(list(weights), list(weights.values()))
-    if name in _FAULTS:
-        world.story.tell("", "fault", name)
+    if name in _FAULTS and (len(world.names) > 1 or name not in _NETWORK_FAULTS):
+        world.event_log.record("", "fault", name)
         _FAULTS[name](world, rng)
 
 
@@ -87,22 +89,22 @@ def _short_terms(world: World, rng: random.Random) -> None:
 
     Each of them leaves uncommitted entries behind.
     """
-    reigns = iter(range(rng.randint(2, 6)))
+    terms_left = iter(range(rng.randint(2, 6)))
 
-    def cut_short(leader: SimNode) -> None:
-        if next(reigns, None) is None:
+    def end_term(leader: SimNode) -> None:
+        if next(terms_left, None) is None or leader.name not in world.nodes:
             world.elected = _nothing
             return
         world.network.heal()
         deaf = world.names.replace(leader.name, "")
         both = rng.random() < 0.5
-        for name in rng.sample(deaf, len(deaf) - 1):
+        for name in rng.sample(deaf, max(0, len(deaf) - 1)):
             world.network.cut_off(leader.name, name, notice=False, both=both)
 
-    world.elected = cut_short
+    world.elected = end_term
     leaders = [node for node in world.up() if any(replica.group.leader for replica in node.replicas.values())]
     if leaders:
-        cut_short(rng.choice(leaders))
+        end_term(rng.choice(leaders))
 
 
 def _nothing(node: SimNode) -> None: ...
@@ -120,9 +122,9 @@ def _leader_and_follower(world: World, rng: random.Random) -> tuple[str, str] | 
 def _half_deaf_leader(world: World, rng: random.Random) -> None:
     """Drops everything that a leader sends. It still receives from one node, whose messages may be in flight."""
     if pair := _leader_and_follower(world, rng):
-        leader, heard = pair
+        leader, reachable = pair
         for name in world.names.replace(leader, ""):
-            world.network.cut_off(leader, name, notice=False, both=name != heard)
+            world.network.cut_off(leader, name, notice=False, both=name != reachable)
 
 
 def _deaf_follower(world: World, rng: random.Random) -> None:
@@ -179,7 +181,7 @@ def _start(world: World, rng: random.Random) -> None:
     down = [node for node in world.nodes.values() if not node.up]
     for node in rng.sample(down, rng.randint(0, len(down))):
         if node.own_directory is not None and rng.random() < 0.7:  # otherwise the mistake is repeated
-            correct(node)
+            restore_own_directory(node)
         if rng.random() < 0.1:
             node.dies_by_power = True
             node.disk.dies_in = rng.randint(1, 40)  # during startup
@@ -195,9 +197,8 @@ def _pause(world: World, rng: random.Random) -> None:
 def _transfer(world: World, rng: random.Random) -> None:
     for node in world.up():
         for replica in node.replicas.values():
-            if replica.group.leader and not node.is_paused:
-                others = [name for name in replica.shard.replicas if name != node.name]
-                world.act(node, partial(replica.group.transfer, rng.choice(others)))
+            if replica.group.leader and replica.group.nodes and not node.is_paused:
+                world.act(node, partial(replica.group.transfer, rng.choice(list(replica.group.nodes))))
 
 
 def _wall_clock(world: World, rng: random.Random) -> None:
@@ -219,7 +220,7 @@ def _disk_error(world: World, rng: random.Random) -> None:
 def _corrupt_record(world: World, rng: random.Random) -> None:
     """Corrupts a live record on disk."""
     node = world.bad_disk
-    if not node.up:
+    if not node.replicas:
         return
     cask = rng.choice(list(node.replicas.values())).engine
     places = [place for bucket in cask.buckets for place in bucket.values()]
@@ -227,14 +228,24 @@ def _corrupt_record(world: World, rng: random.Random) -> None:
         location = rng.choice(links(rng.choice(places)))
         file = cask.numbered[location >> NUMBER_SHIFT]
         assert file is not None
-        node.disk.spoil(file.path, offset_of(location) + rng.randrange(location & SIZE_MASK))
+        node.disk.flip_bit(file.path, offset_of(location) + rng.randrange(location & SIZE_MASK))
 
 
-_FAULTS: dict[str, Fault] = {
+_NETWORK_FAULTS: dict[str, Fault] = {
     "cut": _cut,
     "silent cut": _silent_cut,
     "one-way cut": _one_way_cut,
     "bridge": _bridge,
+    "flaky link": _flaky_link,
+    "isolated leader": _isolated_leader,
+    "leader in a minority": _leader_in_a_minority,
+    "half-deaf leader": _half_deaf_leader,
+    "deaf follower": _deaf_follower,
+    "isolated follower": _isolated_follower,
+    "short terms": _short_terms,
+}
+
+_FAULTS: dict[str, Fault] = {
     "heal": _heal,
     "kill": _kill,
     "power": _power,
@@ -247,12 +258,8 @@ _FAULTS: dict[str, Fault] = {
     "slow disk": _slow_disk,
     "disk error": _disk_error,
     "corruption": _corrupt_record,
-    "flaky link": _flaky_link,
-    "isolated leader": _isolated_leader,
-    "leader in a minority": _leader_in_a_minority,
-    "half-deaf leader": _half_deaf_leader,
-    "deaf follower": _deaf_follower,
-    "isolated follower": _isolated_follower,
-    "short terms": _short_terms,
+    "round step": aim_at_round,
+    **_NETWORK_FAULTS,
+    **DATA_LOSS,
     **MISTAKES,
 }

@@ -14,7 +14,8 @@ no path reaches the end, the history has a violation.
   arguments are interchangeable and only counted. Of two configurations that differ only in these counts, the one that
   has used fewer is kept.
 - An operation that was *not applied* must have no effect. It is left out, so any effect that it had is a violation.
-- Concurrent operations of one `session` (a pipeline) must take effect in order.
+- Concurrent operations of one `session` (a pipeline) must take effect in order, except for two that each use a single
+  `shard`, and not the same one.
 
 The checker also requires two things that Redis users expect beyond linearizability: a read does not see later writes of
 its own pipeline, and a key that was seen to be expired stays expired.
@@ -52,6 +53,7 @@ class Operation:
     completed: float = FOREVER
     reply: Any = None
     outcome: Outcome = "unknown"
+    shard: int | None = None
 
     def complete(self, at: float, reply: Any) -> None:
         """Records the reply: a value in the format of `model`, or a `Failure` whose code determines the outcome."""
@@ -120,7 +122,7 @@ class Verdict:
     checked: int = 0
 
     @property
-    def fine(self) -> bool:
+    def is_linearizable(self) -> bool:
         return not self.violations and not self.undecided
 
     def __str__(self) -> str:
@@ -205,6 +207,14 @@ def _at_most(one: Used, other: Used) -> bool:
     return len(one) <= len(other) and all(a <= b for a, b in zip(one, other, strict=False))
 
 
+def _strings_in(reply: Any) -> Iterator[bytes]:
+    if isinstance(reply, bytes):
+        yield reply
+    elif isinstance(reply, list):
+        for each in reply:
+            yield from _strings_in(each)
+
+
 def _anonymous(operations: list[Operation]) -> dict[int, tuple[bytes, ...]]:
     """Returns the operations' arguments, with every value that no reply reveals replaced by a placeholder of its
     length.
@@ -214,16 +224,12 @@ def _anonymous(operations: list[Operation]) -> dict[int, tuple[bytes, ...]]:
     """
     if any(operation.args[0] in model.PARTIAL for operation in operations):
         return {id(operation): operation.args for operation in operations}
-    seen = b"\0".join(
-        value
-        for operation in operations
-        for value in (operation.reply if isinstance(operation.reply, list) else [operation.reply])
-        if isinstance(value, bytes)
-    )
+    seen = b"\0".join(value for operation in operations for value in _strings_in(operation.reply))
     names = {key for operation in operations for key in model.keys_of(operation.args)}
 
     def shown(arg: bytes) -> bytes:
-        hidden = len(arg) > 1 and arg[:1].isalpha() and not arg.isalpha() and arg not in names and arg not in seen
+        hidden = len(arg) > 1 and arg[:1].isalpha() and not arg.isalpha() and arg not in seen
+        hidden = hidden and arg.removesuffix(b"*") not in names
         return b"?" * len(arg) if hidden else arg
 
     return {id(op): (op.args[0], *map(shown, op.args[1:])) for op in operations}
@@ -249,7 +255,7 @@ class _Search:
         self._operations = sorted(operations, key=lambda operation: operation.invoked)
         anonymous = _anonymous(self._operations)
         self._args = [anonymous[id(operation)] for operation in self._operations]
-        self._silent = [model.changes_nothing(operation.args, operation.reply) for operation in self._operations]
+        self._has_no_effect = [model.changes_nothing(operation.args, operation.reply) for operation in self._operations]
         self._steps_left = steps_max
         self._class_args: list[tuple[bytes, ...]] = []
         self._returns = list(self._list_returns())
@@ -317,21 +323,30 @@ class _Search:
         return True
 
     def _candidates_at(self, position: int, done: frozenset[int]) -> Iterator[int]:
-        """Yields the operations that may take effect next: the first of each session that has not yet."""
+        """Yields the operations that may take effect next: those that wait for no earlier one of their session."""
         for line in self._returns[position].lines:
-            first = next((number for number in line if number not in done), None)
-            if first is not None:
-                yield first
+            busy: set[int | None] = set()
+            for number in line:
+                if number in done:
+                    continue
+                shard = self._operations[number].shard
+                if not busy or (shard is not None and shard not in busy):
+                    yield number
+                if shard is None:
+                    break
+                busy.add(shard)
 
     def _take_reads(self, position: int, state: State, done: frozenset[int]) -> frozenset[int]:
         """Applies every pending read that matches the state immediately, because deferring it cannot help."""
-        while taken := [n for n in self._candidates_at(position, done) if self._silent[n] and self._fits(n, state)]:
+        while taken := [
+            n for n in self._candidates_at(position, done) if self._has_no_effect[n] and self._fits(n, state)
+        ]:
             done = done.union(taken)
         return done
 
     def _fits(self, number: int, state: State) -> bool:
-        wanted = self._operations[number].reply
-        return any(after == state and reply == wanted for after, reply in self._step(state, self._args[number]))
+        expected = self._operations[number].reply
+        return any(after == state and reply == expected for after, reply in self._step(state, self._args[number]))
 
     def _extensions(self, position: int, state: State, done: frozenset[int], used: Used) -> Iterator[Node]:
         """Yields the successor configurations with the most promising last, as they are pushed on a stack."""

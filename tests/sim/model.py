@@ -6,7 +6,7 @@ has no clock, so a key with a TTL may vanish at any access; it then stays absent
 returns every possible next state and reply of a command.
 
 Replies are bytes, ints, None, lists, `str` for a simple string and `Failure` for an error. The model omits the rarer
-string and bit commands, and those whose replies do not follow from the state of a few keys: SCAN, KEYS, RANDOMKEY,
+string and bit commands, and those whose replies do not follow from the state of a few keys: SCAN, RANDOMKEY,
 DBSIZE, and the EXPIRE conditions that compare times. FLUSHALL empties each group independently, which is slightly
 weaker than what the command guarantees.
 """
@@ -318,6 +318,11 @@ def _zpopmin(db: Db, args: Args) -> list[bytes]:
     return [member, score]
 
 
+def _keys(db: Db, args: Args) -> list[bytes]:
+    """KEYS with a pattern that matches a single key: its name and `*`."""
+    return [key for key in keys_of(args) if key in db]
+
+
 def _clear(db: Db, args: Args) -> Any:
     db.clear()
     return OK
@@ -330,6 +335,10 @@ def _transaction(db: Db, args: Args) -> list[Any]:
     return replies + [COMMANDS[words[0]](db, words) for words in commands_of(args)]
 
 
+SCRIPTS: Final = {b"SCRIPT": None, b"SCRIPT_ONE_KEY": 1, b"SCRIPT_NO_KEYS": 0, b"SCRIPT_RO": 1}
+"""The operations that are sent as EVAL or EVAL_RO, with the number of keys that they declare (None for all)."""
+TRANSACTIONS: Final = frozenset((b"TRANSACTION", *SCRIPTS))
+
 COMMANDS: Final[dict[bytes, Callable[[Db, Args], Any]]] = {
     b"SET": _set, b"SETNX": _setnx, b"SETEX": _setex, b"PSETEX": _setex, b"GET": _get, b"GETSET": _getset,
     b"GETDEL": _getdel, b"GETEX": _getex, b"APPEND": _append, b"STRLEN": _strlen, b"INCR": _adder(1),
@@ -339,7 +348,7 @@ COMMANDS: Final[dict[bytes, Callable[[Db, Args], Any]]] = {
     b"TTL": _ttl, b"PTTL": _ttl, b"EXPIRETIME": _ttl, b"PEXPIRETIME": _ttl, b"FLUSHALL": _clear, b"FLUSHDB": _clear,
     b"RENAME": _rename, b"RENAMENX": _rename, b"COPY": _copy, b"GETRANGE": _getrange, b"SETRANGE": _setrange,
     b"GETBIT": _getbit, b"SETBIT": _setbit, b"BITCOUNT": _bitcount,
-    b"TRANSACTION": _transaction, b"SCRIPT": _transaction,
+    b"KEYS": _keys, **dict.fromkeys(TRANSACTIONS, _transaction),
     b"LPUSH": _push, b"RPUSH": _push, b"LPOP": _pop, b"RPOP": _pop, b"BLPOP": _blocking_pop, b"BRPOP": _blocking_pop,
     b"LMOVE": _move, b"BLMOVE": _move, b"LRANGE": _all_items, b"LLEN": _count,
     b"HSET": _hset, b"HINCRBY": _hincrby, b"HGET": _hget, b"HDEL": _remove_field, b"HGETALL": _pairs, b"HLEN": _count,
@@ -350,7 +359,7 @@ COMMANDS: Final[dict[bytes, Callable[[Db, Args], Any]]] = {
 READS: Final = frozenset((
     b"GET", b"STRLEN", b"EXISTS", b"TOUCH", b"TYPE", b"MGET", b"TTL", b"PTTL", b"EXPIRETIME", b"PEXPIRETIME",
     b"GETRANGE", b"GETBIT", b"BITCOUNT", b"LRANGE", b"LLEN", b"HGET", b"HGETALL", b"HLEN", b"ZSCORE", b"ZRANGE",
-    b"ZCARD",
+    b"ZCARD", b"KEYS", b"SCRIPT_RO",
 ))  # fmt: skip
 PARTIAL: Final = frozenset((b"GETRANGE", b"SETRANGE", b"GETBIT", b"SETBIT", b"BITCOUNT"))
 """The commands that read or change part of a value."""
@@ -369,8 +378,8 @@ NEXT: Final = b"|"
 def commands_of(args: Sequence[bytes]) -> list[Args]:
     """Returns the commands of `TRANSACTION watched-key | command | command ...`, which stands for MULTI ... EXEC.
 
-    With a watched key, the client first sends WATCH and a GET of that key; without one that argument is empty. `SCRIPT`
-    has the same form, has no watched key, and is sent as EVAL.
+    With a watched key, the client first sends WATCH and a GET of that key; without one that argument is empty. The
+    `SCRIPTS` have the same form, with no watched key.
     """
     found: list[Args] = []
     for word in args[2:]:
@@ -387,8 +396,11 @@ def keys_of(args: Sequence[bytes]) -> tuple[bytes, ...]:
     COMMANDS[name]
     if name in CLEARS:
         return ()
-    if name in {b"TRANSACTION", b"SCRIPT"}:
-        return tuple(dict.fromkeys(key for words in commands_of(args) for key in keys_of(words)))
+    if name in TRANSACTIONS:
+        used = [key for words in commands_of(args) for key in keys_of(words)]
+        return tuple(dict.fromkeys([*used, args[1]] if args[1] else used))
+    if name == b"KEYS":
+        return (args[1].removesuffix(b"*"),)
     if name in {b"MSET", b"MSETNX"}:
         return tuple(args[1::2])
     if name in {b"MGET", b"DEL", b"UNLINK", b"EXISTS", b"TOUCH"}:

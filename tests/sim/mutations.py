@@ -2,16 +2,15 @@
 
 Each `Mutation` disables one rule of respkv by replacing a function, and names a scenario in which the rule matters.
 `find` runs seeds until one fails. `python -m tests.sim mutations` searches from seed 0, and the test starts at a seed
-that is known to detect the bug.
+that is known to detect the bug, from `mutation_seeds.txt`.
 """
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
@@ -59,120 +58,13 @@ from respkv.storage.bitcask import reading
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.cache import ReadCache
+from tests.sim import cluster_mutations, cross_shard_mutations, membership_mutations  # noqa: F401 - they register bugs
+from tests.sim.planting import MUTATIONS, mutation
 from tests.sim.scenario import FAULTS, LARGE_VALUES, MISTAKES, Scenario
 from tests.sim.simulation import Result, run
 
 SEEDS_MAX = 500
-Plant = Callable[[Callable[[Any, str, Any], None]], None]
-
-
-@dataclass(frozen=True)
-class Mutation:
-    """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`; `bias` sets the scenario."""
-
-    about: str
-    plant: Plant
-    bias: dict[str, Any] = field(default_factory=dict)
-
-    @contextmanager
-    def planted(self) -> Iterator[None]:
-        undo: list[tuple[Any, str, Any]] = []
-
-        def replace(place: Any, name: str, value: Any) -> None:
-            if isinstance(place, dict):
-                undo.append((place, name, place[name]))
-                place[name] = value
-            else:
-                undo.append((place, name, place.__dict__.get(name)))
-                setattr(place, name, value)
-
-        try:
-            self.plant(replace)
-            yield
-        finally:
-            for place, name, value in reversed(undo):
-                if isinstance(place, dict):
-                    place[name] = value
-                elif value is None:
-                    delattr(place, name)
-                else:
-                    setattr(place, name, value)
-
-
-MUTATIONS: dict[str, Mutation] = {}
-
-# The first seed that detects each bug, so that the test need not search from 0.
-FOUND_BY: dict[str, int] = {
-    "acks_of_any_term": 1,
-    "ack_before_sync": 0,
-    "own_vote_before_sync": 1,
-    "state_not_synced": 48,
-    "truncates_a_matching_tail": 1,
-    "commit_by_unverified_append": 0,
-    "acks_of_unverified_entries": 0,
-    "stale_rejections": 3,
-    "no_prevote": 1,
-    "no_stickiness": 0,
-    "votes_count_twice": 2,
-    "lease_too_long": 1,
-    "lease_without_margin": 36,
-    "lease_from_receive_time": 1,
-    "lease_in_a_paused_machine": 2,
-    "lease_kept_in_transfer": 11,
-    "reads_before_first_entry": 7,
-    "reads_before_puts_are_applied": 1,
-    "reads_without_majority": 3,
-    "log_not_reset": 0,
-    "own_writes_unseen": 1,
-    "answered_without_lease": 0,
-    "cache_not_invalidated": 0,
-    "reads_left_behind": 0,
-    "proposes_twice": 1,
-    "forwards_of_any_term": 9,
-    "expiry_by_one_clock": 9,
-    "own_clock": 0,
-    "time_waits_for_clocks": 10,
-    "one_clock_is_believed": 7,
-    "index_behind_data": 1,
-    "trimmed_too_far": 1,
-    "torn_tail_accepted": 1,
-    "chunks_of_unmatched_append": 3,
-    "sync_error_ignored": 4,
-    "tail_not_written_again": 10,
-    "checksum_not_verified": 4,
-    "runs_ahead": 0,
-    "runs_before_first_entry": 14,
-    "reads_uncommitted_writes": 3,
-    "dropped_run_leaves_strings": 32,
-    "deadlines_of_own_runs": 3,
-    "no_entry_for_nothing": 29,
-    "replies_before_commit": 0,
-    "proposals_of_any_term": 0,
-    "replies_to_another_request": 0,
-    "requests_divided": 4,
-    "log_not_searched": 2,
-    "large_replies_executed_again": 2,
-    "snapshot_without_requests": 0,
-    "gives_up_early": 0,
-    "watched_keys_ignored": 0,
-    "watched_by_value": 1,
-    "versions_of_another_leader": 5,
-    "old_entries_by_versions": 1,
-    "old_entries_passed_over": 1,
-    "served_by_two_leaders": 8,
-    "old_copies_accepted": 1,
-    "owner_ignored": 0,
-    "waiters_not_registered_again": 5,
-}
-
-
-def mutation(about: str, **bias: Any) -> Callable[[Plant], Plant]:
-    def note(plant: Plant) -> Plant:
-        MUTATIONS[plant.__name__] = Mutation(about, plant, bias)
-        return plant
-
-    return note
-
+SEEDS = Path(__file__).with_name("mutation_seeds.txt")
 
 _FAULT_OF = {"half_deaf_leader": "half-deaf leader", "one_way_cut": "one-way cut"}
 
@@ -349,12 +241,12 @@ def commit_by_unverified_append(replace: Callable[..., None]) -> None:
     take, on_append = PySyncObjAdapter.take, Follower.on_append
 
     def remember(self: Follower, name: str, message: Any) -> None:
-        self._core.told_commit = message.commit
+        self._core.announced_commit = message.commit
         on_append(self, name, message)
 
     def pass_on(self: PySyncObjAdapter, name: str, message: dict[str, Any]) -> None:
         if message["type"] == "append_entries":
-            message["commit_index"] = self.told_commit
+            message["commit_index"] = self.announced_commit
         take(self, name, message)
 
     replace(Follower, "on_append", remember)
@@ -462,8 +354,8 @@ def reads_without_majority(replace: Callable[..., None]) -> None:
 
 @mutation("the log is not reset when a snapshot is installed", **_LEFT_BEHIND)
 def log_not_reset(replace: Callable[..., None]) -> None:
-    def installed(self: Group, index: int, term: int) -> None:
-        self.jump_to(index)
+    def installed(self: Group, index: int, term: int, _committed: object) -> None:
+        self.core.jump_to(index)
         self._wake()
 
     replace(Group, "installed", installed)
@@ -491,8 +383,10 @@ def answered_without_lease(replace: Callable[..., None]) -> None:
         def __ge__(self, lease_until: float) -> bool:
             return False
 
-    def without(self: Any, connections: Any, commands: Any, now: float, until: float, *, in_order: bool) -> Any:
-        return answer(self, connections, commands, cast("Any", Before()), until, in_order=in_order)
+    def without(
+        self: Any, connections: Any, resolved: Any, commands: Any, _now: float, until: float, **options: bool
+    ) -> Any:
+        return answer(self, connections, resolved, commands, cast("Any", Before()), until, **options)
 
     replace(batched.BatchedRoute, "read", without)
 
@@ -550,7 +444,7 @@ def time_waits_for_clocks(replace: Callable[..., None]) -> None:
     "a leader trusts only its own wall clock", **_WRONG_CLOCKS, wall_skew_s=1000.0, one_wrong_clock=True, drift=0.0
 )
 def one_clock_is_believed(replace: Callable[..., None]) -> None:
-    replace(TimeOfDay, "heard", lambda self, peer, unix_ms: None)
+    replace(TimeOfDay, "on_peer_time", lambda self, peer, unix_ms: None)
 
 
 # --- journal and storage engine ---
@@ -651,11 +545,11 @@ def reads_uncommitted_writes(replace: Callable[..., None]) -> None:
     def read_early(self: Machine, args: list[bytes]) -> Any:
         applied, batch = newest.get(self._executor, (-1, None))
         if applied == self.applied:
-            self.db._batch = self.db._source = batch
+            self.db.batch = self.db._source = batch
         try:
             return read(self, args)
         finally:
-            self.db._batch, self.db._source = None, self.engine
+            self.db.batch, self.db._source = None, self.engine
 
     replace(Executor, "run", remember)
     replace(Machine, "read", read_early)
@@ -680,12 +574,10 @@ def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
     original = Bitcask.append
 
     def append(self: Bitcask, index: int, term: int, clock_ms: int, columns: Any, written: Any = None) -> None:
-        deadlines = self._deadlines
         if not written and columns.fields and columns.fields[0] != CLEAR_FIELD:
-            self._deadlines = None
+            vars(self.deadlines)["_lower_bounds"] = lambda *_: None
         original(self, index, term, clock_ms, columns, written or {})
-        if self._deadlines is None:
-            self._deadlines = deadlines
+        vars(self.deadlines).pop("_lower_bounds", None)
 
     replace(Bitcask, "append", append)
 
@@ -699,7 +591,7 @@ def no_entry_for_nothing(replace: Callable[..., None]) -> None:
         if ran is None or len(ran.changes.batch) or not self._reads._leadership.has_lease:
             return ran
         for batch in batches:
-            self._inflight.settle(batch, batch.replies)
+            self._inflight.complete(batch, batch.replies)
         return None
 
     replace(LeaderRole, "_run", run_batches)
@@ -712,7 +604,7 @@ def replies_before_commit(replace: Callable[..., None]) -> None:
     def propose(self: LeaderRole) -> None:
         original(self)
         for proposal in self._inflight.proposals.values():
-            self._inflight.settle_proposal(proposal)
+            self._inflight.complete_proposal(proposal)
 
     replace(LeaderRole, "_propose", propose)
 
@@ -767,22 +659,22 @@ def requests_divided(replace: Callable[..., None]) -> None:
 def log_not_searched(replace: Callable[..., None]) -> None:
     def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         if proposal is not None:
-            self._inflight.settle_proposal(proposal)
+            self._inflight.complete_proposal(proposal)
 
     replace(Applier, "_applied", applied)
 
 
 @mutation("a request whose replies were too large for its entry is executed again", **_LOST_REPLIES)
 def large_replies_executed_again(replace: Callable[..., None]) -> None:
-    original = InFlightBatches.settle_forwarded
+    original = InFlightBatches.complete_forwarded
 
-    def settle(self: InFlightBatches, request: int, encoded: bytes) -> None:
+    def complete(self: InFlightBatches, request: int, encoded: bytes) -> None:
         if encoded or not self.forwards[request].sinks:
             original(self, request, encoded)
         else:
             self.requeue([self.forwards.pop(request)])
 
-    replace(InFlightBatches, "settle_forwarded", settle)
+    replace(InFlightBatches, "complete_forwarded", complete)
 
 
 @mutation("requests in flight are retried after a snapshot that may contain them", **_REFILLED)
@@ -845,7 +737,7 @@ def old_entries_by_versions(replace: Callable[..., None]) -> None:
 
 @mutation("entries of version 0.1.0 are skipped", **_SMALL, inherits=True)
 def old_entries_passed_over(replace: Callable[..., None]) -> None:
-    replace(legacy, "apply", lambda machine, index, term, content: machine.apply_nothing(index, term))
+    replace(legacy, "apply", lambda machine, index, term, content: machine.apply_noop(index, term))
 
 
 # --- blocked clients ---
@@ -876,6 +768,17 @@ def owner_ignored(replace: Any) -> None:
     replace(Vetting, "state", State.MEMBER)
 
 
+_passed: list[tuple[int, dict[str, Any]]] = []  # many mutations share a scenario and a seed
+
+
+def _check_passes(seed: int, bias: dict[str, Any]) -> None:
+    if (seed, bias) not in _passed:
+        result = run(seed, bias)
+        if result.failure:
+            raise AssertionError(f"the seed also fails without the bug: {result}")
+        _passed.append((seed, bias))
+
+
 def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:
     """Runs seeds with the bug planted until one fails that passes without it.
 
@@ -891,28 +794,38 @@ def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:
         if result.failure:
             if any(f"fails: {error.__name__}" in result.failure for error in (TypeError, AttributeError, NameError)):
                 raise AssertionError(f"{name} does not fit the code: {result.failure}")
-            sane = run(seed, chosen.bias)
-            if sane.failure:
-                raise AssertionError(f"the seed also fails without the bug: {sane}")
+            _check_passes(seed, chosen.bias)
             return count, result
     return count, None
 
 
-def search(names: list[str], starts: dict[str, int] | None = None, seeds_max: int = SEEDS_MAX) -> int:
-    """Prints the first seed that detects each bug, searching from `starts`. Returns 1 if a bug goes undetected."""
+def recorded_seeds() -> dict[str, int]:
+    """Returns the seed that last detected each bug."""
+    rows = [line.split() for line in SEEDS.read_text().splitlines() if not line.startswith("#")]
+    return {name: int(seed) for name, seed in rows}
+
+
+def _record(name: str, seed: int) -> None:
+    heading, seeds = SEEDS.read_text().splitlines()[0], recorded_seeds() | {name: seed}
+    SEEDS.write_text("\n".join([heading, *(f"{each} {seeds[each]}" for each in MUTATIONS if each in seeds), ""]))
+
+
+def search(names: list[str], starts: dict[str, int] | None = None, *, records: bool = False) -> int:
+    """Prints the first seed that detects each bug, searching from `starts`. Returns 1 if a bug goes undetected.
+
+    A search from the recorded seeds is fast unless the order of events has changed. With `records`, the seeds that
+    it finds replace them.
+    """
     missed = 0
     for name in names or MUTATIONS:
         started, start = time.monotonic(), (starts or {}).get(name, 0)
-        count, result = find(name, range(start, start + seeds_max))
+        count, result = find(name, range(start, start + SEEDS_MAX))
         took = f"{time.monotonic() - started:6.1f} s"
         if result is None:
             missed += 1
             print(f"{name:30} NOT FOUND in {count} seeds {took}", flush=True)
-        else:
-            print(f"{name:30} seed {result.seed:4} {took}  {result.failure.splitlines()[0][:150]}", flush=True)
+            continue
+        print(f"{name:30} seed {result.seed:4} {took}  {result.failure.splitlines()[0][:150]}", flush=True)
+        if records:
+            _record(name, result.seed)
     return int(missed > 0)
-
-
-def search_known() -> int:
-    """Searches for every bug from its recorded seed, which is fast unless the order of events has changed."""
-    return search([], FOUND_BY)

@@ -9,6 +9,7 @@ affect one direction only. Messages in flight on a link that breaks are lost.
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +35,9 @@ class Network:
         self.late_s = 2.0
         self.cut: set[tuple[str, str]] = set()  # (from, to)
         self.up: dict[tuple[str, str], int] = {}  # the link's number, stored for both directions
+        self.passes: Callable[[str, str, Any], bool] = lambda _source, _target, _message: True  # for directed drops
         self._links = 0
+        self._noticed: dict[tuple[str, str], int] = {}  # by node and peer, the newest link that the node has seen
         self._last_arrival: dict[tuple[str, str], float] = {}
         self._history: dict[tuple[str, int], deque[bytes]] = defaultdict(partial(deque, maxlen=REPLAY_MAX))
 
@@ -46,7 +49,7 @@ class Network:
     def post(self, source: str, target: str, messages: list[Any]) -> None:
         """Sends the messages of one loop iteration from one node to another."""
         link = self.up.get((source, target))
-        if link is None:
+        if link is None or link != self._noticed.get((source, target)):  # a paused sender may still use an older link
             return
         world, rng = self._world, self._world.rng
         lossy = bool(self.drop or self.duplicate or self.reorder or self.again)
@@ -75,8 +78,9 @@ class Network:
         if self.up.get((source, node.name)) != link or (source, node.name) in self.cut:
             return
         message = decode(payload)
-        self._world.story.delivered(source, node.name, message, payload)
-        node.deliver(source, message)
+        if self.passes(source, node.name, message):
+            self._world.event_log.delivered(source, node.name, message, payload)
+            node.deliver(source, message)
 
     # -- links
 
@@ -89,9 +93,9 @@ class Network:
             self.unlink(one, other)
         else:
             link = self.up.get((one, other))
-            self._world.at(self._world.now + DEAD_AFTER_S, None, partial(self._notice, one, other, link))
+            self._world.at(self._world.now + DEAD_AFTER_S, None, partial(self._detect_cut, one, other, link))
 
-    def _notice(self, one: str, other: str, link: int | None) -> None:
+    def _detect_cut(self, one: str, other: str, link: int | None) -> None:
         if link is not None and self.up.get((one, other)) == link and self._is_cut(one, other):
             self.unlink(one, other)
 
@@ -124,14 +128,22 @@ class Network:
             self._world.at(self._world.now, node, partial(node.link_down, peer))
 
     def redial(self) -> None:
-        """Connects every pair of running nodes that has neither a link nor a cut."""
+        """Connects every pair of running nodes that has neither a link nor a cut, if one has the other in its map."""
         world = self._world
         for one in world.names:
             for other in world.names:
-                wanted = one < other and not self.linked(one, other) and not self._is_cut(one, other)
-                if wanted and world.nodes[one].up and world.nodes[other].up:
+                should_dial = one < other and not self.linked(one, other) and not self._is_cut(one, other)
+                if should_dial and self._may_connect(world.nodes[one], world.nodes[other]):
                     self._links += 1
                     self.up[one, other] = self.up[other, one] = self._links
                     for name, peer in ((one, other), (other, one)):
                         node = world.nodes[name]
-                        world.at(world.now, node, partial(node.link_up, peer))
+                        world.at(world.now, node, partial(self._notice, node, peer, self._links))
+
+    def _notice(self, node: SimNode, peer: str, link: int) -> None:
+        self._noticed[node.name, peer] = link
+        node.link_up(peer)
+
+    @staticmethod
+    def _may_connect(one: SimNode, other: SimNode) -> bool:
+        return one.up and other.up and (one.dials(other.name) or other.dials(one.name))

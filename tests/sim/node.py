@@ -11,30 +11,41 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from respkv.cluster.messages import PING, Ping, PingWithClaim, parse_ping
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap
+from respkv.cluster.messages import GATE_KINDS, PING, Ping, parse_ping
 from respkv.cluster.peers import Gate
 from respkv.cluster.timeofday import wall_ms
+from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.config.tree import Cluster
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.digest import digest
-from respkv.node import manifest
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET
+from respkv.node import manifest, startup
 from respkv.node.core import MAINTENANCE_S, TICK_S, DataDirectory, Environment, NodeCore
-from respkv.node.journal_sync import SyncDone
+from respkv.node.journal_sync import INTERVAL_S, SyncDone
 from respkv.raft.journal import Journal
+from respkv.reply import RespError
 from respkv.server.server import Server
+from respkv.shard.replica.repair import QUARANTINE_SUFFIX
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
-from tests.sim.disk import Died, Image, Injected, SimDisk
+from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
+from tests.sim.invariants import Broken
 from tests.sim.seams import SortedNodes, Worker
-from tests.sim.watch import Broken
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
 PING_S = 1.0
+JOIN_RETRY_S = 0.5
+SHUTDOWN_S = 0.5  # the maximum duration of a graceful shutdown
+
+
+def address_of(name: str) -> Node:
+    return Node(name, f"host-{name}", 1, 2, 3)
 
 
 def _raise(_connection: Any, error: Exception) -> None:
@@ -47,7 +58,7 @@ class SimReplica(Replica):
     def __init__(self, host: SimNode, *args: Any, **options: Any) -> None:
         self.host = host
         super().__init__(*args, **options)
-        self.group._SyncObj__otherNodes = SortedNodes(self.group._SyncObj__otherNodes)
+        self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
         host.replicas[self.shard.id] = self
 
     def place_leader(self, **options: Any) -> None:
@@ -58,20 +69,31 @@ class SimReplica(Replica):
         self.host.casks.append(engine)
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
-        self.host.world.watch.applied(self, index, term, command, self.engine.applied)
+        self.host.world.invariants.applied(self, index, term, command, self.engine.applied)
         super()._apply(index, term, command)
+
+    def _apply_configuration(self, index: int, term: int, command: bytes) -> None:
+        world = self.host.world
+        world.invariants.applied(self, index, term, command, self.engine.applied)
+        super()._apply_configuration(index, term, command)
+        if self.group.leader:
+            world.change_step(self.host, "configuration committed")
+
+    def close(self) -> None:
+        super().close()
+        del self.host.replicas[self.shard.id]
 
     def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         before, (command, *_) = self.engine.applied, self.group.log[index - self.group.log.base_index]
         is_over = super()._apply_chunked(index, term, head, body)
         if is_over:
-            self.host.world.watch.applied(self, index, term, command, before)
+            self.host.world.invariants.applied(self, index, term, command, before)
         return is_over
 
     def _role_changed(self) -> None:
         super()._role_changed()
         world = self.host.world
-        world.watch.role_changed(self)
+        world.invariants.role_changed(self)
         if self.group.leader:
             world.at(world.now, None, partial(world.elected, self.host))
 
@@ -83,6 +105,7 @@ class SimReplica(Replica):
         """Reads all data, so that any undetected corruption is found."""
         with suppress(Damaged):
             self.digest()
+            any(Orphans(self.engine, set()).find())  # reads the name records of collections, which the digest does not
 
     def digest(self) -> tuple[int, int, bytes, int]:
         """Returns the applied index, the shard's clock, and the digest and number of keys, including expired ones."""
@@ -117,6 +140,14 @@ class SimPeers:
             self._core.scheduler.schedule()
         return True
 
+    def version_of(self, peer: str) -> int:
+        return NEWEST_VERSION if peer in self.links else 0
+
+    def use(self, cluster_map: ClusterMap) -> None:
+        if cluster_map.has_changed:
+            world = self._node.world
+            world.at(world.now + world.rng.random() * 0.05, None, world.network.redial)
+
     def waiting_bytes(self, peer: str) -> int:
         return 0
 
@@ -135,15 +166,22 @@ class SimPeers:
     def receive(self, peer: str, message: Any) -> None:
         if message[0] == PING:
             unix_ms, claim = parse_ping(message)
-            self._core.time_of_day.heard(peer, unix_ms)
-            self.gate.heard(peer, claim)
+            self._core.time_of_day.on_peer_time(peer, unix_ms)
+            self.gate.on_ping(peer, claim)
+        elif message[0] in GATE_KINDS:
+            self.gate.receive(peer, message)
         elif peer in self.links:
             self._core.deliver(peer, message)
 
     # -- called by the gate
 
-    def present(self, name: str, claim: bytes) -> None:
-        self._node.world.network.post(self._node.name, name, [PingWithClaim(PING, wall_ms(), claim)])
+    def send_control(self, name: str, message: Any) -> None:
+        self._node.world.network.post(self._node.name, name, [message])
+
+    def close(self, name: str, reason: str) -> None:
+        world = self._node.world
+        world.network.unlink(self._node.name, name)
+        world.at(world.now + PING_S, None, world.network.redial)
 
     def unblock(self, name: str) -> None:
         if self._node.own_directory is not None:
@@ -174,7 +212,7 @@ class SimSyncer:
         if not self._is_syncing:
             self._begin()
 
-    def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
+    def request_inline(self, descriptors: tuple[int, ...], sequence: int) -> None:
         world = self._node.world
         if world.inline_sync and not self._is_syncing and self._node.sync_s[0] < 0.001 and world.rng.random() < 0.9:
             self._inline = (descriptors, sequence)
@@ -209,13 +247,13 @@ class SimSyncer:
 
 
 class SimNode:
-    """One node. `life` is its incarnation number, which changes whenever its process starts or ends."""
+    """One node. `incarnation` is its incarnation number, which changes whenever its process starts or ends."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.name = name
         self.disk = SimDisk(world.root / name, world.rng, world.rng.choice((512, 4096)))
-        self.life = 0
+        self.incarnation = 0
         self.up = False
         self.dies_by_power = False
         self.is_paused = False
@@ -230,6 +268,8 @@ class SimNode:
         self.core: NodeCore
         self.own_directory: Image | None = None  # the node's real directory while it runs with a wrong one
         self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last run and its files
+        self.was_wiped = False  # the node has lost its disk at some time
+        self._is_joining = False
 
     def clock(self) -> float:
         """Returns this node's CLOCK_BOOTTIME."""
@@ -250,34 +290,85 @@ class SimNode:
         return Config(
             dir=self.disk.root,
             node=self.name,
+            join="" if self._is_listed else "member:1",
+            appendfsync=world.scenario.appendfsync,
             read_mode=world.read_mode,
             segment_bytes=world.segment_bytes,
             journal_segment_bytes=world.journal_segment_bytes,
             journal_keep_bytes=world.journal_keep_bytes,
+            snapshot_bytes_per_second=world.scenario.snapshot_bytes_per_second,
+            zone=world.scenario.zones.get(self.name, ""),
             read_cache_bytes=world.scenario.cache_bytes,
             slowlog_slower_than_us=-1,  # it measures real time, and its log events would change the trace
+            verify_interval_s=0,  # its slices are measured in real time
             cluster_timeout_ms=world.timeout_ms,
             cluster=Cluster(shards=len(world.topology.shards), replicas=len(world.topology.shards[0].replicas)),
         )
 
-    def start(self) -> None:
-        """Starts a new process, which may die during startup."""
+    @property
+    def _is_listed(self) -> bool:
+        """Whether the node is configured as a founder. A single founder is given `--join` before it loses its disk."""
+        founders = self.world.founders
+        return self.name in founders and not (len(founders) == 1 and self.was_wiped)
+
+    def start(self, joined: ClusterMap | None = None) -> None:
+        """Starts a new process, which may die during startup. With `--join` and no map, it asks a member first."""
         world = self.world
-        self.life += 1
+        if self.up or self.name not in world.nodes:
+            return
+        stored = joined or startup.changed_map(self.disk.root)
+        if stored is not None and self.name in stored.removed:
+            world.retire(self)
+            return
+        if stored is None and not self._is_listed and self.own_directory is None:
+            if not self._is_joining:
+                self._is_joining = True
+                self._ask_to_join()
+            return
+        self._is_joining = False
+        self.incarnation += 1
         self.up = True
         self.is_paused = False
         self.paused_until = 0.0
         self.deferred = []
         self.replicas = {}
-        world.story.tell(self.name, "starts")
-        world.act(self, self._open)
+        world.event_log.record(self.name, "starts")
+        world.act(self, partial(self._open, joined))
         if self.up:
             world.network.redial()
 
-    def _open(self) -> None:
+    def _ask_to_join(self) -> None:
+        """Sends a join request to some node, and again until the process has started. A reply may be lost."""
+        world = self.world
+        if not self._is_joining or self.name not in world.nodes:
+            return
+        if self.name in world.cluster_map.removed:
+            world.retire(self)
+            return
+
+        def done(outcome: ClusterMap | RespError) -> None:
+            if isinstance(outcome, ClusterMap) and world.rng.random() < 0.9:
+                world.at(world.now + world.rng.random() * 0.1, None, partial(self._start_if_joining, outcome))
+
+        if members := [node for node in world.up() if node.own_directory is None]:
+            member = world.rng.choice(members)
+            known = world.cluster_map
+            address = known.topology.node(self.name) if self.name in known.node_ids else address_of(self.name)
+            world.at(world.now, member, lambda: member.server.changes.join(address, "", done))
+        world.at(world.now + JOIN_RETRY_S, None, self._ask_to_join)
+
+    def _start_if_joining(self, joined: ClusterMap) -> None:
+        if self._is_joining:
+            self.start(joined)
+
+    def _open(self, joined: ClusterMap | None) -> None:
         world, config = self.world, self.config()
+        configured = world.topology
+        if not self._is_listed:
+            configured = Topology.build([address_of(self.name)], len(configured.shards), 1, cluster_id="sim")
         try:
-            directory = DataDirectory.open(config, world.topology, self.disk)
+            startup.must_join(config)  # refuses data that has no map
+            directory = DataDirectory.open(config, configured, self.disk, joined)
         except manifest.WrongDirectory as error:
             self.fatal(error)
         self.journal = directory.journal
@@ -290,15 +381,34 @@ class SimNode:
             make_peers=partial(SimPeers, self),
             make_replica=partial(SimReplica, self),
             fatal=self.fatal,
-            stop=lambda: None,
-            restart=lambda: None,
+            stop=partial(self._after_shutdown, self._exit),
+            restart=partial(self._after_shutdown, self._restart),
         )
-        self.core = core = NodeCore(Live(config), world.topology, directory, environment)
+        self.core = core = NodeCore(Live(config), directory, environment)
         core.server.fault = _raise
+        core.maps.watch(partial(world.adopted, self))
         if not world.inline_sync:
-            core.pace.poll = lambda _gathered: None
+            core.pace.poll = lambda _batched: None
         for interval_s, action in ((TICK_S, core.tick), (MAINTENANCE_S, core.maintain), (PING_S, core.peers.ping)):
             world.later(world.rng.random() * interval_s, partial(self._repeat, interval_s, action))
+        if config.appendfsync != "always":
+            world.later(INTERVAL_S, partial(self._repeat, INTERVAL_S, core.journal_sync.tick))
+
+    def _after_shutdown(self, action: Callable[[], None]) -> None:
+        """Lets the process run for the duration of a graceful shutdown."""
+        world, incarnation = self.world, self.incarnation
+        end = world.now + world.rng.random() * SHUTDOWN_S
+        world.at(end, None, lambda: action() if self.incarnation == incarnation else None)
+
+    def _exit(self) -> None:
+        if self.name not in self.world.cluster_map.removed:
+            raise Broken(f"{self.name} exits, although it has not been removed")
+        self.world.event_log.record(self.name, "exits")
+        self.world.retire(self)
+
+    def _restart(self) -> None:
+        self.kill()
+        self.start()
 
     def _repeat(self, interval_s: float, action: Callable[[], None]) -> None:
         try:
@@ -318,10 +428,11 @@ class SimNode:
 
     def kill(self, *, power: bool = False) -> None:
         """Ends the process immediately. With `power`, the disk also loses unsynced data."""
+        power = power and self.world.scenario.power_fails
         self.up = False
-        self.life += 1
+        self.incarnation += 1
         self.deferred = []
-        self.world.story.tell(self.name, "loses power" if power else "is killed")
+        self.world.event_log.record(self.name, "loses power" if power else "is killed")
         for other in self.world.names:
             if other != self.name:
                 self.world.network.unlink(self.name, other)
@@ -339,7 +450,7 @@ class SimNode:
             if not cask.closed:
                 cask.close()
         self.casks = []
-        self.disk.process_ends()
+        self.disk.on_process_exit()
         self.replicas = {}
         self.journal = None
         if power:
@@ -347,19 +458,19 @@ class SimNode:
         self.world.ended(self)
 
     def pause(self, seconds: float) -> None:
-        self.world.story.tell(self.name, "is paused", f"for {seconds:.3f} s")
+        self.world.event_log.record(self.name, "is paused", f"for {seconds:.3f} s")
         if not self.is_paused:
             self.is_paused, self.paused_since = True, self.world.now
         self.paused_until = max(self.paused_until, self.world.now + seconds)
-        self.world.at(self.paused_until, None, partial(self._resume_if_due, self.life))
+        self.world.at(self.paused_until, None, partial(self._resume_if_due, self.incarnation))
 
     def resume(self) -> None:
         """Ends the pause now."""
         self.paused_until = self.world.now
-        self._resume_if_due(self.life)
+        self._resume_if_due(self.incarnation)
 
-    def _resume_if_due(self, life: int) -> None:
-        if life == self.life and self.is_paused and self.paused_until <= self.world.now:
+    def _resume_if_due(self, incarnation: int) -> None:
+        if incarnation == self.incarnation and self.is_paused and self.paused_until <= self.world.now:
             frozen_s, self.is_paused = self._frozen_s(), False
             if frozen_s:
                 self.clock_offset -= frozen_s * self.clock_rate
@@ -375,19 +486,26 @@ class SimNode:
 
     def fatal(self, error: BaseException) -> NoReturn:
         """Handles a fatal error. It is expected after a disk fault or with a wrong directory, and a bug otherwise."""
-        is_admission_error = isinstance(error, manifest.WrongDirectory) and self.own_directory is not None
+        newest = self.world.cluster_map
+        is_fenced = bool(newest.former_clusters) and self.name in newest.removed
+        is_admission_error = isinstance(error, manifest.WrongDirectory) and (
+            self.own_directory is not None or is_fenced
+        )
         if not is_admission_error and not isinstance(error, Injected | Failed if self.disk.has_failed else ()):
-            self.world.watch.node_failed(self, error)
-        self.world.story.tell(self.name, "stops", str(error).replace(str(self.world.root), ""))
-        raise Died
+            self.world.invariants.node_failed(self, error)
+        self.world.event_log.record(self.name, "stops", str(error).replace(str(self.world.root), ""))
+        raise ProcessDied
 
     # -- called by the network
+
+    def dials(self, peer: str) -> bool:
+        return peer in self.core.maps.current.node_ids
 
     def deliver(self, peer: str, message: Any) -> None:
         self.core.peers.receive(peer, message)
 
     def link_up(self, peer: str) -> None:
-        self.core.peers.gate.link_up(peer)
+        self.core.peers.gate.link_up(peer, NEWEST_VERSION)
 
     def link_down(self, peer: str) -> None:
         self.core.peers.block(peer)
@@ -427,5 +545,23 @@ class SimNode:
                 found.append(f"{where}: a snapshot transfer")
             if any(Orphans(replica.engine, set()).find()):
                 found.append(f"{where}: orphaned pages of collections")
+        found += self._round_leftovers()
+        held = {f"shard-{shard}" for shard in self.replicas}
+        stray = [path.name for path in sorted(self.disk.root.glob("shard-*")) if path.name not in held]
+        found += [f"the directory {name}" for name in stray if QUARANTINE_SUFFIX not in name]
         found += [f"client {number}" for number in self.server.busy_clients()]
         return found
+
+    def _round_leftovers(self) -> list[str]:
+        service = self.server.cross_shard
+        coordinator = service.coordinator
+        state = {
+            "a coordinator's round": coordinator._round or coordinator._decided,
+            "shards marked as unavailable": coordinator._unavailable,
+        }
+        for shard, participant in service.participants.items():
+            state[f"shard {shard}: a participant's round"] = participant._part or participant._next
+        for shard, replica in self.replicas.items():
+            state[f"shard {shard}: an intent"] = replica.engine.has(INTENT_KEY, RECORDS_BUCKET)
+            state[f"shard {shard}: locks"] = replica.machine.locks.are_held
+        return [name for name, left in state.items() if left]

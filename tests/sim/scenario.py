@@ -6,6 +6,8 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from respkv.config import Config
+
 # The possible faults and their relative weights.
 FAULTS = {
     "nothing": 3.0,
@@ -32,8 +34,18 @@ FAULTS = {
     "short terms": 0.3,
 }
 
-# Operator mistakes (`tests.sim.mistakes`), in the scenarios that have them.
+# Operator mistakes (`tests.sim.operator_mistakes`), in the scenarios that have them.
 MISTAKES = {"backup": 3.0, "stale restore": 4.0, "swap directories": 1.0, "copy directory": 2.0, "run alone": 2.0}
+
+# The operator's requests (`tests.sim.changes`) and their relative weights.
+REQUESTS = {"join": 1.0, "replace": 3.0, "remove": 1.5, "replicas": 4.0, "move": 3.0, "address": 0.3, "cancel": 0.4}
+
+# Faults that destroy one node's data (`tests.sim.data_loss`), in the scenarios that change members.
+DATA_LOSS = {"disk loss": 6.0, "machine loss": 2.0}
+
+CHANGES_FROM = 100_000_000  # the first seed that changes members
+CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
+SLOTS = 64  # a small keyspace makes scans of all slots cheap
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -55,12 +67,17 @@ class Scenario:
     segment_bytes: int = 8192
     journal_segment_bytes: int = 8192
     journal_keep_bytes: int = 4096
+    journal_idles: bool = False  # the journal counts as idle, and shrinks, after a short lull
     window_bytes: int = 8 << 20
     message_bytes: int = 1 << 20
+    snapshot_bytes_per_second: int = Config.snapshot_bytes_per_second
+    zones: dict[str, str] = field(default_factory=dict)  # by node; any other node is a zone of its own
     return_after_s: float = 3.0
     busy_per_s: float = 500.0  # see respkv.shard.replica.placement
-    crowd: bool = False  # most clients connect to one node
+    skewed_clients: bool = False  # most clients connect to one node
     sync_s: tuple[float, float] = (0.0005, 0.004)
+    appendfsync: str = "always"  # with any other policy, a power failure may lose acknowledged writes
+    power_fails: bool = True  # otherwise a power failure only kills the process
     inline_sync: bool = False  # nodes sync inline if the disk is fast, and delay writes to batch them
     latency_s: tuple[float, float] = (0.0005, 0.003)
     drop: float = 0.0
@@ -81,10 +98,16 @@ class Scenario:
     mib: int = 1 << 20  # replaces 1 MiB as the unit in which large values are chunked
     page_items: int = 512  # items per page of a collection
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
+    cross_shard: bool = False  # clients start at cluster version 2, where commands are atomic across shards
     watch_delay_s: float = 0.0  # the maximum delay between WATCH and EXEC
     inherits: bool = False  # the journals start with uncommitted entries of version 0.1.0
     mistakes: bool = False  # an operator mixes up the nodes' directories
     leader_stays: bool = False  # no fault could justify a change of leader
+    requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
+    request_s: float = 1.0  # the maximum time between two requests
+    replica_counts: tuple[int, ...] = (1, 3, 5, 3)  # the cycle that `shard replicas` requests follow
+    aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
+    script: str = ""  # a directed scenario (`tests.sim.directed`), which replaces the random faults and requests
     steps: int = 24
     step_s: float = 0.5
     faults: dict[str, float] = field(default_factory=lambda: dict(FAULTS))
@@ -138,7 +161,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:
     if not bias and rng.random() < 0.25:
         scenario = replace(scenario, **LARGE_VALUES)
     if not bias and seed % 5 == 0:
-        scenario = replace(scenario, busy_per_s=2.0, crowd=True)
+        scenario = replace(scenario, busy_per_s=2.0, skewed_clients=True)
     if not bias and seed % 3 == 0:
         scenario = replace(scenario, one_wrong_clock=True, drift=0.0)
     if not bias and scenario.read_mode == "readindex" and seed % 2:
@@ -152,13 +175,15 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:
     if not bias and seed % 8 in {4, 5, 7}:  # excludes the seeds in seeds.txt, so that their scenarios stay the same
         scenario = replace(scenario, inline_sync=True)
     if not bias:
-        scenario = _with_mistakes(_with_more_kinds(scenario, seed), seed)
+        scenario = replace(scenario, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
+        scenario = _with_changes(_with_mistakes(_with_more_kinds(scenario, seed), seed), seed)
+        scenario = _with_cross_shard_workload(scenario, seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
             merged["faults"] = scenario.faults | bias["faults"]
         scenario = replace(scenario, **merged)
-    return _calm(scenario) if scenario.leader_stays else scenario
+    return _with_stable_leader(scenario) if scenario.leader_stays else scenario
 
 
 def _with_more_kinds(scenario: Scenario, seed: int) -> Scenario:
@@ -176,7 +201,76 @@ def _with_mistakes(scenario: Scenario, seed: int) -> Scenario:
     return replace(scenario, mistakes=True, faults=scenario.faults | MISTAKES)
 
 
-def _calm(scenario: Scenario) -> Scenario:
+def changes_members(seed: int) -> bool:
+    """The 100 million seeds from `CHANGES_FROM` on change members, and so do 8 in 17 of all higher ones."""
+    return seed >= CHANGES_FROM and (seed < 2 * CHANGES_FROM or seed % 17 < 8)
+
+
+def _with_changes(scenario: Scenario, seed: int) -> Scenario:
+    """Adds membership changes. The run is longer and its workload lighter, so that several changes fit into it."""
+    if not changes_members(seed):
+        return scenario
+    rng = random.Random(f"changes {seed}")
+    if "corruption" in scenario.faults:  # a corrupt replica needs two others
+        scenario = replace(scenario, replica_counts=(3, 5, 4))
+    else:
+        counts = rng.choice(((1, 3, 5, 3), (1, 3, 5, 3), (1, 3), (3, 5), (3, 4), (3,), (1, 2, 3, 4, 2)))
+        scenario = replace(scenario, replica_counts=counts)
+        if not scenario.mistakes and rng.random() < 0.6:
+            scenario = replace(scenario, faults=scenario.faults | DATA_LOSS)
+        if not (scenario.mistakes or scenario.inherits) and rng.random() < 0.3:
+            scenario = replace(scenario, nodes=rng.choice((1, 1, 3)), replicas=1)
+    return replace(
+        scenario,
+        requests={name: weight * rng.choice((0.2, 1, 1, 3)) for name, weight in REQUESTS.items()},
+        request_s=rng.choice((0.3, 1.0)),
+        aimed=rng.choice((0.02, 0.05, 0.15)),
+        faults=scenario.faults | {"nothing": rng.choice((6.0, 80.0)), "heal": 14.0, "start": 18.0},
+        leader_stays=False,
+        one_wrong_clock=False,  # it takes three nodes to outvote a clock
+        clients=min(scenario.clients, 4),
+        think_s=rng.choice((0.05, 0.2, 0.5)),
+        steps=rng.choice((20, 40)),
+        step_s=2.0,
+        **rng.choice(({}, {}, {}, {}, *({"appendfsync": each, "power_fails": False} for each in ("everysec", "no")))),
+    )
+
+
+def crosses_shards(seed: int) -> bool:
+    """The 100 million seeds from `CROSS_SHARD_FROM` on have the cross-shard workload, and so do 7 in 19 higher ones."""
+    return seed >= CROSS_SHARD_FROM and (seed < CROSS_SHARD_FROM + CHANGES_FROM or seed % 19 < 7)
+
+
+def _with_cross_shard_workload(scenario: Scenario, seed: int) -> Scenario:
+    """Replaces the workload with `tests.sim.cross_shard_workload`, and adds faults aimed at the steps of a round."""
+    if not crosses_shards(seed):
+        return scenario
+    rng = random.Random(f"cross-shard {seed}")
+    kinds = rng.sample(("string", "string", "counter", "expiring", "hash", "list", "list"), rng.choice((1, 2, 4)))
+    faults = scenario.faults | {"round step": rng.choice((0.5, 1, 3)) * sum(scenario.faults.values())}
+    if not scenario.requests:  # clients are busy, and the cluster is available for most of the time
+        scenario = replace(scenario, think_s=min(scenario.think_s, 0.02), steps=rng.choice((6, 12)), step_s=1.0)
+        faults |= {"heal": 3 * faults["heal"], "start": 3 * faults["start"]}
+    if scenario.nodes > 3 and rng.random() < 0.7:
+        scenario = replace(scenario, nodes=3, replicas=min(scenario.replicas, 3))
+    return replace(
+        scenario,
+        cross_shard=True,
+        shards=rng.choice((2, 3, 3, 4)),
+        kinds=(*(f"cross-shard {kind}" for kind in kinds * 3), *rng.choice(((), (), (), ("flush",)))),
+        keys=rng.choice((1, 2, 4)),
+        clients=min(scenario.clients, 5),
+        pipeline_max=min(scenario.pipeline_max, 4),
+        page_items=rng.choice((4, 4, Scenario.page_items)),
+        watch_delay_s=rng.choice((0.0, 0.05)),
+        faults=faults,
+        steps=min(scenario.steps, 20),
+        inherits=False,
+        leader_stays=False,
+    )
+
+
+def _with_stable_leader(scenario: Scenario) -> Scenario:
     """Restricts the faults to one follower's links, so that the leader has no reason to change."""
     return replace(
         scenario, nodes=3, shards=1, replicas=3, drop=0.0, duplicate=0.0, reorder=0.0, again=0.0,

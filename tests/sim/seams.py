@@ -18,26 +18,34 @@ import structlog
 from pysyncobj.node import Node as LibraryNode
 
 import respkv.server.commands  # noqa: F401 - fills the command table
+from respkv.cluster import ring as ring_module
 from respkv.cluster import timeofday as timeofday_module
 from respkv.cluster.slots import slot_of
 from respkv.keyspace.collections import memory as memory_module
 from respkv.keyspace.collections import pages as pages_module
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
+from respkv.node import idle_journal as idle_module
 from respkv.node import manifest as manifest_module
 from respkv.raft import chunking as chunking_module
 from respkv.raft import clock as clock_module
 from respkv.raft import group as group_module
 from respkv.raft import identity as identity_module
 from respkv.raft import journal as journal_module
+from respkv.raft import journal_files, journal_resizer
 from respkv.raft import replication as sending_module
+from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
 from respkv.server.dispatch import blocking as blocking_module
+from respkv.server.dispatch import cross_shard as cross_shard_module
+from respkv.server.membership.record import MapRecord
+from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.pipeline import batcher as batches_module
 from respkv.shard.pipeline import leader as leader_module
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.inflight import InFlightBatches
-from respkv.shard.pipeline.reads import Read, Reads
+from respkv.shard.pipeline.reads import Attempt, Read, Reads
 from respkv.shard.protocol import entry as entry_module
 from respkv.shard.protocol import large_values as large_values_module
 from respkv.shard.replica import gc as cleanup_module
@@ -53,17 +61,16 @@ from respkv.storage import record as record_module
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import reading as reading_module
 from respkv.system.threads import SLICE_PAUSE_S, Done, Job, Wait
-from tests.sim.scenario import Scenario
+from tests.sim.scenario import SLOTS, Scenario
 
 if TYPE_CHECKING:
     from respkv.reply import RespError
     from tests.sim.world import World
 
 
-BELIEVED_AFTER_S = 1.5
+JUMP_ACCEPTED_AFTER_S = 1.5
 KNOWN_SEEDS = 1000  # the recorded seeds are below this, and must keep their behaviour
 PAGES_BYTES = 5000  # the page cache of collections, in every third seed above KNOWN_SEEDS
-SLOTS = 64  # a small keyspace makes scans of all slots cheap
 
 
 def few_slots(key: bytes) -> int:
@@ -173,6 +180,11 @@ class Worker:
         self._world.later(self._world.work_s(), work)
         return work
 
+    submit_slow = submit
+
+    def sleep(self, seconds: float) -> None:
+        """Does nothing: a job runs at one instant of virtual time."""
+
 
 class Timer:
     """Replaces `asyncio.TimerHandle`."""
@@ -206,10 +218,26 @@ class _Asyncio:
         return timer
 
 
-def _seams(world: World) -> list[tuple[Any, str, Any]]:
+def _kind_of_entry(before: Configuration, after: Configuration) -> str:
+    if len(after.voters) != len(before.voters):
+        return "promotion appended" if len(after.voters) > len(before.voters) else "removal appended"
+    return "epoch appended" if after.non_voters == before.non_voters else "non-voters appended"
+
+
+def _machine_class(world: World) -> type[machine_module.Machine]:
     class SimMachine(machine_module.Machine):
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)
+            self._seed()
+
+        def reader(self) -> Any:
+            is_reused = self._reader is not None
+            reader = super().reader()
+            if is_reused:
+                reader._seed()
+            return reader
+
+        def _seed(self) -> None:
             self._context.rng = rng = random.Random(world.rng.getrandbits(32))
             self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
             if world.seed > KNOWN_SEEDS and world.seed % 3 == 0:
@@ -217,13 +245,20 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
         def next_timestamp_ms(self) -> int:
             now_ms = super().next_timestamp_ms()
-            world.watch.stamped(self, now_ms)
+            world.invariants.check_timestamp(self, now_ms)
             return now_ms
 
+    return SimMachine
+
+
+def _seams(world: World) -> list[tuple[Any, str, Any]]:
     class SimLog(ShardLog):
         def add(self, command: bytes, idx: int, term: int) -> None:
-            world.watch.added(self, command, idx, term)
+            world.invariants.added(self, command, idx, term)
             super().add(command, idx, term)
+            node = world.current
+            if command[0] == CONFIGURATION and node is not None and (group := node.replicas[self.shard].group).leader:
+                world.change_step(node, _kind_of_entry(group.configuration, Configuration.from_entry(command)))
 
         __hash__ = ShardLog.__hash__
 
@@ -234,16 +269,17 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)
-            self.seen = dict(world.watch.applied_max)
+            self.seen = dict(world.invariants.applied_max)
 
-    def answer(self: Reads, read: SimRead, machine: Any) -> bool:
-        world.watch.read_served(self._leadership.shard, self._leadership._group.applied, read.seen)
+    def answer(self: Reads, read: SimRead, machine: Any) -> Attempt:
+        applied = max(self._leadership._group.applied, machine.applied)  # an entry's reply may trigger another read
+        world.invariants.read_served(self._leadership.shard, applied, read.seen)
         return answer_read(self, read, machine)
 
     answer_read = Reads._answer
 
     def fail(self: InFlightBatches, batch: ClientBatch, error: RespError) -> None:
-        world.watch.given_up(self._shard.id, batch, error)
+        world.invariants.check_failed_batch(self._shard.id, batch, error)
         fail_batch(self, batch, error)
 
     fail_batch = InFlightBatches.fail
@@ -286,16 +322,20 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     ]
     seams += [
         (clock_module.Clock, "now", staticmethod(world.clock)),
-        (journal_module, "PAGESIZE", 64),  # segments are as small as 4 KiB
+        (journal_files, "PAGESIZE", 64),  # segments are as small as 4 KiB
+        (journal_resizer, "IDLE_SEGMENT_BYTES", 2048),
+        (idle_module, "IDLE_S", 0.4 if world.scenario.journal_idles else math.inf),
+        (idle_module, "IDLE_BYTES", 2048),
+        (maintenance_module, "MEMBERS_CONNECTED_S", 0.4),
         (journal_module, "ShardLog", SimLog),
-        (timeofday_module, "BELIEVED_AFTER_S", BELIEVED_AFTER_S),
+        (timeofday_module, "JUMP_ACCEPTED_AFTER_S", JUMP_ACCEPTED_AFTER_S),
         (timeofday_module, "time", SimTime()),
         (executor_module, "SLOW_RUN_S", math.inf),  # it is measured in real time
         (placement_module, "BUSY_PER_S", world.scenario.busy_per_s),
         (placement_module, "SAMPLE_EVERY_S", 0.3),
         (placement_module, "QUIET_S", world.return_after_s),
         (placement_module, "BACKOFF_S", world.return_after_s),
-        (replica_module, "Machine", SimMachine),
+        (replica_module, "Machine", _machine_class(world)),
         (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
         (reads_module, "Read", SimRead),
         *_large_value_limits(world.scenario.mib),
@@ -303,11 +343,15 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (sending_module, "WINDOW_BYTES", world.scenario.window_bytes),
         (Reads, "_answer", answer),
         (InFlightBatches, "fail", fail),
+        *_map_writes(world),
+        *_round_steps(world),
+        (ring_module, "owners", lambda tokens: tuple(slot % len(tokens) for slot in range(SLOTS))),
         (Script, "check", lambda self: None),
         (Script, "call", call),
         (cleanup_module, "asyncio", _Asyncio(world)),
         (maintenance_module, "asyncio", _Asyncio(world)),
         (blocking_module, "asyncio", _Asyncio(world)),
+        (cross_shard_module, "asyncio", _Asyncio(world)),
         (pages_module, "PAGE_ITEMS_MAX", world.scenario.page_items),
         (pages_module, "_JOINED_ITEMS", min(pages_module._JOINED_ITEMS, world.scenario.page_items // 2)),
         (memory_module, "os", SimOs()),
@@ -318,6 +362,46 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (repair_module, "time", SimTime()),
     ]
     return seams
+
+
+def _map_writes(world: World) -> list[tuple[Any, str, Any]]:
+    """Returns the patch that reports each proposal of a map as a step of a change."""
+
+    def write(self: MapRecord, *args: Any) -> None:
+        write_map(self, *args)
+        assert world.current is not None
+        world.change_step(world.current, "map proposed")
+
+    write_map = MapRecord.write
+    return [(MapRecord, "write", write)]
+
+
+def _round_steps(world: World) -> list[tuple[Any, str, Any]]:
+    """Returns the patches that report the steps of cross-shard rounds (`tests.sim.aimed_faults.ROUND_STEPS`)."""
+
+    def reporting(place: type, name: str, step_of: Callable[..., str | None]) -> tuple[Any, str, Any]:
+        def method(*args: Any) -> Any:
+            step, result = step_of(*args), original(*args)
+            if step is not None and world.current is not None:
+                world.event_log.record(world.current.name, step, f"shard {getattr(args[0], '_shard', 0)}")
+                world.round_step(world.current, step)
+            return result
+
+        original = getattr(place, name)
+        return place, name, method
+
+    committed = {Phase.PREPARING: "prepare committed", Phase.SETTLING: "settle committed"}
+    return [
+        reporting(Participant, "_begin", lambda _self: "round begun"),
+        reporting(Participant, "_run", lambda *_: "prepare proposed"),
+        reporting(Participant, "_continue", lambda _self, part: committed.get(part.phase)),
+        reporting(
+            Participant, "_settle", lambda _self, part: "settle proposed" if part.is_committed else "abort proposed"
+        ),
+        reporting(Participant, "_ask", lambda _self, part: None if part.is_asking else "outcome requested"),
+        reporting(Coordinator, "decide", lambda self, _db: "decision proposed" if self._round else None),
+        reporting(Coordinator, "_on_committed", lambda *_: "decision committed"),
+    ]
 
 
 def _large_value_limits(mib: int) -> list[tuple[Any, str, Any]]:

@@ -7,13 +7,16 @@ import traceback
 from dataclasses import dataclass
 from typing import Any
 
-from tests.sim import disk, guards, items, mistakes, model, seams
+from respkv.cluster.map import NEWEST_VERSION
+from tests.sim import directed, disk, list_check, model, operator_mistakes, seams, watch_check
+from tests.sim.aimed_faults import AimedFaults
+from tests.sim.changes import Operator
 from tests.sim.clients import Client
-from tests.sim.faults import disturb
-from tests.sim.inherited import inherit
+from tests.sim.faults import inject_fault
+from tests.sim.invariants import Broken
+from tests.sim.legacy_journals import write_legacy_journals
 from tests.sim.linearizable import Operation, check
 from tests.sim.scenario import Scenario, choose
-from tests.sim.watch import Broken
 from tests.sim.world import World
 
 SETTLE_S = 30.0
@@ -27,7 +30,7 @@ class Result:
 
     seed: int
     failure: str
-    story: str
+    event_log: str
     trace: int
     steps: int
     operations: int
@@ -37,69 +40,128 @@ class Result:
     def __str__(self) -> str:
         if not self.failure:
             return f"seed {self.seed}: fine, {self.operations} operations, {self.steps} steps, trace {self.trace:08x}"
-        return f"{self.story}\n\nseed {self.seed}: {self.failure}"
+        return f"{self.event_log}\n\nseed {self.seed}: {self.failure}"
 
 
 def run(seed: int, bias: dict[str, Any] | None = None, *, events: int = 150, nodes: str = "") -> Result:
     """Runs one seed and reports any violation in the result. `events` and `nodes` limit its event log."""
     scenario = choose(seed, bias)
     world = World(seed, scenario, disk.directory())
-    failure = ""
+    failure = state = ""
     with seams.installed(world):
         try:
             _run(world)
-        except Broken as broken:
-            failure = str(broken) or "broken"
-            if broken.__cause__ is not None:
-                failure += "\n" + "".join(traceback.format_exception(broken.__cause__))
+        except Broken as violation:
+            state = _describe(world)
+            failure = str(violation) or "broken"
+            if violation.__cause__ is not None:
+                failure += "\n" + "".join(traceback.format_exception(violation.__cause__))
         except Exception as error:  # noqa: BLE001 - any exception is a finding
             failure = f"{type(error).__name__}: {error}\n" + "".join(traceback.format_exception(error))
         finally:
             world.close()
     history = world.history.operations
-    story = f"{scenario}\n{world.story.last(events, nodes)}" if failure else ""
+    event_log = f"{scenario}\n{world.event_log.last(events, nodes)}\n{state}" if failure else ""
     return Result(
-        seed, failure, story, world.story.trace, world.steps, len(history), world.now - 1000, dict(world.story.counts)
+        seed,
+        failure,
+        event_log,
+        world.event_log.trace,
+        world.steps,
+        len(history),
+        world.now - 1000,
+        dict(world.event_log.counts),
     )
+
+
+def _describe(world: World) -> str:
+    """Describes the newest map and each replica's view of its shard."""
+    newest = world.cluster_map
+    lines = [f"map {newest.revision}: nodes {newest.node_ids}, placement {newest.placement}, {newest.change}"]
+    for node in world.nodes.values():
+        lines.append(
+            f"{node.name}: " + (f"map {node.core.maps.current.revision}" if node.replicas else f"up={node.up}")
+        )
+        for shard, replica in node.replicas.items():
+            group, configuration = replica.group, replica.group.configuration
+            lines.append(
+                f"  shard {shard}: {group.log.voter_status.name}, term {group.term}, leader {group.leader_id},"
+                f" applied {group.applied} of {group.log.last_index}, configuration {group.configuration_index}:"
+                f" {list(configuration.voters)} + {list(configuration.non_voters)} {replica.progress().waiting_for}"
+            )
+    return "\n".join(lines)
 
 
 def _run(world: World) -> None:
     scenario = world.scenario
     if scenario.inherits:
-        inherit(world)
+        write_legacy_journals(world)
     world.start()
+    if scenario.cross_shard:
+        _await_newest_version(world)
     world.clients = [Client(world, number) for number in range(scenario.clients)]
-    rng = random.Random(world.seed + 1)
-    world.run(rng.random() * 1.5)
-    for _ in range(scenario.steps):
-        disturb(world, rng)
-        world.run(rng.choice((0.01, 0.1, 1, 1)) * rng.random() * scenario.step_s)
+    operator = Operator(world)
+    if scenario.script:
+        directed.run(world, operator)
+    else:
+        _inject_faults(world, operator)
     _end_faults(world)
+    operator.finish()
+    _serve_all(world)
     last_reads = _read_all(world)
-    _check_settled(world)
-    if world.story.counts["command_failed"]:
+    _check_converged(world)
+    if world.event_log.counts["command_failed"]:
         raise Broken("a command ended in an internal error")
     operations = world.history.operations
-    for broken in guards.broken(world.guards, operations):
-        raise Broken(broken)
-    for broken in items.broken(operations, last_reads):
-        raise Broken(broken)
-    verdict = check(items.without(operations, world.abandoned_pops), steps_max=CHECK_STEPS_MAX)
-    world.story.counts["undecided"] += len(verdict.undecided)
+    for violation in watch_check.violations(world.watched_execs, operations):
+        raise Broken(violation)
+    for violation in list_check.violations(operations, last_reads):
+        raise Broken(violation)
+    if scenario.cross_shard:
+        _note_shards(world)
+    verdict = check(list_check.without_abandoned_pops(operations, world.abandoned_pops), steps_max=CHECK_STEPS_MAX)
+    world.event_log.counts["undecided"] += len(verdict.undecided)
     if verdict.violations:
         raise Broken("\n\n".join(map(str, verdict.violations[:3])))
 
 
+def _note_shards(world: World) -> None:
+    """Marks the operations that use a single shard. A pipeline does not order those of different shards."""
+    for operation in world.history.operations:
+        shards = {world.topology.slots[seams.few_slots(key)] for key in model.keys_of(operation.args)}
+        if len(shards) == 1 and operation.args[0] not in model.SCRIPTS:
+            operation.shard = shards.pop()
+
+
+def _await_newest_version(world: World) -> None:
+    def is_raised() -> bool:
+        return all(node.core.maps.current.version == NEWEST_VERSION for node in world.nodes.values())
+
+    world.run_until(is_raised, SETTLE_S, "the new cluster has raised its version")
+
+
+def _inject_faults(world: World, operator: Operator) -> None:
+    scenario, rng = world.scenario, random.Random(world.seed + 1)
+    if scenario.requests:
+        world.change_step = AimedFaults(world).on_step
+        operator.make_random_requests()
+    world.run(rng.random() * 1.5)
+    for _ in range(scenario.steps):
+        inject_fault(world, rng)
+        world.run(rng.choice((0.01, 0.1, 1, 1)) * rng.random() * scenario.step_s)
+
+
 def _end_faults(world: World) -> None:
-    """Ends all faults, restarts every node, heals every link, and waits for all client requests to complete."""
+    """Ends all faults, restarts every node, heals every link, and stops the clients after their current commands."""
     network = world.network
     for node in world.nodes.values():
-        mistakes.correct(node)
+        operator_mistakes.restore_own_directory(node)
     world.faults_ended = True
     world.elected = lambda _node: None
+    world.round_step = lambda _node, _kind: None
     network.drop = network.duplicate = network.reorder = network.again = 0.0
     network.latency_s = Scenario.latency_s
-    for node in world.nodes.values():
+    for node in list(world.nodes.values()):
         node.sync_s = Scenario.sync_s
         node.disk.dies_in = 0
         node.disk.fails.clear()
@@ -112,7 +174,6 @@ def _end_faults(world: World) -> None:
         world.act(world.bad_disk, replica.scan_for_corruption)
     for client in world.clients:
         client.stopped = True
-    _serve_all(world)
 
 
 def _serve_all(world: World) -> None:
@@ -142,29 +203,28 @@ def _read_all(world: World) -> list[Operation]:
             reader.connect()
         reader.send([model.read_of(key) for key in keys])
         world.run_until(lambda: not reader.waiting, SETTLE_S, "the last reads are answered")
-        told = list(zip(keys, world.history.operations[-len(keys) :], strict=True))
-        found += [operation for _, operation in told if operation.outcome == "applied"]
-        keys = [key for key, operation in told if operation.outcome != "applied"]
+        results = list(zip(keys, world.history.operations[-len(keys) :], strict=True))
+        found += [operation for _, operation in results if operation.outcome == "applied"]
+        keys = [key for key, operation in results if operation.outcome != "applied"]
     if keys:
         raise Broken(f"these keys are unreadable long after the last fault: {keys}")
     return found
 
 
-def _check_settled(world: World) -> None:
-    def together() -> bool:
+def _check_converged(world: World) -> None:
+    def has_converged() -> bool:
         return all(
             len({replica.group.applied for replica in world.replicas_of(shard.id)}) == 1
-            and all(replica.is_healthy for replica in world.replicas_of(shard.id))
-            and len(world.replicas_of(shard.id)) == len(shard.replicas)
+            and world.is_at_target(shard.id)
             and sum(replica.group.leader for replica in world.replicas_of(shard.id)) == 1
             for shard in world.topology.shards
         )
 
-    world.run_until(together, SETTLE_S, "all replicas have the same applied index")
+    world.run_until(has_converged, SETTLE_S, "all replicas have the same applied index")
     world.run(1.0)
     world.run_until(
-        lambda: together() and not any(node.leftovers() for node in world.nodes.values()),
+        lambda: has_converged() and not any(node.leftovers() for node in world.nodes.values()),
         SETTLE_S,
         f"nothing is left in flight: {[node.leftovers() for node in world.nodes.values()]}",
     )
-    world.watch.settled()
+    world.invariants.check_converged()

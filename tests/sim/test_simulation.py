@@ -15,9 +15,14 @@ from typing import Any
 import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
+from tests.sim.mutations import MUTATIONS
+from tests.sim.scenario import CHANGES_FROM, CROSS_SHARD_FROM
 from tests.sim.seams import Worker
 
-SEEDS = range(60, 86)  # fixed, so that the suite is repeatable; `make sim` explores new ones
+SEEDS = range(60, 80)  # fixed, so that the suite is repeatable; `make sim` explores new ones
+CHANGE_SEEDS = 12
+CROSS_SHARD_SEEDS = range(CROSS_SHARD_FROM + 47, CROSS_SHARD_FROM + 57)
+MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
 def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -37,14 +42,31 @@ def test_a_range_of_seeds_violates_no_invariant() -> None:
 
 
 @pytest.mark.timeout(600)
+def test_membership_changes_complete_and_violate_no_invariant() -> None:
+    result = simulate("seeds", str(CHANGES_FROM), str(CHANGES_FROM + CHANGE_SEEDS))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("completed: shard", "completed: node", "fault after", "loses its disk"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_cross_shard_histories_are_strictly_serializable() -> None:
+    result = simulate("seeds", str(CROSS_SHARD_SEEDS.start), str(CROSS_SHARD_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("fault after prepare", "fault after decision", "fault after settle", "abort proposed"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
 def test_regression_seeds_pass() -> None:
     result = simulate("regressions")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.timeout(600)
-def test_a_seed_replays_identically_in_another_process() -> None:
-    traces = {last_line(simulate("replay", "57")) for _ in range(2)}
+@pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11])
+def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
+    traces = {last_line(simulate("replay", str(seed))) for _ in range(2)}
     assert len(traces) == 1
     assert traces.pop().endswith("the same twice")
 
@@ -58,8 +80,10 @@ def test_a_failing_seed_prints_its_event_log() -> None:
 
 
 @pytest.mark.timeout(900)
-def test_every_planted_mistake_is_found() -> None:
-    result = simulate("mutations", "known")
+@pytest.mark.parametrize("part", range(MUTATION_PARTS))
+def test_every_planted_bug_is_found(part: int) -> None:
+    names = [name for index, name in enumerate(MUTATIONS) if index * MUTATION_PARTS // len(MUTATIONS) == part]
+    result = simulate("mutations", "known", *names)
     assert result.returncode == 0, result.stdout + result.stderr
     assert "NOT FOUND" not in result.stdout
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 
+from tests.sim import cross_shard_workload
 from tests.sim.model import BLOCKING, NEXT
 from tests.sim.scenario import Scenario
 
@@ -125,7 +127,7 @@ def _bits(number: int, value: Value, rng: random.Random) -> list[bytes]:
             return [b"GETRANGE", key, b"0", b"9"]
 
 
-def _long(number: int, value: Value, rng: random.Random) -> list[bytes]:
+def _large_string(number: int, value: Value, rng: random.Random) -> list[bytes]:
     """Returns a command on a large string that may expire. Each partial update adds a delta record."""
     key, at, time = b"l%d" % number, rng.choice((0, 700, LARGE_BYTES)), b"%d" % rng.choice((300, 5000))
     match rng.randrange(20):
@@ -240,7 +242,7 @@ _GENERATORS: dict[str, Generator] = {
     "group": _group,
     "expiring": _expiring,
     "bits": _bits,
-    "long": _long,
+    "long": _large_string,
     "list": _list,
     "hash": _hash,
     "sorted set": _sorted_set,
@@ -262,8 +264,12 @@ class Workload:
         return (b"v%d." % self._written).ljust(rng.choice(self._scenario.value_bytes), b".")
 
     def command(self, rng: random.Random, *, may_wait: bool = True) -> list[bytes]:
+        scenario, value = self._scenario, partial(self._value, rng)
         while True:
-            generate = _GENERATORS[rng.choice(self._scenario.kinds)]
-            args = generate(rng.randrange(self._scenario.keys), lambda: self._value(rng), rng)
+            kind, number = rng.choice(scenario.kinds), rng.randrange(scenario.keys)
+            if kind in cross_shard_workload.KINDS:
+                args = cross_shard_workload.command(kind, number, scenario.shards, value, rng)
+            else:
+                args = _GENERATORS[kind](number, value, rng)
             if may_wait or args[0] not in BLOCKING:
                 return args

@@ -10,22 +10,22 @@ from __future__ import annotations
 import heapq
 import random
 import shutil
+import string
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from respkv.cluster.topology import Node as TopologyNode
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
-from tests.sim.disk import Died
-from tests.sim.guards import Guard
+from tests.sim.disk import ProcessDied
+from tests.sim.event_log import EventLog
+from tests.sim.invariants import UNIX_S, Broken, InvariantChecker
 from tests.sim.linearizable import History, Operation
 from tests.sim.network import Network
-from tests.sim.node import SimNode, SimReplica
+from tests.sim.node import SimNode, SimReplica, address_of
 from tests.sim.scenario import Scenario
-from tests.sim.seams import SLOTS
-from tests.sim.story import Story
-from tests.sim.watch import UNIX_S, Broken, Watch
+from tests.sim.watch_check import WatchedExec
 from tests.sim.workload import Workload
 
 if TYPE_CHECKING:
@@ -38,14 +38,19 @@ Event = tuple[float, int, SimNode | None, int, Action]
 
 @cache
 def _topology(names: str, shards: int, replicas: int) -> Topology:
-    nodes = [TopologyNode(name, f"host-{name}", 1, 2, 3) for name in names]
-    topology = Topology.build(nodes, shards, replicas, cluster_id="sim")
-    topology.__dict__["slots"] = tuple(slot % shards for slot in range(SLOTS))
-    return topology
+    return Topology.build(map(address_of, names), shards, replicas, cluster_id="sim")
 
 
 class World:
-    """The state of one run of one scenario. It must be used within `seams.installed`."""
+    """The state of one run of one scenario. It must be used within `seams.installed`.
+
+    Attributes:
+        nodes, names: the machines that exist, which are named by one letter each. Not all of them are members.
+        topology, founders: the topology with which the cluster was founded, and its nodes.
+        cluster_map: the newest map that any node has adopted.
+        change_step: called with the node and the kind of each step of a membership change, as the step is taken.
+        round_step: the same for each step of a cross-shard round.
+    """
 
     def __init__(self, seed: int, scenario: Scenario, root: Path) -> None:
         self.seed = seed
@@ -62,12 +67,17 @@ class World:
         self.return_after_s = scenario.return_after_s
         self.sync_s = scenario.sync_s
         self.inline_sync = scenario.inline_sync
-        self.names = "abcde"[: scenario.nodes]
+        self.names = string.ascii_letters[: scenario.nodes]
         self.topology = _topology(self.names, scenario.shards, scenario.replicas)
-        self.story = Story(lambda: self.now)
-        self.watch = Watch(self)
+        self.cluster_map = ClusterMap.initial(self.topology)
+        self.change_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
+        self.round_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
+        self.damaged: SimNode | None = None  # the node that has lost its data, until the cluster has recovered
+        self.shrink_requested_at = -1  # the revision at the last request for fewer than three replicas
+        self.event_log = EventLog(lambda: self.now)
+        self.invariants = InvariantChecker(self)
         self.history = History()
-        self.guards: list[Guard] = []
+        self.watched_execs: list[WatchedExec] = []
         self.abandoned_pops: list[
             Operation
         ] = []  # blocking pops whose client left, so that their items are pushed back
@@ -83,30 +93,53 @@ class World:
         shutil.rmtree(root, ignore_errors=True)
         root.mkdir(parents=True)
         self.nodes = {name: SimNode(self, name) for name in self.names}
+        self.founders = dict(self.nodes)
+        self._unused_names = list(string.ascii_letters[len(self.names) :])
 
     def start(self) -> None:
-        scenario, rng = self.scenario, self.rng
-        network = self.network
+        scenario, network = self.scenario, self.network
         network.drop, network.duplicate, network.reorder = scenario.drop, scenario.duplicate, scenario.reorder
         network.again = scenario.again
         network.latency_s, network.late_s = scenario.latency_s, scenario.late_s
         for node in self.nodes.values():
-            node.clock_rate = 1 + self._drift(node) * scenario.drift
-            node.clock_offset = rng.random() * 1e5
-            is_right = scenario.one_wrong_clock and node is not self.wrong_clock
-            node.wall_offset_s = UNIX_S + rng.uniform(-1, 1) * scenario.wall_skew_s * (not is_right)
+            self._set_clocks(node)
         for node in self.nodes.values():
             node.start()
+
+    def _set_clocks(self, node: SimNode) -> None:
+        scenario, rng = self.scenario, self.rng
+        node.clock_rate = 1 + self._drift(node) * scenario.drift
+        node.clock_offset = rng.random() * 1e5
+        is_right = scenario.one_wrong_clock and node is not self.wrong_clock
+        node.wall_offset_s = UNIX_S + rng.uniform(-1, 1) * scenario.wall_skew_s * (not is_right)
+
+    def add_node(self) -> SimNode:
+        """Starts a new machine with `--join`."""
+        name = self._unused_names.pop(0)
+        node = self.nodes[name] = SimNode(self, name)
+        self.names += name
+        self._set_clocks(node)
+        node.start()
+        return node
+
+    def retire(self, node: SimNode) -> None:
+        """Takes a machine away for good."""
+        if node.name in self.nodes:
+            if node.up:
+                node.kill()
+            del self.nodes[node.name]
+            self.names = self.names.replace(node.name, "")
 
     @property
     def wrong_clock(self) -> SimNode:
         """The node with the wrong wall clock in scenarios that have only one. It is the preferred leader."""
-        return self.nodes[self.topology.shards[0].replicas[0]]
+        return self.founders[self.topology.shards[0].replicas[0]]
 
     @property
     def bad_disk(self) -> SimNode:
         """The only node whose records may be corrupted, so that the others can always repair it."""
-        return self.nodes[self.topology.shards[0].replicas[self.seed // 2 % 2]]
+        replicas = self.topology.shards[0].replicas
+        return self.founders[replicas[self.seed // 2 % 2 % len(replicas)]]
 
     def _drift(self, node: SimNode) -> float:
         """Returns the node's clock drift, from -1 to 1.
@@ -129,12 +162,12 @@ class World:
 
     def at(self, time: float, node: SimNode | None, action: Action) -> None:
         self._count += 1
-        heapq.heappush(self._events, (time, self._count, node, node.life if node is not None else 0, action))
+        heapq.heappush(self._events, (time, self._count, node, node.incarnation if node is not None else 0, action))
 
     def first(self, node: SimNode, action: Action) -> None:
         """Schedules an event that waited during a pause, ahead of everything else that is due now."""
         self._count += 1
-        heapq.heappush(self._events, (self.now, self._count - _EARLIER, node, node.life, action))
+        heapq.heappush(self._events, (self.now, self._count - _EARLIER, node, node.incarnation, action))
 
     def later(self, seconds: float, action: Action) -> None:
         """Schedules an event for the process that is currently running."""
@@ -145,20 +178,20 @@ class World:
         before, self.current = self.current, node
         try:
             action()
-        except Died:
+        except ProcessDied:
             node.kill(power=node.dies_by_power)
         else:
             if node.up:
-                self.watch.stepped(node)
+                self.invariants.check_after_event(node)
         finally:
             self.current = before
 
     def _step(self) -> None:
-        self.now, _, node, life, action = heapq.heappop(self._events)
+        self.now, _, node, incarnation, action = heapq.heappop(self._events)
         self.steps += 1
         if node is None:
             action()
-        elif life == node.life and node.up:
+        elif incarnation == node.incarnation and node.up:
             if node.is_paused:
                 node.deferred.append(action)
             else:
@@ -166,7 +199,7 @@ class World:
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
-        while self._events[0][0] <= end:
+        while self._events and self._events[0][0] <= end:
             self._step()
         self.now = end
 
@@ -195,10 +228,24 @@ class World:
     # -- events reported by nodes
 
     def logged(self, event: str, values: dict[str, object]) -> None:
-        if event == "replica_damaged" and not self.bad_disk.disk.is_corrupt:
+        was_wiped = self.current is not None and self.current.was_wiped
+        if event == "replica_damaged" and not (self.bad_disk.disk.is_corrupt or was_wiped):
             raise Broken(f"{self.current.name if self.current else ''}: corruption that was not injected: {values}")
+        if event == "peer_history_differs" and not self.scenario.mistakes:
+            raise Broken(f"{self.current.name if self.current else ''} refuses a peer's own directory: {values}")
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
-        self.story.tell(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
+        self.event_log.record(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
+
+    def adopted(self, node: SimNode, cluster_map: ClusterMap) -> None:
+        """Notes the map with which a node starts, and each one that it adopts."""
+        if node.own_directory is None:
+            self.invariants.check_map(node, cluster_map)
+            if cluster_map.revision > self.cluster_map.revision:
+                before, self.cluster_map = self.cluster_map.last_change, cluster_map
+                if (ended := cluster_map.last_change) != before and ended is not None:
+                    outcome = "cancelled" if ended.is_cancelled else "completed"
+                    self.event_log.record("", f"{outcome}: {' '.join(ended.title.split()[:2])}", ended.title)
+                self.change_step(node, "map published")
 
     def ended(self, node: SimNode) -> None:
         """Disconnects the clients of a process that has ended, and restarts it if faults are over."""
@@ -206,12 +253,28 @@ class World:
             self.at(self.now, None, node.start)
         for client in self.clients:
             if client.node is node:
-                self.at(self.now, None, partial(client.lost, node.life))
+                self.at(self.now, None, partial(client.lost, node.incarnation))
 
     def replicas_of(self, shard: int) -> list[SimReplica]:
         """Returns the shard's replicas on running or paused nodes. A misplaced directory is not a replica."""
         nodes = [node for node in self.nodes.values() if node.up and node.own_directory is None]
         return [node.replicas[shard] for node in nodes if shard in node.replicas]
+
+    def leader_of(self, shard: int) -> SimReplica | None:
+        """Returns the shard's leader of the latest term."""
+        leaders = [replica for replica in self.replicas_of(shard) if replica.group.leader]
+        return max(leaders, key=lambda replica: replica.group.term, default=None)
+
+    def is_at_target(self, shard: int) -> bool:
+        """Returns whether exactly the replicas in the map exist, and all are healthy and know each other as voters."""
+        wanted, replicas = set(self.cluster_map.placement[shard]), self.replicas_of(shard)
+        return {replica.node for replica in replicas} == wanted and all(
+            replica.is_healthy
+            and replica.group.is_configuration_committed
+            and replica.group.configuration.voters.keys() == wanted
+            and not replica.group.configuration.non_voters
+            for replica in replicas
+        )
 
     def up(self) -> list[SimNode]:
         return [node for node in self.nodes.values() if node.up]

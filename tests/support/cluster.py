@@ -1,12 +1,15 @@
 """Runs real clusters for tests: `python -m respkv` processes on free loopback ports, each with its own directory.
 
-A `TestCluster` writes its configuration with `respkv cluster --init-only`, starts each node as a separate process, and
-finds leaders through INFO. It can kill, stop, freeze and restart nodes. `running_cluster` cleans up the processes even
-if the test fails. Every wait polls and has a deadline.
+A `TestCluster` writes its configuration as `respkv cluster --init-only` does, starts each node as a separate process,
+and finds leaders through INFO. It can kill, stop, freeze and restart nodes. `running_cluster` cleans up the processes
+even if the test fails. Every wait polls and has a deadline.
 """
 
 from __future__ import annotations
 
+import io
+import itertools
+import json
 import os
 import random
 import signal
@@ -14,28 +17,41 @@ import socket
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Any
 
 import redis
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
+from respkv.cli import cluster as cluster_command
 
-POLL_S = 0.03
+POLL_S = 0.02
 START_S = 120.0  # generous, for a heavily loaded machine
 STOP_S = 40.0
+REPLY_S = 30.0
 CLUSTER_PORT_OFFSET = 1_000
 PEER_PORT_OFFSET = 10_000
 TLS_PORT_OFFSET = 500
 ROOT = Path(__file__).parents[2]
 
+_LOWEST_PORT = 11_000
+_WORKER_RANGES = 5  # as many as fit below the peer ports of the first range
+# Starts at a random value, independent of any test's seed, so that separate pytest runs rarely meet.
+_port_counter = itertools.count(random.SystemRandom().randrange(TLS_PORT_OFFSET))
+
 # Segments are small so that even a short test seals, trims and merges them.
 SMALL_FILES = {"JOURNAL_SEGMENT_BYTES": "4mb", "SEGMENT_BYTES": "16mb"}
+# For tests that expect each leader to stay where it is. By default, leadership follows busy clients and takes 10 s to
+# return, and a stall of half a second on a loaded machine causes an election.
+STABLE_LEADERS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "2000", "CLUSTER_TIMEOUT_MS": "20000"}
+# `constants` for tests that restart nodes and then wait for leadership to return to them.
+SHORT_TRANSFER_BACKOFF = {"respkv.shard.replica.placement.BACKOFF_S": 1.0}
 
 
-def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = START_S) -> Any:
+def wait_until(condition: Callable[[], Any], what: str = "the condition holds", timeout_s: float = START_S) -> Any:
     """Polls until `condition()` is truthy and returns its value. Connection and server errors are retried."""
     deadline = time.monotonic() + timeout_s
     last: Exception | None = None
@@ -60,22 +76,25 @@ def environment(options: Mapping[str, str]) -> dict[str, str]:
 def free_ports(count: int) -> int:
     """Returns the first of `count` consecutive free ports whose cluster, peer and TLS ports are also free.
 
-    All of them are below the kernel's ephemeral port range.
+    Use this for every port that is chosen before it is bound. All ports lie below the kernel's ephemeral range, so no
+    outgoing connection takes one. Each pytest worker cycles through a range of its own, so a port is not returned again
+    while its server is starting or restarting.
     """
-    for _ in range(200):
-        base = random.randrange(11_000, 21_000)
-        plain = [base + i + offset for i in range(count) for offset in (0, CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET)]
-        wanted = plain + [port + TLS_PORT_OFFSET for port in plain]
-        if all(map(_is_free, wanted)):
-            return base
-    raise AssertionError("no free ports")
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    lowest = _LOWEST_PORT + worker % _WORKER_RANGES * 2 * CLUSTER_PORT_OFFSET
+    offsets = [plain + tls for plain in (0, CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET) for tls in (0, TLS_PORT_OFFSET)]
+    for _ in range(TLS_PORT_OFFSET):
+        ports = [lowest + next(_port_counter) % TLS_PORT_OFFSET for _ in range(count)]
+        if ports == sorted(ports) and all(_is_free(port + offset) for port in ports for offset in offsets):
+            return ports[0]
+    raise AssertionError(f"no {count} consecutive free ports from {lowest} to {lowest + TLS_PORT_OFFSET - 1}")
 
 
 def _is_free(port: int) -> bool:
+    """Whether any server can bind `port`. The probe omits SO_REUSEADDR, so that it fails on a port in TIME_WAIT."""
     with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind(("127.0.0.1", port))
+            probe.bind(("", port))
         except OSError:
             return False
     return True
@@ -85,7 +104,7 @@ class NodeProcess:
     """One node of a test cluster: its directory, its ports and, while it runs, its process.
 
     `prefix` is prepended to the command line (to run the node through a wrapper). `variables` are added to its
-    environment.
+    environment. `constants` overrides module constants by their dotted names.
     """
 
     def __init__(
@@ -95,6 +114,7 @@ class NodeProcess:
         self.host = host
         self.prefix: list[str] = []
         self.variables: dict[str, str] = {}
+        self.constants: Mapping[str, float] = {}
         self.name = name
         self.port = port
         self.cluster_port = port + CLUSTER_PORT_OFFSET
@@ -107,7 +127,8 @@ class NodeProcess:
     def start(self) -> None:
         """Starts the node without waiting for it to accept connections."""
         assert not self.running
-        server = [sys.executable, "-m", "respkv", "server", "--config", str(self.directory / "respkv.toml")]
+        module = ["tests.support.with_constants", json.dumps(self.constants)] if self.constants else ["respkv"]
+        server = [sys.executable, "-m", *module, "server", "--config", str(self.directory / "respkv.toml")]
         server += ["--enable-debug-command", "yes"]
         if self.host != "127.0.0.1":
             server += ["--protected-mode", "no"]
@@ -169,15 +190,15 @@ class NodeProcess:
 
     def client(self, **options: Any) -> redis.Redis:
         """Returns a client for the standalone port. Retries are disabled so that they cannot hide a failure."""
-        settings: dict[str, Any] = {"socket_timeout": 20, "protocol": 2, "retry": None} | options
+        settings: dict[str, Any] = {"socket_timeout": REPLY_S, "protocol": 2, "retry": None} | options
         return redis.Redis(self.host, self.port, **settings)
 
-    def connect(self, timeout_s: float = 10.0, *, cluster_view: bool = False) -> socket.socket:
+    def connect(self, timeout_s: float = REPLY_S, *, cluster_view: bool = False) -> socket.socket:
         """Opens a plain socket to the node."""
         port = self.cluster_port if cluster_view else self.port
         return socket.create_connection((self.host, port), timeout_s)
 
-    def call(self, *args: str | bytes, timeout_s: float = 5.0) -> Any:
+    def call(self, *args: str | bytes, timeout_s: float = REPLY_S) -> Any:
         """Runs one command on a new connection and returns the undecoded reply: bytes, int, None or a list."""
         assert self.running, f"{self.name} ended:\n{self.log()[-3000:]}"
         with Client(Address(self.host, self.port, self.options.get("REQUIREPASS", "")), timeout_s) as client:
@@ -188,7 +209,7 @@ class NodeProcess:
 
     def shards(self) -> dict[int, dict[str, str]]:
         """Returns INFO raft as a mapping of shard -> field -> value."""
-        return parse_shards(self.info())
+        return parse_shards(parse_info(self.call("INFO", "raft").decode()))
 
     def answers(self) -> bool:
         return self.call("PING") == b"PONG"
@@ -213,13 +234,11 @@ class TestCluster:
         self.shard_count = shards
         self.options = SMALL_FILES | options
         self.port = port or free_ports(nodes)
-        command = [sys.executable, "-m", "respkv", "cluster", str(directory), "--init-only"]
-        command += ["--nodes", str(nodes), "--shards", str(shards), "--port", str(self.port)]
-        command += ["--replicas", str(min(replicas, nodes)), "--hosts", ",".join(hosts or ["127.0.0.1"])]
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=START_S, cwd=ROOT, env=environment({}), check=False
-        )
-        assert done.returncode == 0, done.stderr
+        addresses = ",".join(hosts or ["127.0.0.1"])
+        flags = cluster_command.ClusterFlags(nodes, shards, min(replicas, nodes), self.port, addresses)
+        with redirect_stdout(io.StringIO()):
+            cluster_command.run(directory, flags, init_only=True)
+        self.secret = tomllib.loads((directory / "node-1" / "respkv.toml").read_text())["cluster"]["secret"]
         self.nodes = [
             NodeProcess(directory / f"node-{i + 1}", f"n{i + 1}", self.port + i, self.options, *hosts[i : i + 1])
             for i in range(nodes)
@@ -235,11 +254,59 @@ class TestCluster:
     # -- lifecycle
 
     def start(self, timeout_s: float = START_S) -> None:
-        """Starts every stopped node and waits until the cluster is ready."""
+        """Starts every stopped node and waits until the cluster is ready, also for cross-shard commands."""
+        is_new = not any((node.directory / "journal").exists() for node in self.nodes)
         for node in self.nodes:
             if not node.running:
                 node.start()
         self.wait_ready(timeout_s)
+        if is_new and self.shard_count > 1:
+            wait_until(self._has_final_version, "the new cluster has raised its version", timeout_s)
+
+    def _has_final_version(self) -> bool:
+        """Whether all nodes have cluster version 2, or one runs a release that has no cluster versions."""
+        infos = [parse_info(node.call("INFO", "membership").decode()) for node in self.nodes]
+        versions = {info.get("cluster_version") for info in infos}
+        return versions == {"2"} or None in versions
+
+    def add_node(self, name: str, through: NodeProcess | None = None, **options: str) -> NodeProcess:
+        """Configures a node that joins through a member when it is started, and adds it to `nodes`."""
+        member = through or self.running[0]
+        node = NodeProcess(self.directory / f"joined-{name}", name, free_ports(1), self.options | options)
+        node.directory.mkdir()
+        settings = f'node = "{name}"\ndir = "."\nport = {node.port}\njoin = "{member.host}:{member.port}"\n'
+        (node.directory / "respkv.toml").write_text(f'{settings}[cluster]\nsecret = "{self.secret}"\n')
+        self.nodes.append(node)
+        return node
+
+    def join(self, name: str, through: NodeProcess | None = None, **options: str) -> NodeProcess:
+        """Starts a new node that joins through a member, and waits until it responds."""
+        node = self.add_node(name, through, **options)
+        node.start()
+        wait_until(node.answers, f"{name} has joined")
+        return node
+
+    def operate(self, *words: str, through: NodeProcess | None = None) -> subprocess.CompletedProcess[str]:
+        """Runs `respkv WORDS --url ...` against a member, by default the first that is running."""
+        node = through or self.running[0]
+        password = node.options.get("REQUIREPASS")
+        url = f"redis://{f':{password}@' if password else ''}{node.host}:{node.port}"
+        return subprocess.run(
+            [sys.executable, "-m", "respkv", *words, "--url", url],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=2 * START_S,
+            cwd=ROOT,
+            env=environment({}),
+            check=False,
+        )
+
+    def change(self, *words: str, through: NodeProcess | None = None) -> str:
+        """Runs a membership change such as `shard replicas 3` to its end, and returns its output."""
+        done = self.operate(*words, "--yes", through=through)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
 
     def wait_ready(self, timeout_s: float = START_S) -> None:
         """Waits until every running node responds and the replicas of each shard agree on its leader."""
@@ -257,9 +324,14 @@ class TestCluster:
         return True
 
     def wait_preferred_leaders(self, timeout_s: float = START_S) -> None:
-        """Waits until each shard is led by its preferred replica. Before that, leadership can move at any moment."""
+        """Waits until each shard is led by its preferred replica, and all replicas know it.
+
+        Before that, leadership can move at any moment.
+        """
         preferred = {shard: self.nodes[shard % len(self.nodes)].name for shard in range(self.shard_count)}
-        wait_until(lambda: self.leaders() == preferred, "the preferred replicas lead", timeout_s)
+        wait_until(
+            lambda: self.leaders() == preferred and self._has_leaders(), "the preferred replicas lead", timeout_s
+        )
 
     def wait_settled(self, timeout_s: float = 0.75 * START_S) -> None:
         """Waits until every running replica has applied the whole log."""
@@ -364,16 +436,21 @@ def running_cluster(
     start: bool = True,
     replicas: int = 3,
     port: int = 0,
+    constants: Mapping[str, float] | None = None,
     **options: str,
 ) -> Iterator[TestCluster]:
-    """Yields a cluster, started unless `start` is false, and kills its remaining nodes on exit.
+    """Yields a cluster, running with its preferred leaders unless `start` is false. Kills its nodes on exit.
 
-    `options` are environment settings without the RESPKV_ prefix, such as `CLUSTER_TIMEOUT_MS="1000"`.
+    `options` are environment settings without the RESPKV_ prefix, such as `CLUSTER_TIMEOUT_MS="1000"`. For
+    `constants`, see `NodeProcess`.
     """
     cluster = TestCluster(directory, nodes, shards, replicas, port=port, **options)
+    for node in cluster.nodes:
+        node.constants = constants or {}
     try:
         if start:
             cluster.start()
+            cluster.wait_preferred_leaders()  # another node may have won the first election
         yield cluster
     finally:
         for node in cluster.running:
@@ -385,7 +462,7 @@ def running_redis(directory: Path, *options: str, port: int = 0) -> Iterator[int
     """Runs a real redis-server for comparison and yields its port."""
     port = port or free_ports(1)
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
-    command += ["--dir", str(directory), *options]
+    command += ["--dir", str(directory), "--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0", *options]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         wait_until(lambda: socket.create_connection(("127.0.0.1", port)).close() is None, "redis-server answers")

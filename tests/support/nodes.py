@@ -12,7 +12,7 @@ from respkv.config import Config, load
 from respkv.node.core import NodeCore
 from respkv.node.node import Node
 from respkv.shard.pipeline.batcher import Caller
-from tests.integration.test_cli import free_ports
+from tests.support.cluster import free_ports
 from tests.unit.cluster.test_peers import until
 
 
@@ -34,25 +34,30 @@ class Waiter(Caller):
         await asyncio.wait_for(self.ended.wait(), 60)
 
 
-def alone(directory: Path, **flags: str) -> Config:
+def single_node_config(directory: Path, **flags: str) -> Config:
     """Returns the configuration of a single-node cluster with three shards."""
     own = {"dir": str(directory), "port": str(free_ports(1)), "cluster-shards": "3"}
     return load(environ={}, flags=own | flags)
 
 
+def _has_applied_its_log(node: Node) -> bool:
+    return all(each.group.applied == each.group.log.last_index > 1 for each in node.core.replicas.values())
+
+
 @asynccontextmanager
-async def serving(*configs: Config) -> AsyncIterator[list[NodeCore]]:
+async def running_nodes(*configs: Config) -> AsyncIterator[list[NodeCore]]:
     """Starts nodes, and yields them once every replica has applied its leader's first entry. Stops them afterwards."""
     thresholds = gc.get_threshold()
     nodes = [Node(config) for config in configs]
     await asyncio.gather(*(node.start() for node in nodes))
     try:
-        shards = nodes[0].topology.shards
-        await until(lambda: all(any(node.core.handles[shard.id].leads for node in nodes) for shard in shards), 20)
-        groups = [replica.group for node in nodes for replica in node.core.replicas.values()]
-        await until(lambda: all(group.applied == group.log.last_index > 1 for group in groups), 20)
+        shards = nodes[0].core.topology.shards
+        await until(lambda: all(any(node.core.handles[shard.id].leads for node in nodes) for shard in shards))
+        if len(nodes) == len(nodes[0].core.topology.nodes):  # a new cluster then writes its first map
+            await until(lambda: not any(node.core.maps.is_new for node in nodes))
+        await until(lambda: all(map(_has_applied_its_log, nodes)))
         if nodes[0].config.appendfsync == "always":
-            await until(lambda: all(node.core.journal.synced == node.core.journal.sequence for node in nodes), 20)
+            await until(lambda: all(node.core.journal.synced == node.core.journal.sequence for node in nodes))
         yield [node.core for node in nodes]
     finally:
         for node in nodes:

@@ -128,7 +128,7 @@ def watched(keys: tuple[bytes, ...], reply: Any) -> list[Watched]:
     return [Watched(key, *reply[2 * i : 2 * i + 2]) for i, key in enumerate(keys)]
 
 
-def damage(cask: Bitcask, value: bytes) -> None:
+def corrupt_on_disk(cask: Bitcask, value: bytes) -> None:
     """Corrupts one byte of `value` in every data file that contains it."""
     for file in cask.files:
         data = bytearray(file.path.read_bytes())

@@ -27,9 +27,10 @@ from respkv.cluster.topology import Shard
 from respkv.fileio.disk import Disk
 from respkv.keyspace.suspension import Suspender
 from respkv.raft.chunking import LAST, LAST_HEAD_BYTES, PIECE
+from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
 from respkv.raft.group import Clock, Group, Timing
 from respkv.raft.journal import Journal
-from respkv.raft.messages import APPEND, SNAPSHOT_ACK
+from respkv.raft.messages import APPEND, EXTEND_TIMEOUT, SNAPSHOT_ACK
 from respkv.raft.validation import check
 from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
@@ -45,8 +46,8 @@ from respkv.storage.batch import Columns
 from respkv.storage.cache import ReadCache
 from respkv.storage.record import STRING, LargeRecord
 from respkv.storage.record import encode as encode_record
+from tests.sim.invariants import Broken
 from tests.sim.seams import SortedNodes
-from tests.sim.watch import Broken
 
 TICK_S = 0.025
 SEGMENT_BYTES = 1 << 14
@@ -95,6 +96,7 @@ class Recorder:
     def __init__(self, history: list[tuple[int, int, bytes]]) -> None:
         self.db = SimpleNamespace()
         self.suspender = Suspender()
+        self.locks = SimpleNamespace(are_held=False)
         self.watches = Watches()
         self.wait_queues = WaitQueues(0)
         self.cache = ReadCache(0)
@@ -139,7 +141,7 @@ class Recorder:
     def applied(self) -> int:
         return len(self.ops)
 
-    def apply_nothing(self, index: int, term: int) -> None: ...
+    def apply_noop(self, index: int, term: int) -> None: ...
 
     def read(self, args: list[bytes]) -> Any:
         return len(self.ops)
@@ -228,14 +230,14 @@ class WorldNode:
         self.path = world.root / name
         self.disk = VolatileDisk()
         self.saved: list[tuple[int, int, bytes]] = []
-        self.life = 0
+        self.start_count = 0
         self.up = False
         self.group: Group
         self.start()
 
     def start(self) -> None:
         world = self.world
-        self.life += 1
+        self.start_count += 1
         self.up = True
         self.scheduled = False
         self.history = list(self.saved)
@@ -243,10 +245,10 @@ class WorldNode:
         self.machine = Recorder(self.history if world.handles else [])
         self.handle: ShardHandle | None = None
         self.paused_until = 0.0
-        self.stands = False
+        self.is_paused = False
         self.kept: list[Callable[[], None]] = []
         self.journal = Journal.open(self.path, [0], segment_bytes=SEGMENT_BYTES, disk=self.disk)
-        self.journal.sync_request = self._sync_wanted
+        self.journal.sync_request = self._sync_requested
         shard_log = self.journal.logs[0]
         applied, applied_term = (self.history[-1][0], self.history[-1][1]) if self.history else (0, 0)
         if applied > shard_log.last_index or (applied and shard_log.term_at(applied) not in {None, applied_term}):
@@ -254,10 +256,11 @@ class WorldNode:
         self.group = Group(
             0,
             self.name,
-            [other for other in world.names if other != self.name],
+            self.known_configuration(),
             shard_log,
             applied,
             apply=self._apply,
+            apply_configuration=self._apply,
             apply_chunked=self._apply_chunked,
             send=self.send,
             wake=self.wake,
@@ -266,7 +269,7 @@ class WorldNode:
             eager=self.name == world.names[0],
             lease=world.lease,
         )
-        self.group._SyncObj__otherNodes = SortedNodes(self.group._SyncObj__otherNodes)
+        self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
         if world.handles:
             self.handle = ShardHandle(
                 Shard(0, (), tuple(world.names)),
@@ -284,19 +287,29 @@ class WorldNode:
                 world.linked_up.add(frozenset((self.name, other)))
                 self.group.connected(other)
                 node.group.connected(self.name)
-        life = self.life
-        world.after(world.rng.random() * TICK_S, lambda: self._tick(life))
+        start_count = self.start_count
+        world.after(world.rng.random() * TICK_S, lambda: self._tick(start_count))
         self.wake()
+
+    def known_configuration(self) -> Indexed:
+        """Returns the committed configuration with which the group starts."""
+        return Indexed(0, Configuration.of(self.world.names))
+
+    def applied_configuration(self) -> Indexed:
+        for index, _, command in reversed(self.history):
+            if command[0] == CONFIGURATION:
+                return Indexed(index, Configuration.from_entry(command))
+        return UNKNOWN
 
     def pause(self, seconds: float) -> None:
         """Freezes the process for `seconds`. Its events are deferred until it resumes."""
         self.paused_until = max(self.paused_until, self.world.now + seconds)
-        self.stands = True
-        self.world.at(self.paused_until, partial(self._go_on, self.life))
+        self.is_paused = True
+        self.world.at(self.paused_until, partial(self._resume_after_pause, self.start_count))
 
-    def _go_on(self, life: int) -> None:
-        if life == self.life and self.paused_until <= self.world.now:
-            self.stands = False
+    def _resume_after_pause(self, start_count: int) -> None:
+        if start_count == self.start_count and self.paused_until <= self.world.now:
+            self.is_paused = False
             kept, self.kept = self.kept, []
             for action in kept:
                 action()
@@ -304,7 +317,7 @@ class WorldNode:
     def crash(self) -> None:
         world = self.world
         self.up = False
-        self.life += 1
+        self.start_count += 1
         self.disk.crash(world.rng)
         self.journal._failed = True
         self.journal.close()
@@ -343,7 +356,7 @@ class WorldNode:
         return True
 
     def receive(self, peer: str, message: Any) -> None:
-        if message[0] <= SNAPSHOT_ACK:
+        if message[0] <= SNAPSHOT_ACK or message[0] == EXTEND_TIMEOUT:
             self.group.receive(peer, check(message))
         elif self.handle is not None:
             self.handle.receive(peer, message)
@@ -352,19 +365,19 @@ class WorldNode:
     def wake(self) -> None:
         if not self.scheduled and self.up:
             self.scheduled = True
-            life = self.life
-            self.world.after(0.0, lambda: self._turn(life))
+            start_count = self.start_count
+            self.world.after(0.0, lambda: self._iterate(start_count))
 
-    def _held(self, life: int, action: Callable[[], None]) -> bool:
+    def _held(self, start_count: int, action: Callable[[], None]) -> bool:
         """Returns whether to skip `action`: it is dropped after a crash and deferred while the process is paused."""
-        if life != self.life:
+        if start_count != self.start_count:
             return True
-        if self.stands:
+        if self.is_paused:
             self.kept.append(action)
-        return self.stands
+        return self.is_paused
 
-    def _turn(self, life: int) -> None:
-        if self._held(life, lambda: self._turn(life)):
+    def _iterate(self, start_count: int) -> None:
+        if self._held(start_count, lambda: self._iterate(start_count)):
             return
         self.scheduled = False
         if self.handle is not None:
@@ -375,11 +388,11 @@ class WorldNode:
         if self.handle is not None:
             self.handle.leader_role.apply_acknowledged()
 
-    def _sync_wanted(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        life = self.life
+    def _sync_requested(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        start_count = self.start_count
 
         def done() -> None:
-            if self._held(life, done):
+            if self._held(start_count, done):
                 return
             for descriptor in descriptors:
                 self.disk.sync(descriptor)
@@ -389,13 +402,13 @@ class WorldNode:
 
         self.world.after(self.world.sync_delay(), done)
 
-    def _tick(self, life: int) -> None:
-        if self._held(life, lambda: self._tick(life)):
+    def _tick(self, start_count: int) -> None:
+        if self._held(start_count, lambda: self._tick(start_count)):
             return
         self.group.tick()
         if self.handle is not None:
             self.handle.tick()
-        self.world.after(TICK_S, lambda: self._tick(life))
+        self.world.after(TICK_S, lambda: self._tick(start_count))
 
     def trim(self) -> None:
         """Mimics replica maintenance: syncs the data, then trims the journal up to a random applied index."""
@@ -419,7 +432,7 @@ class WorldNode:
         if self.handle is not None:
             self.handle.use(self.machine)  # type: ignore[arg-type]
             self.handle.installed()
-        self.group.installed(index, term)
+        self.group.installed(index, term, self.applied_configuration())
 
 
 class World:
@@ -462,13 +475,16 @@ class World:
         self.nodes: dict[str, WorldNode] = {}
         Clock.now = staticmethod(lambda: self.now)
         for name in self.names:
-            self.nodes[name] = WorldNode(self, name)
+            self.nodes[name] = self.make_node(name)
+
+    def make_node(self, name: str) -> WorldNode:
+        return WorldNode(self, name)
 
     def close(self) -> None:
         for node in self.nodes.values():
             if node.up:
                 node.up = False
-                node.life += 1
+                node.start_count += 1
                 node.journal._failed = True
                 node.disk.pending.clear()
                 node.journal.close()
@@ -532,10 +548,10 @@ class World:
                 arrival += rng.random() * 2
             receiver = self.nodes[target]
             link = self._link_numbers[frozenset((source, target))]
-            self.at(arrival, partial(self._deliver, source, receiver, receiver.life, link, payload))
+            self.at(arrival, partial(self._deliver, source, receiver, receiver.start_count, link, payload))
 
-    def _deliver(self, source: str, receiver: WorldNode, life: int, link: int, payload: bytes) -> None:
-        if receiver._held(life, partial(self._deliver, source, receiver, life, link, payload)):
+    def _deliver(self, source: str, receiver: WorldNode, start_count: int, link: int, payload: bytes) -> None:
+        if receiver._held(start_count, partial(self._deliver, source, receiver, start_count, link, payload)):
             return
         pair = frozenset((source, receiver.name))
         if receiver.up and pair not in self.cut and self._link_numbers[pair] == link:
@@ -633,7 +649,7 @@ class World:
     def supply_snapshots(self) -> None:
         """Instantly installs the snapshots that replica maintenance would send to lagging followers."""
         for leader in self.leaders_now():
-            for name in list(leader.group.snapshot_wanted):
+            for name in list(leader.group.needs_snapshot):
                 if self.nodes[name].up and self.has_link(leader.name, name):
                     self.nodes[name].install_from(leader)
 

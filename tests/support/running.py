@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import os
-import random
 import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
 import hiredis
 
+from tests.support.cluster import ROOT, STABLE_LEADERS, START_S, free_ports, wait_until
+
 HOST = "127.0.0.1"
-ROOT = Path(__file__).parents[2]
-START_S = 60.0
 _MARK = b"<the end>"
 
 
@@ -88,28 +86,7 @@ class Wire:
         return data
 
 
-def free_ports(count: int) -> int:
-    """Returns the first of `count` consecutive free ports whose cluster and peer ports are also free."""
-    for _ in range(100):
-        first = random.SystemRandom().randrange(11_000, 21_000)
-        try:
-            for port in (first + step + i for step in (0, 1000, 10_000) for i in range(count)):
-                with socket.socket() as probe:
-                    probe.bind((HOST, port))
-        except OSError:
-            continue
-        return first
-    raise AssertionError("no free ports")
-
-
-def eventually(holds: Callable[[], object], timeout_s: float = START_S) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not holds():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.02)
-
-
-def _answers(process: subprocess.Popen[bytes], port: int) -> bool:
+def accepts_connections(process: subprocess.Popen[bytes], port: int) -> bool:
     assert process.poll() is None, "the server exited during startup"
     try:
         with Wire(port):
@@ -119,7 +96,9 @@ def _answers(process: subprocess.Popen[bytes], port: int) -> bool:
 
 
 @contextmanager
-def _started(commands: list[tuple[list[str], int]], directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
+def running_processes(
+    commands: list[tuple[list[str], int]], directory: Path
+) -> Iterator[list[subprocess.Popen[bytes]]]:
     processes = []
     environ = os.environ | {"PYTHONPATH": str(ROOT)}
     try:
@@ -127,7 +106,7 @@ def _started(commands: list[tuple[list[str], int]], directory: Path) -> Iterator
             with (directory / f"{port}.log").open("wb") as log:
                 processes.append(subprocess.Popen(command, cwd=directory, env=environ, stdout=log, stderr=log))
         for process, (_, port) in zip(processes, commands, strict=True):
-            eventually(lambda process=process, port=port: _answers(process, port))  # type: ignore[misc]
+            wait_until(lambda process=process, port=port: accepts_connections(process, port))  # type: ignore[misc]
         yield processes
     finally:
         for process in processes:
@@ -147,8 +126,8 @@ def respkv(directory: Path, *options: str) -> Iterator[int]:
     command = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), "--port", str(port)]
     if "--enable-debug-command" not in options:
         command += ["--enable-debug-command", "yes"]
-    with _started([([*command, *options], port)], directory) as processes:
-        eventually(lambda: _answers(processes[0], port + 1000))
+    with running_processes([([*command, *options], port)], directory) as processes:
+        wait_until(lambda: accepts_connections(processes[0], port + 1000))
         yield port
 
 
@@ -160,12 +139,13 @@ def respkv_cluster(directory: Path, count: int, *, shards: int, replicas: int) -
     nodes = ",".join(f"n{i + 1}={HOST}:{port}" for i, port in enumerate(ports))
     shared = ["--cluster-nodes", nodes, "--cluster-secret", "s", "--cluster-id", "tests"]
     shared += ["--cluster-shards", str(shards), "--cluster-replicas", str(replicas)]
+    shared += [f"--{name.lower().replace('_', '-')}={value}" for name, value in STABLE_LEADERS.items()]
     server = [sys.executable, "-m", "respkv", "server", "--enable-debug-command", "yes", *shared]
     commands = [
         ([*server, "--node", f"n{i + 1}", "--dir", str(directory / str(i))], port) for i, port in enumerate(ports)
     ]
-    with _started(commands, directory):
-        eventually(lambda: all(_leaders_settled(port, min(count, shards)) for port in ports))
+    with running_processes(commands, directory):
+        wait_until(lambda: all(_leaders_settled(port, min(count, shards)) for port in ports))
         yield ports
 
 
@@ -176,12 +156,3 @@ def _leaders_settled(port: int, leaders: int) -> bool:
         lines = bytes(wire("CLUSTER NODES")).splitlines()  # type: ignore[call-overload]
     leading = [len(line.split(b" ")) > 8 for line in lines]
     return b"cluster_state:ok\r\n" in info and leading == [i < leaders for i in range(len(lines))]
-
-
-@contextmanager
-def redis(directory: Path, *options: str) -> Iterator[int]:
-    """Runs a real redis-server without persistence and yields its port."""
-    port = free_ports(1)
-    command = ["redis-server", "--port", str(port), "--bind", HOST, "--save", "", "--enable-debug-command", "yes"]
-    with _started([([*command, *options], port)], directory):
-        yield port

@@ -63,7 +63,7 @@ def idle(world: World) -> None:
         assert not any(open_reads)
 
 
-class AllAbsent:
+class EmptyDb:
     """A stub database that contains no keys."""
 
     def has_written(self, key: bytes) -> bool:
@@ -74,5 +74,5 @@ class AllAbsent:
 
 
 def watch(node: WorldNode, key: bytes) -> Watched:
-    fingerprint, stamp = node.machine.watches.issue(AllAbsent(), [key])  # type: ignore[arg-type]
-    return Watched(key, fingerprint, stamp)
+    fingerprint, version = node.machine.watches.issue(EmptyDb(), [key])  # type: ignore[arg-type]
+    return Watched(key, fingerprint, version)

@@ -52,6 +52,7 @@ def multi_key_lists() -> Iterator[str]:
         spec for spec in every_spec() if spec.kind == "data" and (spec.first != spec.last or spec.keys_of is not None)
     ]
     yield "### With several shards\n\n"
+    yield "Multi-key commands are [atomic across shards](sharding.md). These lists describe cluster version 1.\n\n"
     for begin, fans_out in (
         ("Each shard executes its part of these independently: FLUSHALL, KEYS, SCAN,", True),
         ("These need their keys in one slot, as in Redis Cluster:", False),
@@ -74,9 +75,9 @@ def command_tables() -> Iterator[str]:
     yield f"\nRedis 7.0 has {len(found)} commands and subcommands. In respkv, {statuses.count('compatible')} are "
     yield f"compatible, {statuses.count('differs')} differ, {statuses.count('rejected')} are rejected with an\n"
     yield f"explanation, and {statuses.count('missing')} are missing.\n\n"
-    for title, wanted in (("Commands that differ", {"differs"}), ("Unsupported commands", {"rejected", "missing"})):
+    for title, included in (("Commands that differ", {"differs"}), ("Unsupported commands", {"rejected", "missing"})):
         yield f"### {title}\n\n| Command | Note |\n| --- | --- |\n"
-        yield from (f"| {shown(name)} | {note} |\n" for name, (status, note) in found.items() if status in wanted)
+        yield from (f"| {shown(name)} | {note} |\n" for name, (status, note) in found.items() if status in included)
         yield "\n"
     yield "### Compatible commands\n\n"
     for group, names in groups().items():

@@ -18,6 +18,7 @@ import respkv
 from respkv import log
 from respkv.server.metrics.histogram import BOUNDS_SECONDS, Histogram
 from respkv.server.metrics.prometheus import Metrics
+from tests.support.cluster import free_ports
 
 
 @pytest.fixture(autouse=True)
@@ -34,19 +35,20 @@ def _logging_as_before() -> Iterator[None]:
     structlog.reset_defaults()
 
 
-def test_metrics_are_read_at_scrape_time(unused_port: int) -> None:
+def test_metrics_are_read_at_scrape_time() -> None:
+    port = free_ports(1)
     counts = {"commands": 5, ("0",): 7}
     metrics = Metrics()
     metrics.register("commands_total", "Commands.", lambda: counts["commands"], kind="counter")
     metrics.register("shard_keys", "Keys.", lambda: {("0",): counts["0",], ("1",): 2}, labels=("shard",))
     fsync = Histogram()
     metrics.register_histogram("fsync_seconds", "Time of a sync.", fsync)
-    stop = asyncio.run(metrics.serve(unused_port, ["127.0.0.1"]))
+    stop = asyncio.run(metrics.serve(port, ["127.0.0.1"]))
     try:
         counts["commands"] = 6
         fsync.observe(0.001)
         fsync.observe(100.0)
-        lines = urlopen(f"http://127.0.0.1:{unused_port}/metrics").read().decode().splitlines()
+        lines = urlopen(f"http://127.0.0.1:{port}/metrics").read().decode().splitlines()
     finally:
         stop()
     assert "respkv_commands_total 6.0" in lines
@@ -71,6 +73,14 @@ def test_json_logs_include_bound_values_and_library_messages(tmp_path: Path) -> 
     ours, theirs = map(json.loads, file.read_text().splitlines())
     assert (ours["event"], ours["shard"], ours["term"], ours["level"]) == ("leader_elected", 2, 7, "info")
     assert (theirs["event"], theirs["logger"], theirs["level"]) == ("says this", "library", "warning")
+
+
+def test_the_reason_for_an_exit_also_goes_to_stderr(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    log.setup("info", "json", tmp_path / "log")
+    log.get_logger().error("recoverable")
+    log.get_logger().critical("node_cannot_start")
+    assert json.loads(capsys.readouterr().err)["event"] == "node_cannot_start"
+    assert len((tmp_path / "log").read_text().splitlines()) == 2
 
 
 def test_a_level_change_applies_to_existing_loggers(tmp_path: Path) -> None:

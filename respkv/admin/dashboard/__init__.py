@@ -16,13 +16,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from hashlib import sha256
 from importlib.resources import files
-from ipaddress import ip_address
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from respkv import errors
+from respkv.address import is_loopback
 from respkv.admin.client import Address
-from respkv.admin.overview import sample_cluster
+from respkv.admin.overview import Watcher
+from respkv.admin.sample import sample_cluster
 
 _App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 _AUTH_ERRORS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
@@ -65,14 +66,14 @@ def with_dashboard(
         is_page = path == "/" and "text/html" in environ.get("HTTP_ACCEPT", "")
         if not is_page and path != "/overview":
             return metrics(environ, start)
-        is_local = _is_loopback(environ["REMOTE_ADDR"])
+        is_local = is_loopback(environ["REMOTE_ADDR"])
         if is_local and not has_password() and not _names_this_machine(environ.get("HTTP_HOST", "localhost"), node):
             return respond(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
         if is_page:
             return respond(start, "200 OK", "text/html", page)
         if is_protected() and not is_local:
             return respond(start, "403 Forbidden", "text/plain", errors.protected_mode().text)
-        sample = sample_cluster(_as_user(node, environ.get("HTTP_AUTHORIZATION", "")))
+        sample = sample_cluster(Watcher(_as_user(node, environ.get("HTTP_AUTHORIZATION", ""))))
         error = sample["nodes"][0]["error"]
         if error.startswith(_AUTH_ERRORS):
             login = "WWW-Authenticate", 'Basic realm="respkv"'
@@ -82,22 +83,14 @@ def with_dashboard(
     return app
 
 
-def _is_loopback(host: str) -> bool:
-    """Whether `host` is a literal loopback address."""
-    try:
-        return ip_address(host.removeprefix("::ffff:")).is_loopback
-    except ValueError:
-        return False
-
-
 def _names_this_machine(header: str, node: Address) -> bool:
     """Whether a `Host` header holds a loopback address or a name that no remote site controls."""
     try:
         host = (urlsplit(f"//{header}").hostname or "").removesuffix(".")
     except ValueError:
         return False
-    names = ("localhost", node.host.lower(), socket.gethostname().lower())
-    return host in names or host.endswith(".localhost") or _is_loopback(host)
+    names = (node.host.lower(), socket.gethostname().lower())
+    return host in names or host.endswith(".localhost") or is_loopback(host)
 
 
 def _as_user(node: Address, authorization: str) -> Address:

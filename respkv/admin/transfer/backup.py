@@ -1,7 +1,8 @@
-"""Exports a running cluster to one RDB file, from a point-in-time snapshot of each shard.
+"""Exports a running cluster to one RDB file, from a *cut*: snapshots of all shards at one point in time.
 
-`BACKUP` transfers a shard's data files unchanged, which costs its node little. This module opens the files locally and
-writes each key in the format of DUMP.
+respkv's `BACKUP` command transfers a shard's data files unchanged, which puts little load on its leader. This module
+opens the files locally and writes each key in the format of DUMP. If the cluster cannot take a cut, each shard's
+snapshot is taken when that shard is exported.
 """
 
 from __future__ import annotations
@@ -9,26 +10,27 @@ from __future__ import annotations
 import shutil
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import find_leaders, gather
+from respkv.admin.transfer import users
 from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.files import Writer
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.commands.core.context import Context
-from respkv.commands.core.table import COMMANDS
 from respkv.fileio.disk import naming
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import streams
 from respkv.keyspace.rdb.packed import UNPORTABLE_ITEM_BYTES
-from respkv.keyspace.system import DATABASES_MAX, LAYOUT
+from respkv.keyspace.system import LAYOUT
 from respkv.shard.state.machine import Machine
 from respkv.storage.opening import open_engine
 from respkv.system import platform
@@ -38,14 +40,25 @@ _PIPELINED_CHUNKS: Final = 4
 _TRIES: Final = 5
 _RETRY_S: Final = 0.5
 _RETRIED: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT"))
-"""Error codes after which the shard's leader is looked up again. A lost connection has the empty code."""
+"""Error codes after which the export starts again. A lost connection has the empty code."""
 _LEADER_TIMEOUT_S: Final = 10.0  # how long a shard may be without a leader
 _PROGRESS_SCALE: Final = 3
-"""Fetching the files counts as one third of the progress."""
+"""In the progress bar, fetching the data files counts as one third, and writing their keys as the rest."""
+_PROGRESS_INTERVAL_KEYS: Final = 1000
+_FREE_SPACE_SHARE: Final = 0.5  # of the temporary directory; the output may need the rest
+_NO_CUT_REASONS: Final = {
+    "ERR unknown subcommand": "the server runs an earlier release",
+    "needs cluster version 2": "the cluster version is 1 (`respkv change upgrade` raises it)",
+    "NOPERM": "the user lacks the ACL rule +backup",
+}
+"""The errors of BACKUP CUT after which the shards are exported one by one, each with its explanation."""
 
 
 class _SyncedWriter:
-    """Syncs after every write. Otherwise a journal sync of a node on this machine could wait for the whole export."""
+    """A file writer that syncs after every write.
+
+    Otherwise a node on this machine that syncs its Raft log could have to wait until the whole export is flushed.
+    """
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -63,6 +76,13 @@ class _Leaders:
 
     def __init__(self, first: Address) -> None:
         self._nodes = [first]
+        self._addresses: dict[str, Address] = {}
+
+    def address_of(self, node: str) -> Address:
+        """Returns the address that the last `find` saw for the node with this name. Raises ClientError."""
+        if node not in self._addresses:
+            raise ClientError(f"the address of node {node} is unknown")
+        return self._addresses[node]
 
     def find(self) -> dict[int, Address]:
         """Returns each shard's leader, waiting up to `_LEADER_TIMEOUT_S` for an election. Raises ClientError."""
@@ -87,89 +107,168 @@ class _Leaders:
             raise ClientError("a shard has no leader")
         addresses = {node.node: Address.parse(node.address) for node in nodes}
         found = {name: replace(first, host=endpoint.host, port=endpoint.port) for name, endpoint in addresses.items()}
+        self._addresses = found
         self._nodes = list(dict.fromkeys((*self._nodes, *found.values())))
         return {shard: found[name] for shard, name in leaders.items() if name is not None}
 
 
-def write_backup(first: Address, output: BinaryIO, on_progress: OnProgress, warn: Callable[[str], None]) -> int:
-    """Exports every shard of the cluster that contains `first`, and returns the number of keys.
+class _NoCut(Exception):
+    """The cluster does not take a cut for this client, and the message says why."""
 
-    If a leader fails, the shard is fetched again from its successor. Raises ClientError and OSError.
+
+class _Snapshot:
+    """The snapshot of `shard` that the BACKUP subcommand `opening` assigns to the connection `node`.
+
+    The constructor and `fetch` raise ClientError.
     """
-    writer, count, leaders = Writer(_SyncedWriter(output)), 0, _Leaders(first)
-    for shard in sorted(leaders.find()):
-        with tempfile.TemporaryDirectory(prefix="respkv-backup-") as directory:
-            path = Path(directory, str(shard))
-            with naming(tempfile.gettempdir()):
-                _fetch_from_leader(shard, leaders, path, on_progress)
-            with open_engine(path, **LAYOUT) as engine:
-                count += _write_shard(Machine(engine), writer, on_progress, warn, has_libraries=shard == 0)
-    writer.close()
-    return count
+
+    def __init__(self, shard: int, node: Pipeline, *opening: str) -> None:
+        self.shard = shard
+        self._node = node
+        self._files: list[tuple[str, int]] = [(name.decode(), size) for name, size in node.call("BACKUP", *opening)]
+        self.size_bytes = sum(size for _, size in self._files)
+
+    def fetch(self, path: Path, advance: Callable[[float], None]) -> None:
+        """Copies the files into the new directory `path`, and releases the snapshot. `advance` gets the bytes read."""
+        with naming(tempfile.gettempdir()):
+            path.mkdir()
+            for number, (name, size) in enumerate(self._files):
+                with (path / name).open("wb") as file:
+                    for reads in self._pipelines(number, size):
+                        began_at = time.monotonic()
+                        advance(_SyncedWriter(file).write(b"".join(self._node.checked(reads))))
+                        time.sleep(time.monotonic() - began_at)  # leave the node idle half of the time
+        self._node.close()
+
+    @staticmethod
+    def _pipelines(number: int, size: int) -> Iterator[list[tuple[str, str, int, int]]]:
+        """Yields the pipelines of BACKUP READ commands that read file `number`."""
+        offsets = range(0, size, _CHUNK_BYTES)
+        for start in range(0, len(offsets), _PIPELINED_CHUNKS):
+            yield [("BACKUP", "READ", number, offset) for offset in offsets[start : start + _PIPELINED_CHUNKS]]
 
 
-def _fetch_from_leader(shard: int, leaders: _Leaders, path: Path, on_progress: OnProgress) -> None:
-    for tries_left in reversed(range(_TRIES)):
-        path.mkdir()
-        try:
-            _fetch(shard, leaders.find()[shard], path, on_progress)
-        except ClientError as error:
-            if error.code not in _RETRIED or not tries_left:
-                raise
-            shutil.rmtree(path)
-            time.sleep(_RETRY_S)
-        else:
-            return
+_OpenSnapshots = Callable[[ExitStack], list[_Snapshot]]
+"""Opens snapshots, and adds their connections to the stack. Raises ClientError."""
 
 
-def _fetch(shard: int, address: Address, path: Path, on_progress: OnProgress) -> None:
-    with Pipeline(address) as node:
-        files = [(name.decode(), size) for name, size in node.call("BACKUP", "BEGIN", str(shard))]
-        total, done = sum(size for _, size in files), 0
-        for number, (name, size) in enumerate(files):
-            with (path / name).open("wb") as file:
-                offsets = range(0, size, _CHUNK_BYTES)
-                for start in range(0, len(offsets), _PIPELINED_CHUNKS):
-                    reads = [
-                        ("BACKUP", "READ", number, offset) for offset in offsets[start : start + _PIPELINED_CHUNKS]
-                    ]
-                    began_at = time.monotonic()
-                    done += _SyncedWriter(file).write(b"".join(node.checked(reads)))
-                    time.sleep(time.monotonic() - began_at)  # leave the node idle half of the time
-                    on_progress(done, _PROGRESS_SCALE * total)
-        node.call("BACKUP", "END")
-
-
-def _write_shard(
-    machine: Machine, writer: Writer, on_progress: OnProgress, warn: Callable[[str], None], *, has_libraries: bool
+def write_backup(
+    first: Address, output: BinaryIO, on_progress: OnProgress, warn: Callable[[str], None], *, with_users: bool = False
 ) -> int:
-    context, count = Context(), 0
-    context.scripts = machine.scripts
-    machine.db.now_ms = machine.time.now_ms()
+    """Exports every shard of the cluster to which the node at `first` belongs, and returns the number of keys.
 
-    dump = COMMANDS[b"DUMP"].fn
-    assert dump is not None
-    if has_libraries:
-        writer.add_libraries(machine.scripts.libraries.dump())
-    total = len(machine.engine)
-    for number in range(DATABASES_MAX):
-        db = machine.db.database(number)
-        for name in sorted(db.keys, key=db.disk_order):
-            payload = dump(db, [b"DUMP", name], context)
-            writer.add(number, name, db.expire_at_ms(name), payload)
-            if payload[0] == streams.CODE and _has_unportable_item(db, name):
-                warn(
+    If a node fails, the export starts again with new snapshots. Raises ClientError and OSError.
+    """
+    aux = {users.AUX_FIELD: users.fetch_users(first)} if with_users else {}
+    writer, leaders = Writer(_SyncedWriter(output), aux=aux), _Leaders(first)
+    export, shards = _Export(writer, on_progress, warn), sorted(leaders.find())
+    try:
+        export.write(partial(_open_cut, leaders) if len(shards) > 1 else partial(_open_shard, leaders, 0))
+    except _NoCut as reason:
+        for shard in shards:
+            export.write(partial(_open_shard, leaders, shard))
+        warn(
+            f"the shards were exported at different points in time, because {reason}. A command that wrote to several "
+            "shards during the export may be included only in part"
+        )
+    writer.close()
+    return export.key_count
+
+
+def _open_shard(leaders: _Leaders, shard: int, connections: ExitStack) -> list[_Snapshot]:
+    leader = connections.enter_context(Pipeline(leaders.find()[shard]))
+    return [_Snapshot(shard, leader, "BEGIN", str(shard))]
+
+
+def _open_cut(leaders: _Leaders, connections: ExitStack) -> list[_Snapshot]:
+    """Takes a cut and claims all its snapshots at once, because a node soon releases unclaimed ones."""
+    with Pipeline(leaders.find()[0]) as coordinator:
+        try:
+            cut = coordinator.call("BACKUP", "CUT")
+        except ClientError as error:
+            for text, reason in _NO_CUT_REASONS.items():
+                if text in str(error):
+                    raise _NoCut(reason) from None
+            raise
+    snapshots = []
+    for shard, (name, token) in enumerate(cut):
+        node = connections.enter_context(Pipeline(leaders.address_of(name.decode())))
+        snapshots.append(_Snapshot(shard, node, "CLAIM", str(shard), str(token)))
+    return snapshots
+
+
+class _Export:
+    """Writes the keys of snapshots to `writer`."""
+
+    def __init__(self, writer: Writer, on_progress: OnProgress, warn: Callable[[str], None]) -> None:
+        self.key_count = 0
+        self._writer = writer
+        self._on_progress = on_progress
+        self._warn = warn
+        self._done, self._total = 0.0, 0
+
+    def write(self, open_snapshots: _OpenSnapshots) -> None:
+        """Opens, fetches and writes snapshots. If one is lost, all are opened again.
+
+        That is possible only until the first key is written, because the output may be a pipe. All snapshots are
+        therefore fetched first, if the temporary directory has room for them.
+        """
+        for tries_left in reversed(range(_TRIES)):
+            with tempfile.TemporaryDirectory(prefix="respkv-backup-") as directory, ExitStack() as connections:
+                try:
+                    snapshots = open_snapshots(connections)
+                    self._prefetch(snapshots, Path(directory))
+                except ClientError as error:
+                    if error.code not in _RETRIED or not tries_left:
+                        raise
+                else:
+                    for snapshot in snapshots:
+                        self._write_snapshot(snapshot, Path(directory, str(snapshot.shard)))
+                    return
+            time.sleep(_RETRY_S)
+
+    def _prefetch(self, snapshots: list[_Snapshot], directory: Path) -> None:
+        size_bytes = sum(snapshot.size_bytes for snapshot in snapshots)
+        self._done, self._total = 0, _PROGRESS_SCALE * size_bytes
+        has_room = size_bytes <= _FREE_SPACE_SHARE * shutil.disk_usage(directory).free
+        for snapshot in snapshots if has_room else snapshots[:1]:
+            snapshot.fetch(directory / str(snapshot.shard), self._advance)
+
+    def _advance(self, amount: float) -> None:
+        self._done += amount
+        self._on_progress(int(self._done), self._total)
+
+    def _write_snapshot(self, snapshot: _Snapshot, path: Path) -> None:
+        if not path.exists():
+            try:
+                snapshot.fetch(path, self._advance)
+            except ClientError as error:
+                raise ClientError(
+                    f"the snapshot of shard {snapshot.shard} was lost ({error}); run the export again. It starts again "
+                    "by itself if the temporary directory (TMPDIR) has room for twice the data files of all shards"
+                ) from None
+        with open_engine(path, **LAYOUT) as engine:
+            machine = Machine(engine)
+            if snapshot.shard == 0:
+                self._writer.add_libraries(machine.scripts.libraries.dump())
+            self._write_keys(machine, (_PROGRESS_SCALE - 1) * snapshot.size_bytes / max(1, len(engine)))
+        shutil.rmtree(path)
+
+    def _write_keys(self, machine: Machine, progress_per_key: float) -> None:
+        for number, name, expire_ms, payload in live_keys(machine.db, machine.time.now_ms()):
+            self._writer.add(number, name, expire_ms, payload)
+            if payload[0] == streams.CODE and _has_unportable_item(machine.db.database(number), name):
+                self._warn(
                     f"stream {name!r} in database {number} has a field or value that Redis 8.8 and Valkey 9.1 cannot "
                     "read from this file; respkv and Redis 7.0 can. To move it there, copy it with XRANGE and XADD"
                 )
-            count += 1
-            if count % 1000 == 0:
-                on_progress(total + 2 * count, _PROGRESS_SCALE * total)
-    return count
+            self.key_count += 1
+            if self.key_count % _PROGRESS_INTERVAL_KEYS == 0:
+                self._advance(_PROGRESS_INTERVAL_KEYS * progress_per_key)
 
 
 def _has_unportable_item(db: Db, name: bytes) -> bool:
-    """Whether a stream has an item that Redis versions encode differently (see `respkv.keyspace.rdb.packed`)."""
+    """Whether a stream has a field or value of a length that Redis versions encode differently in RDB files."""
     stream = db.collection(StreamValue, name)
     assert stream is not None
     return any(not UNPORTABLE_ITEM_BYTES.isdisjoint(map(len, entry.fields)) for entry in stream.entries())

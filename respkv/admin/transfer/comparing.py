@@ -1,7 +1,7 @@
 """Compares the keys of two servers.
 
-Only replicated state is compared. That excludes the encoding of a value and, in a stream's consumer groups, the read
-counter, delivery times and counts, and consumers without pending entries.
+The comparison covers values and expiry times. It excludes the encoding of a value and, in a stream's consumer groups,
+the read counter, delivery times and counts, and consumers without pending entries.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import hiredis
 
 from respkv.admin.client import ClientError, parse_info
 from respkv.admin.transfer.copying import OnProgress
-from respkv.admin.transfer.large import ask_both, is_same_value
+from respkv.admin.transfer.large import call_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.keyspace import hyperloglog, rdb
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
@@ -30,39 +31,44 @@ _VALUE_BYTES_MAX: Final = 1 << 62
 _TTL_SLACK_MS: Final = 5000
 
 
-def databases(source: Pipeline) -> dict[int, int]:
-    """Returns the number of keys in each non-empty database."""
+def databases(source: Pipeline, only: int | None = None) -> dict[int, int]:
+    """Returns the number of keys in each non-empty database, or in the database `only`."""
     found = parse_info(source.text("INFO", "keyspace"))
     pairs = {int(name[2:]): text for name, text in found.items() if name.startswith("db")}
-    return {number: int(text.partition(",")[0].partition("=")[2]) for number, text in pairs.items()}
+    counts = {number: int(text.partition(",")[0].partition("=")[2]) for number, text in pairs.items()}
+    return {number: count for number, count in counts.items() if only in (None, number)}
 
 
 def keys_of(server: Pipeline) -> Iterator[list[bytes]]:
     """Yields the keys of the selected database in batches."""
     cursor = b"0"
     while True:
-        cursor, names = server.ask([("SCAN", cursor, "COUNT", _SCAN_COUNT)])[0]
+        cursor, names = server.checked([("SCAN", cursor, "COUNT", _SCAN_COUNT)])[0]
         yield list(dict.fromkeys(names))
         if cursor == b"0":
             return
 
 
 def differences(
-    sources: Sequence[Pipeline], target: Pipeline, on_progress: OnProgress
+    sources: Sequence[Pipeline], target: Pipeline, on_progress: OnProgress, only_database: int | None = None
 ) -> Iterator[tuple[int, bytes, str]]:
     """Yields `(database, key, reason)` for each key that differs between the sources and the target.
 
     `sources` is one server, or all masters of a Redis Cluster. Raises ClientError.
     """
-    counts, done = [databases(source) for source in sources], 0
+    counts, done = [databases(source, only_database) for source in sources], 0
     total = sum(sum(each.values()) for each in counts)
-    for database in sorted(databases(target).keys() | {number for each in counts for number in each}):
-        target.call("SELECT", str(database))
+    for database in sorted(databases(target, only_database).keys() | {number for each in counts for number in each}):
         holding = [source for source, count in zip(sources, counts, strict=True) if database in count]
         for source in holding:  # the others may not even have this database
             source.call("SELECT", str(database))
+        if not target.select(database):
+            for name in chain.from_iterable(names for source in holding for names in keys_of(source)):
+                yield database, name, "only at the source; the target has no such database"
+            continue
+        for source in holding:
             for names in keys_of(source):
-                for batch, large in _batches(source, names):
+                for batch, large in batches(source, names):
                     # A key may expire between the two reads, so a difference counts only if it is seen twice.
                     suspects = [name for name, _ in _different(source, target, batch, large=large)]
                     for name, reason in _different(source, target, suspects, large=large):
@@ -79,13 +85,13 @@ def differences(
 
 
 def _exist(server: Pipeline, names: list[bytes]) -> Iterator[tuple[bytes, bool]]:
-    """Yields each key with whether the server has it. A redirected key counts as missing."""
+    """Yields each key with whether the server has it. A MOVED or ASK reply counts as missing."""
     for name, reply in zip(names, server.ask([("EXISTS", name) for name in names]), strict=True):
         is_redirect = isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("MOVED ", "ASK "))
         yield name, not is_redirect and bool(checked(reply))
 
 
-def _batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes], bool]]:
+def batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes], bool]]:
     """Yields `(keys, is_large)`: batches whose values fit in memory together, and each large key alone."""
     batch: list[bytes] = []
     batch_bytes = 0
@@ -106,7 +112,7 @@ def _batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes]
 def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large: bool) -> Iterator[tuple[bytes, str]]:
     asked, is_same = ("TYPE", partial(is_same_value, source, target)) if large else ("DUMP", _is_same_dump)
     commands = [command for name in names for command in (("PTTL", name), (asked, name))]
-    theirs, ours = ask_both(source, target, commands)
+    theirs, ours = call_both(source, target, commands)
     for at, name in enumerate(names):
         (their_ttl, their_value), (our_ttl, our_value) = theirs[2 * at : 2 * at + 2], ours[2 * at : 2 * at + 2]
         if checked(their_value) in _ABSENT or checked(our_value) in _ABSENT:
@@ -127,7 +133,7 @@ def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
 
 
 def _content(payload: bytes, now_ms: int) -> Any:
-    """The part of a DUMP payload that is equal on two servers with the same data."""
+    """Decodes a DUMP payload to a canonical form that does not depend on the server's encoding or set order."""
     kind, content, expiries = rdb.load(payload, _VALUE_BYTES_MAX)
     if kind == SET:
         content = sorted(content)
@@ -142,7 +148,10 @@ def _content(payload: bytes, now_ms: int) -> Any:
 
 
 def _string_content(value: bytes) -> Any:
-    """A HyperLogLog is reduced to its registers, as its encoding and cached count depend on the server."""
+    """Returns a string's comparable form: itself, or the registers of a HyperLogLog.
+
+    The encoding and the cached count of a HyperLogLog depend on the server.
+    """
     is_sparse = value.startswith(b"HYLL\1") and len(value) > hyperloglog.HEADER_BYTES
     if is_sparse or (value.startswith(b"HYLL\0") and len(value) == hyperloglog.DENSE_BYTES):
         with suppress(hyperloglog.Corrupted):
@@ -151,7 +160,7 @@ def _string_content(value: bytes) -> Any:
 
 
 def _stream_content(content: Any) -> Any:
-    """The last ID, the entries, and for each group its last delivered ID and the owners of its pending entries."""
+    """Returns a stream's comparable form: last ID, entries, groups' last delivered IDs, owners of pending entries."""
     (last_id, *_), entries, rows = content
     groups = {row[0]: (key[1:], row[1]) for key, row in rows if key[:1] == GROUP}  # numbered in any order
     pending = {

@@ -1,4 +1,4 @@
-"""Tracks when the imported keys and hash fields expire at the target.
+"""Tracks when keys and hash fields expire at the target of a live import from a Redis server, the source.
 
 A Redis replica never expires a key: it waits for its master's DEL. The target is a master and does expire keys, so a
 write that arrives late may find its key gone although the source had renewed it in time. `Deadlines` tells until when a
@@ -55,7 +55,10 @@ class _Database:
 
 
 class Deadlines:
-    """The deadlines of all databases. Commands are those of `rewriting.for_client`."""
+    """The expiry times of the keys and hash fields in all databases of the target.
+
+    Commands are those of the replication stream, rewritten as a client would send them, with upper-case names.
+    """
 
     def __init__(self) -> None:
         self._databases: defaultdict[int, _Database] = defaultdict(_Database)
@@ -65,7 +68,7 @@ class Deadlines:
         self._databases[database].put(key, expire_ms or NEVER, _field_deadlines(payload))
 
     def safe_until(self, database: int, command: Sequence[bytes], keys: Sequence[bytes]) -> int:
-        """The earliest time at which something expires that the command's effect depends on."""
+        """The time until which `command` can be replayed: the earliest expiry of a key or field that it depends on."""
         name, known = command[0], self._databases[database]
         if name in _DELETING or name == b"HDEL" or _is_unconditional_set(command):
             return NEVER
@@ -81,7 +84,7 @@ class Deadlines:
         return earliest
 
     def record(self, database: int, command: Sequence[bytes], keys: Sequence[bytes], now_ms: int) -> None:
-        """Records the effect of a command that is sent to the target at `now_ms` or later."""
+        """Updates the expiry times for a command that is sent to the target at `now_ms` or later."""
         name, known = command[0], self._databases[database]
         if name in _DELETING:
             for key in keys:
@@ -108,7 +111,7 @@ class Deadlines:
             _record_fields(known, command, now_ms)
 
     def record_keyless(self, database: int, command: Sequence[bytes]) -> None:
-        """Records the effect of a command on whole databases."""
+        """Updates the expiry times for SWAPDB, FLUSHDB or FLUSHALL; ignores other commands."""
         name = command[0]
         if name == b"SWAPDB":
             first, second = other_databases(command)
@@ -152,7 +155,7 @@ def _deadline(option: bytes, number: bytes, now_ms: int) -> int:
 
 
 def _option_deadline(words: Sequence[bytes], now_ms: int) -> int:
-    """The earliest deadline among words that look like an expiry option; NEVER if there are none."""
+    """The earliest expiry time set by an EX, PX, EXAT or PXAT and a number in `words`; NEVER if there is none."""
     options = [(word.upper(), number) for word, number in pairwise(words) if len(word) <= 4 and len(number) < 20]
     return min((_deadline(*pair, now_ms) for pair in options if pair[0] in _UNITS and pair[1].isdigit()), default=NEVER)
 

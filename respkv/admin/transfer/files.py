@@ -4,19 +4,22 @@ A file starts with `REDIS` and a four-digit version (since Valkey 9, `VALKEY` an
 starting with an opcode, and then a CRC-64 of the whole file, or 0 for no checksum. A key consists of its type code, its
 name and its value (see `respkv.keyspace.rdb`); preceding opcodes give its expiry. The type code and the value together
 equal a DUMP payload without its footer.
+
+Values that respkv does not support (module types and arrays) are parsed only far enough to skip them.
 """
 
 from __future__ import annotations
 
+import re
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import suppress
 from mmap import ACCESS_READ, mmap
 from typing import IO, Final, NamedTuple, Protocol
 
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
-from respkv.keyspace.rdb.values import skip_value
+from respkv.keyspace.rdb.values import VALKEY_VERSION, skip_value
 
 MAGIC: Final = b"REDIS"
 _MAGICS: Final = {MAGIC: 4, b"VALKEY": 3}
@@ -31,6 +34,10 @@ _SLOT_INFO, _LIBRARY, _MODULE, _IDLE, _FREQUENCY, _AUX, _SIZES, _EXPIRE_MS, _EXP
     0xF4, 0xF5, 0xF7, 0xF8, 0xF9, 0xFA, 0xFB, 0xFC, 0xFD, 0xFE, 0xFF
 )  # fmt: skip
 _MODULE_END, _MODULE_NUMBERS, _MODULE_FLOAT, _MODULE_DOUBLE, _MODULE_STRING = 0, (1, 2), 3, 4, 5
+_MODULE_CODE, _ARRAY_CODE = 7, 28
+_MODULE_NAME_ALPHABET: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)  # the tags of an array's elements
+_EOF_MARK: Final = re.compile(rb"(?:[0-9a-f]{40})?\Z")
 _MS: Final = struct.Struct("<Q")
 
 
@@ -39,19 +46,23 @@ class FileError(Exception):
 
 
 class Position(NamedTuple):
-    """The byte offset at which an item starts, and the database that it belongs to."""
+    """The byte offset at which a key or library starts in the file, and the database that is selected there."""
 
     at: int = HEAD_BYTES
     database: int = 0
 
 
 class Key(NamedTuple):
-    """A key in an RDB file. `payload` is the argument of RESTORE; `expire_ms` is a Unix time, or 0 for no expiry."""
+    """A key in an RDB file. `payload` is the argument of RESTORE; `expire_ms` is a Unix time, or 0 for no expiry.
+
+    `unsupported_type` describes the value's type if respkv does not support it, and is empty otherwise.
+    """
 
     position: Position
     name: bytes
     expire_ms: int
     payload: bytes
+    unsupported_type: str = ""
 
 
 class Library(NamedTuple):
@@ -62,7 +73,7 @@ class Library(NamedTuple):
 
 
 def version_of(data: bytes | mmap) -> int:
-    """Returns the RDB version in the file's header. Raises FileError."""
+    """Returns the RDB version in the file's header. Raises FileError if it is not an RDB file."""
     head = data[:HEAD_BYTES]
     for magic, digits in _MAGICS.items():
         number = head.removeprefix(magic)
@@ -71,20 +82,60 @@ def version_of(data: bytes | mmap) -> int:
     raise FileError("not an RDB file")
 
 
-def check(data: bytes | mmap, on_progress: Callable[[int], None] = lambda _end: None) -> None:
-    """Verifies the checksum, if the file has one, and reports each offset to `on_progress`. Raises FileError."""
+def is_rdb(data: bytes | mmap) -> bool:
+    """Whether the data starts with an RDB magic string."""
+    return data[:HEAD_BYTES].startswith(tuple(_MAGICS))
+
+
+def check(data: bytes | mmap, on_key: Callable[[Key], None] = lambda _key: None) -> None:
+    """Verifies the structure and the checksum of a whole file, and calls `on_key` for each key.
+
+    Raises FileError if the file is corrupt or unsupported.
+
+    The output of `redis-cli --rdb -` is accepted; it ends with the EOF mark of a diskless replication.
+    """
+    end = check_prefix(data, on_key)
+    if not _EOF_MARK.match(data, end):
+        raise FileError(f"unexpected data after the end of the RDB file, at byte {end}")
+
+
+def check_prefix(data: bytes | mmap, on_key: Callable[[Key], None] = lambda _key: None) -> int:
+    """Verifies the RDB file with which `data` starts, and returns its size.
+
+    Raises FileError if the file is corrupt or unsupported.
+
+    `on_key` is called for each key, with an empty payload.
+    """
+    items = _items(data, Position(), with_payloads=False)
+    end = 0
+    while not end:
+        try:
+            item = next(items)
+        except StopIteration as stop:
+            end = stop.value
+        else:
+            if isinstance(item, Key):
+                on_key(item)
     if version_of(data) < _CRC_SINCE:
-        return
-    end, found = len(data) - FOOTER_BYTES, 0
+        return end
+    stored, found = data[end : end + FOOTER_BYTES], 0
     for start in range(0, end, _CHUNK_BYTES):
         found = rdb.crc64(data[start : min(end, start + _CHUNK_BYTES)], found)
-        on_progress(start)
-    if data[end - 1] != _END or int.from_bytes(data[end:], "little") not in (0, found):
+    if len(stored) < FOOTER_BYTES or int.from_bytes(stored, "little") not in (0, found):
         raise FileError("checksum mismatch: the file is corrupt or truncated")
+    return end + FOOTER_BYTES
 
 
 def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Key | Library]:  # noqa: B008 - it never changes
-    """Yields the file's keys and libraries in order, starting at `first`. Raises FileError."""
+    """Yields the file's keys and libraries in order, starting at `first`.
+
+    Raises FileError if the file is corrupt or unsupported.
+    """
+    return _items(data, first, with_payloads=True)
+
+
+def _items(data: bytes | mmap, first: Position, *, with_payloads: bool) -> Generator[Key | Library, None, int]:
+    """Yields the items from `first` on, and returns the offset after the end opcode."""
     version = version_of(data)
     source = Reader(data, first.at, len(data), version=version, available_bytes=_ANY_SIZE)
     position, expire_ms, name = first, 0, b""
@@ -92,7 +143,7 @@ def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Key | Lib
         while True:
             opcode = source.take(1)[0]
             if opcode == _END:
-                return
+                return source.at
             if opcode == _DATABASE:
                 database = source.length()
                 position = Position(source.at, database)
@@ -102,31 +153,86 @@ def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Key | Lib
                 expire_ms = int.from_bytes(source.take(4), "little") * 1000
             elif opcode == _LIBRARY:
                 yield Library(position, rdb.dump_libraries([source.string()]))
-                position = position._replace(at=source.at)
+                position = Position(source.at, position.database)
             elif opcode >= _SLOT_INFO:
                 _skip(opcode, source)
             else:
                 name = source.string()
-                start = source.at
-                skip_value(opcode, source)
-                payload = rdb.with_footer([bytes((opcode,)), data[start : source.at]], version)
-                yield Key(position, name, expire_ms, payload)
-                position, expire_ms = position._replace(at=source.at), 0
+                start, payload = source.at, b""
+                unsupported_type = _skip_any_value(opcode, source)
+                if with_payloads and not unsupported_type:
+                    payload = rdb.with_footer([bytes((opcode,)), data[start : source.at]], version)
+                yield Key(position, name, expire_ms, payload, unsupported_type)
+                position, expire_ms = Position(source.at, position.database), 0
     except rdb.BadFormat:
-        where = f" (after key {name.decode(errors='replace')!r})" if name else ""
-        raise FileError(f"cannot parse the data at byte {source.at}{where}") from None
+        where = f" (at or after key {name.decode(errors='replace')!r})" if name else ""
+        raise FileError(
+            f"cannot parse the data at byte {min(source.at, len(data))}{where}: the file is corrupt or truncated, or "
+            "has an encoding that respkv does not know"
+        ) from None
+
+
+def aux_field(data: bytes | mmap, name: bytes) -> bytes | None:
+    """Returns the value of an auxiliary field at the start of the file, or None if there is none."""
+    with suppress(rdb.BadFormat):  # `check` reports corruption
+        source = Reader(data, HEAD_BYTES, len(data), version=version_of(data), available_bytes=_ANY_SIZE)
+        while source.take(1)[0] == _AUX:
+            found, value = source.string(), source.string()
+            if found == name:
+                return value
+    return None
 
 
 def stream_database(snapshot: IO[bytes]) -> int:
-    """The database in which the replication stream continues after this snapshot. A replica passes on its master's
-    stream unchanged, so that stream does not begin with SELECT."""
-    with suppress(rdb.BadFormat, ValueError), mmap(snapshot.fileno(), 0, access=ACCESS_READ) as data:
-        source = Reader(data, HEAD_BYTES, len(data), version=version_of(data), available_bytes=_ANY_SIZE)
-        while source.take(1)[0] == _AUX:
-            name, value = source.string(), source.string()
-            if name == b"repl-stream-db":
-                return max(0, int(value))
+    """The database in which the replication stream continues after this snapshot.
+
+    If the snapshot comes from a replica, the stream is its master's, unchanged, and does not begin with SELECT.
+    """
+    with suppress(ValueError), mmap(snapshot.fileno(), 0, access=ACCESS_READ) as data:
+        return max(0, int(aux_field(data, b"repl-stream-db") or 0))
     return 0  # if the file is corrupt, `check` reports it
+
+
+def _skip_any_value(code: int, source: Reader) -> str:
+    """Skips a value, and returns a description of its type if respkv does not support it."""
+    if code == _MODULE_CODE:
+        return f"module type {_skip_module_data(source)}"
+    if code == _ARRAY_CODE and source.version < VALKEY_VERSION:
+        _skip_array(source)
+        return "type array"
+    skip_value(code, source)
+    return ""
+
+
+def _skip_module_data(source: Reader) -> str:
+    """Skips a module's value or metadata, and returns the type name: nine 6-bit characters above a 10-bit version."""
+    module_id = source.length()
+    while (kind := source.length()) != _MODULE_END:
+        if kind in _MODULE_NUMBERS:
+            source.length()
+        elif kind == _MODULE_STRING:
+            source.skip_strings(1)
+        elif kind in (_MODULE_FLOAT, _MODULE_DOUBLE):
+            source.skip(4 if kind == _MODULE_FLOAT else 8)
+        else:
+            raise rdb.BadFormat
+    return "".join(_MODULE_NAME_ALPHABET[module_id >> shift & 63] for shift in range(58, 9, -6))
+
+
+def _skip_array(source: Reader) -> None:
+    """Skips an array of Redis 8.8: a count, an optional insert cursor, and an index, tag and value per element."""
+    count = source.length()
+    if source.length():
+        source.length()
+    for _ in range(count):
+        source.length()
+        tag = source.length()
+        if tag in _ARRAY_STRINGS:
+            source.skip_strings(1)
+        elif tag in _ARRAY_NUMBERS:
+            source.skip(8)
+        else:
+            raise rdb.BadFormat
 
 
 def _skip(opcode: int, source: Reader) -> None:
@@ -145,16 +251,7 @@ def _skip(opcode: int, source: Reader) -> None:
     elif opcode == _FREQUENCY:
         source.take(1)
     elif opcode == _MODULE:
-        source.length()  # the module id
-        while (kind := source.length()) != _MODULE_END:
-            if kind in _MODULE_NUMBERS:
-                source.length()
-            elif kind == _MODULE_STRING:
-                source.string()
-            elif kind in (_MODULE_FLOAT, _MODULE_DOUBLE):
-                source.take(4 if kind == _MODULE_FLOAT else 8)
-            else:
-                raise rdb.BadFormat
+        _skip_module_data(source)
     else:
         raise rdb.BadFormat
 
@@ -168,14 +265,17 @@ class Output(Protocol):
 class Writer:
     """Writes an RDB file sequentially; `close` completes it.
 
-    The header always declares the version of Redis 7.0. A server that lacks a newer value type fails only when it
-    reaches such a value.
+    By default the header declares the version of Redis 7.0. A server that lacks a newer value type fails only when it
+    reaches such a value. `aux` has the name-value pairs to write as RDB auxiliary fields.
     """
 
-    def __init__(self, output: Output) -> None:
+    def __init__(self, output: Output, version: int = rdb.VERSION, aux: Mapping[bytes, bytes] | None = None) -> None:
+        self.version = version
         self._output = output
         self._database = -1
-        self._parts = [MAGIC + b"%04d" % rdb.VERSION]
+        self._parts = [MAGIC + b"%04d" % version if version < VALKEY_VERSION else b"VALKEY%03d" % version]
+        for name, value in (aux or {}).items():
+            self._parts += bytes((_AUX,)), encode_string(name), encode_string(value)
         self._parts_bytes = 0
         self._checksum = 0
 

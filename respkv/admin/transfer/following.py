@@ -1,12 +1,13 @@
-"""Applies the writes of the source's masters to the target, each exactly once.
+"""Applies the replication streams of an import's source (Redis masters) to its target (respkv), exactly once.
 
-Writes are replayed in batches. Where replaying a write might give another result than it had at the source, its keys
-become *stale*:
+Writes are replayed in batches, and a transaction stays one transaction (`respkv.admin.transfer.batches`). Where
+replaying a write might give another result than it had at the source, its keys become *stale*:
 
 - The target lost a node, so the outcome of a batch is unknown, and INCR or LPUSH cannot be repeated.
 - A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.deadlines`).
 - The key has moved to another master, whose replication stream has no order relative to that of the first.
 - The target rejected the write, or the write also names a key that is stale.
+- The target did not confirm a SWAPDB of the key's database.
 
 A stale key is copied again, in all databases, together with the replication offset at which it was read. Writes to it
 up to that offset are skipped.
@@ -18,9 +19,10 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final, NamedTuple, Self
+from typing import Final, Self
 
 from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer.batches import Batch, Group, Step
 from respkv.admin.transfer.deadlines import NEVER, Deadlines
 from respkv.admin.transfer.files import Key, Library
 from respkv.admin.transfer.pieces import restoring
@@ -40,17 +42,13 @@ _RETRY_S: Final = 1.0
 _FLUSHING: Final = (b"FLUSHALL", b"FLUSHDB")
 
 
-class _Step(NamedTuple):
-    """A write that is replayed. It is correct only if the target executes it before `safe_until_ms`."""
-
-    write: Write
-    keys: Sequence[bytes]
-    safe_until_ms: int
-
-
 @dataclass(eq=False)
 class _Master:
-    """`copied` has the keys that were copied ahead of this master's stream, with the offset of each copy."""
+    """One master of the source.
+
+    `copied` has the stale keys that were copied again from it, each with the replication offset at which it was read.
+    `copied_until` is the highest of those offsets.
+    """
 
     replication: Replication
     copied: dict[bytes, int] = field(default_factory=dict)
@@ -58,7 +56,7 @@ class _Master:
 
 
 class _Holders:
-    """Tells whose writes to a key are replayed, when the source has several masters.
+    """Tracks which master's writes to a key are replayed, when the source has several masters.
 
     A key's holder is the master it was last copied from, or else the first master that had a key in its slot.
     """
@@ -78,7 +76,11 @@ class _Holders:
             self._keys[key] = master
 
     def accepts(self, master: _Master, key: bytes, *, deletes: bool = False) -> bool:
-        """Whether a write of `master` can be replayed. In a migrated slot, a deletion may mean that the key moved."""
+        """Whether a write of `master` to `key` can be replayed.
+
+        In a slot that has had keys on several masters, only the holder's writes can, and no deletions: a deletion may
+        mean that the key has moved.
+        """
         slot = slot_of(key)
         if self._slots.setdefault(slot, master) is not master:
             self._migrated_slots.add(slot)
@@ -86,19 +88,25 @@ class _Holders:
 
 
 class Following:
-    """Follows one server, or all masters of a Redis Cluster. Raises ClientError when the import cannot continue."""
+    """Replays the writes of one server, or of all masters of a Redis Cluster, on the target's `nodes`.
 
-    def __init__(self, nodes: Sequence[Address], *, master_count: int) -> None:
+    Raises ClientError when the import cannot continue.
+
+    With `only_database`, writes to the other databases are ignored.
+    """
+
+    def __init__(self, nodes: Sequence[Address], *, master_count: int, only_database: int | None = None) -> None:
         self.write_count = 0
         self.copy_count = 0  # keys that were copied again
         self.copy_error = ""  # why stale keys cannot be copied at the moment
         self.replays = True  # if False, all keys that are written are copied again
         self._nodes = nodes
-        self._connection: Target[_Step | None] | None = None
+        self._connection: Target[Step | None] | None = None
         self._masters: list[_Master] = []
         self._holders = _Holders() if master_count > 1 else None
         self._deadlines = Deadlines()
-        self._databases = {0}
+        self._only_database = only_database
+        self._databases = {only_database or 0}
         self._stale: dict[bytes, None] = {}
         self._libraries: dict[bytes, _Master] = {}  # the first master whose snapshot has each
         self._copy_at = 0.0
@@ -108,17 +116,17 @@ class Following:
         return len(self._stale)
 
     @property
-    def _target(self) -> Target[_Step | None]:
-        """Connects on first use, as an idle connection might be closed while the snapshots are copied."""
+    def _target(self) -> Target[Step | None]:
+        """The target connection. It opens on first use, as an idle one might be closed while snapshots are copied."""
         self._connection = self._connection or Target(self._nodes)
         return self._connection
 
     def add_master(self, replication: Replication) -> None:
-        """Call before that master's snapshot is copied."""
+        """Adds a master whose writes are followed. Call it before that master's snapshot is copied."""
         self._masters.append(_Master(replication))
 
     def admit(self, item: Key | Library) -> bool:
-        """Records an item in the snapshot of the master that was added last; returns whether to restore it."""
+        """Tracks a key or library from the most recently added master's snapshot; returns whether to restore it."""
         master = self._masters[-1]
         if isinstance(item, Library):
             return self._libraries.setdefault(item.payload, master) is master
@@ -144,35 +152,64 @@ class Following:
     # --- replaying writes ---
 
     def _replay_batch(self, master: _Master) -> None:
-        steps: list[_Step] = []
-        start, now_ms = master.replication.consumed_offset, int(time.time() * 1000)
-        for write in master.replication.writes():
-            self.write_count += 1
-            if write.end > master.copied_until:
-                master.copied.clear()
-            with interpreting(write.command):
-                self._use_databases([write.database, *other_databases(write.command)])
-                keys = keys_of(write.command)
-                step = self._plan(master, write, keys, now_ms) if keys else None
-            if not keys:
-                self._execute(steps)
-                self._execute_keyless(master, write)
-                return
-            if step:
-                steps.append(step)
-            if len(steps) >= _BATCH_WRITES or write.end - start >= _BATCH_BYTES:
+        batch = Batch()
+        first, start, now_ms = self.write_count, master.replication.consumed_offset, int(time.time() * 1000)
+        for transaction in master.replication.transactions():
+            batch.begin_transaction()
+            for received in transaction:
+                self._replay(master, received, batch, now_ms)
+            if self.write_count - first >= _BATCH_WRITES or transaction[-1].end - start >= _BATCH_BYTES:
                 break
-        self._execute(steps)
+        self._execute(batch.take())
+
+    def _replay(self, master: _Master, received: Write, batch: Batch, now_ms: int) -> None:
+        """Adds a write to `batch`. A write without keys is executed at once, after the batch."""
+        self.write_count += 1
+        if received.end > master.copied_until:
+            master.copied.clear()
+        with interpreting(received.command):
+            if (write := self._select(received)) is None:
+                return
+            self._use_databases([write.database, *other_databases(write.command)])
+            keys = keys_of(write.command)
+            step = self._plan(master, write, keys, now_ms) if keys else None
+        if not keys:
+            self._execute(batch.take())
+            self._execute_keyless(master, write)
+        elif step:
+            batch.add(step)
+
+    def _select(self, write: Write) -> Write | None:
+        """Restricts a write to `only_database`, if that is set. Returns None if nothing remains to be replayed."""
+        only, name = self._only_database, write.command[0]
+        if only is None:
+            return write
+        if name in (b"FLUSHALL", b"FUNCTION"):
+            return write._replace(database=only, command=[b"FLUSHDB"] if name == b"FLUSHALL" else write.command)
+        used = {*other_databases(write.command), *([] if name == b"SWAPDB" else [write.database])}
+        if used == {only}:
+            return write._replace(database=only)
+        if only in used:
+            if name == b"SWAPDB":
+                raise ClientError(f"the source swapped database {only} with one that is not imported; {START_AGAIN}")
+            self._mark_stale(keys_of(write.command))  # MOVE or COPY
+        return None
 
     def _use_databases(self, databases: list[int]) -> None:
-        """A copy covers only the databases that were known when it was made."""
+        """Records that the source uses `databases`. If one is new, every key in `_Master.copied` is marked stale.
+
+        A copy of a key covers only the databases that were known when it was made.
+        """
         if not self._databases.issuperset(databases):
             self._databases.update(databases)
             for master in self._masters:
                 self._mark_stale(master.copied)
 
-    def _plan(self, master: _Master, write: Write, keys: Sequence[bytes], now_ms: int) -> _Step | None:
-        """The step that replays the write; None if copies of its keys include it or will."""
+    def _plan(self, master: _Master, write: Write, keys: Sequence[bytes], now_ms: int) -> Step | None:
+        """Returns `write` with its keys and replay deadline, or None if a copy of the keys replaces the replay.
+
+        In that case, each key whose last copy does not include the write becomes stale.
+        """
         database, command, end = write
         if self._holders:
             deletes = command[0] in (b"DEL", b"UNLINK")
@@ -187,18 +224,29 @@ class Following:
             safe_until_ms = self._deadlines.safe_until(database, command, keys)
             if safe_until_ms > now_ms:
                 self._deadlines.record(database, command, keys, now_ms)
-                return _Step(write, keys, safe_until_ms)
+                return Step(write, keys, safe_until_ms)
         self._mark_stale(uncopied)
         return None
 
-    def _execute(self, steps: list[_Step]) -> None:
-        """Replays the steps. The keys of a rejected or late step become stale, as do those of steps that use them."""
+    def _execute(self, groups: list[Group]) -> None:
+        """Replays the steps of `groups` at the target.
+
+        The keys of a step that is rejected, or may have run after its `safe_until_ms`, become stale. So do all keys of
+        later steps that use one of them.
+        """
+        steps = [step for group in groups for step in group.steps]
         if not steps:
             return
         target = self._target
         try:
-            for step in steps:
-                target.add(step.write.database, step.write.command, step, may_fail=True)
+            has_transactions = any(group.needs_transaction for group in groups) and target.has_transactions()
+            for group in groups:
+                commands = [(step.write.database, step.write.command, step) for step in group.steps]
+                if has_transactions and group.needs_transaction:
+                    target.add_transaction(commands)
+                else:
+                    for command in commands:
+                        target.add(*command, may_fail=True)
             target.flush()
             now_ms = target.now_ms() if any(step.safe_until_ms < NEVER for step in steps) else 0
         except OutcomeUnknown:
@@ -213,18 +261,22 @@ class Following:
         self._mark_stale(wrong)
 
     def _execute_keyless(self, master: _Master, write: Write) -> None:
-        """Executes FLUSHALL, SWAPDB, FUNCTION and the like. No copy can repair these, so any error ends the import."""
+        """Executes FLUSHALL, SWAPDB, FUNCTION and the like. An error is fatal, except for SWAPDB."""
         name = write.command[0]
         if name in _FLUSHING and self._holders:
             raise ClientError(f"one of several masters ran {name.decode()}; {START_AGAIN}")
         self._deadlines.record_keyless(write.database, write.command)
         if name != b"FUNCTION":
             self._mark_stale([key for key, offset in master.copied.items() if offset >= write.end])
+        if name == b"SWAPDB":
+            self._swap(write)
+            return
         is_deletion = write.command[:2] == [b"FUNCTION", b"DELETE"]  # another master's may have come first
         while True:
             try:
                 self._target.add(write.database, write.command, None, may_fail=is_deletion)
                 self._target.flush()
+                self._target.take_rejected()
                 return
             except OutcomeUnknown:
                 if name not in (*_FLUSHING, b"FUNCTION"):
@@ -232,10 +284,30 @@ class Following:
                     raise ClientError(f"it is unknown whether the target executed {shown}; {START_AGAIN}") from None
                 self._target.reconnect()
 
+    def _swap(self, write: Write) -> None:
+        """Executes SWAPDB. If the outcome is unknown or the target rejects it, all keys of both databases become stale.
+
+        The target rejects it if the databases have too many keys.
+        """
+        target = self._target
+        try:
+            target.add(write.database, write.command, None, may_fail=True)
+            target.flush()
+            if not target.take_rejected():
+                return
+        except OutcomeUnknown:
+            target.reconnect()
+        while True:
+            try:
+                self._mark_stale(key for database in other_databases(write.command) for key in target.keys_in(database))
+                return
+            except OutcomeUnknown:
+                target.reconnect()
+
     # --- copying stale keys ---
 
     def _copy(self, keys: list[bytes]) -> None:
-        """Replaces the keys at the target by their current state. They stay stale if a server is unavailable."""
+        """Copies stale keys from the source to the target. They stay stale if either is unavailable."""
         try:
             states = self._read(keys)
         except ClientError as error:

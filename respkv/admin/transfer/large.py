@@ -27,7 +27,7 @@ _GROUP: Final = (b"name", b"pending", b"last-delivered-id")
 Command = Sequence[Any]
 
 
-def ask_both(source: Pipeline, target: Pipeline, commands: Sequence[Command]) -> tuple[list[Any], list[Any]]:
+def call_both(source: Pipeline, target: Pipeline, commands: Sequence[Command]) -> tuple[list[Any], list[Any]]:
     """Sends the commands to both servers concurrently, and returns the replies of each."""
     for server in (source, target):
         server.send_all(commands)
@@ -35,10 +35,13 @@ def ask_both(source: Pipeline, target: Pipeline, commands: Sequence[Command]) ->
 
 
 def is_same_value(source: Pipeline, target: Pipeline, name: bytes, their_kind: bytes, kind: bytes) -> bool:
-    """Whether both servers have the same value, given their replies to TYPE. Raises ClientError."""
+    """Whether key `name` has the same value on both servers. Raises ClientError.
+
+    `their_kind` is the source's reply to TYPE, and `kind` the target's.
+    """
     if their_kind != kind:
         return False
-    lengths, others = ask_both(source, target, [(_LENGTHS[kind], name)])
+    lengths, others = call_both(source, target, [(_LENGTHS[kind], name)])
     length = checked(lengths[0])
     if length != checked(others[0]):
         return False
@@ -54,9 +57,9 @@ def is_same_value(source: Pipeline, target: Pipeline, name: bytes, their_kind: b
 
 def _is_same_range(source: Pipeline, target: Pipeline, name: bytes, kind: bytes, ends: tuple[int, int]) -> bool:
     if kind == b"zset":
-        theirs, ours = ask_both(source, target, [("ZRANGE", name, *ends, "WITHSCORES")])
+        theirs, ours = call_both(source, target, [("ZRANGE", name, *ends, "WITHSCORES")])
         return _scores(checked(theirs[0])) == _scores(checked(ours[0]))
-    theirs, ours = ask_both(source, target, [("GETRANGE" if kind == b"string" else "LRANGE", name, *ends)])
+    theirs, ours = call_both(source, target, [("GETRANGE" if kind == b"string" else "LRANGE", name, *ends)])
     return bool(checked(theirs[0]) == checked(ours[0]))
 
 
@@ -83,7 +86,7 @@ def _has(target: Pipeline, name: bytes, kind: bytes, items: list[bytes], source:
     fields = items[::2]
     if target.checked([("HMGET", name, *fields)])[0] != items[1::2]:
         return False
-    theirs, ours = ask_both(source, target, [("HPEXPIRETIME", name, "FIELDS", len(fields), *fields)])
+    theirs, ours = call_both(source, target, [("HPEXPIRETIME", name, "FIELDS", len(fields), *fields)])
     return bool(_expiries(theirs[0], len(fields)) == _expiries(ours[0], len(fields)))
 
 
@@ -94,19 +97,19 @@ def _expiries(reply: Any, count: int) -> Any:
 
 
 def _is_same_stream(source: Pipeline, target: Pipeline, name: bytes) -> bool:
-    theirs, ours = ask_both(source, target, [("XINFO", "STREAM", name), ("XINFO", "GROUPS", name)])
+    theirs, ours = call_both(source, target, [("XINFO", "STREAM", name), ("XINFO", "GROUPS", name)])
     if _last_id(checked(theirs[0])) != _last_id(checked(ours[0])):
         return False
     groups = [_group(group) for group in checked(theirs[1])]
     if sorted(groups) != sorted(map(_group, checked(ours[1]))):
         return False
     pending = [("XPENDING", name, group[0]) for group in groups]
-    theirs, ours = ask_both(source, target, pending)
+    theirs, ours = call_both(source, target, pending)
     if list(map(checked, theirs)) != list(map(checked, ours)):
         return False
     start = b"-"
     while True:
-        theirs, ours = ask_both(source, target, [("XRANGE", name, start, "+", "COUNT", _ITEMS)])
+        theirs, ours = call_both(source, target, [("XRANGE", name, start, "+", "COUNT", _ITEMS)])
         entries = checked(theirs[0])
         if entries != checked(ours[0]):
             return False

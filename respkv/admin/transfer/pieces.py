@@ -1,4 +1,4 @@
-"""Restores a key with short commands: RESTORE, followed for a large value by commands that add the rest.
+"""Restores a key with one RESTORE or, for a large value, with a small RESTORE and further commands that add the rest.
 
 One command for a whole large collection would block writes to its shard, and fails if it takes too long.
 """
@@ -32,7 +32,8 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
         first, rest = _split_value(name, rdb.load(payload, _VALUE_BYTES_MAX))
     except (rdb.BadFormat, rdb.BadChecksum):
         raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
-    # The key must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
+    # A collection must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
+    # A string is written by one SET, and has no expiry between that and PEXPIREAT.
     provisional_ms = expire_ms and max(expire_ms, int(time.time() * 1000) + _COPY_MS_MAX)
     yield "RESTORE", name, provisional_ms, first, "ABSTTL", *options
     yield from rest

@@ -8,11 +8,12 @@ from typing import Any, Final
 
 import hiredis
 
-from respkv.admin.client import READ_BYTES, Address, Client, ClientError
+from respkv.admin.client import READ_BYTES, Address, Client, ClientError, error_code
 
 TIMEOUT_S: Final = 60.0
 TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
 """The error codes that a cluster returns during a failover."""
+_NO_SUCH_DATABASE: Final = ("out of range", "not allowed in cluster mode")  # the errors of SELECT
 _TRIES: Final = 10
 _RETRY_S: Final = 1.0
 
@@ -20,7 +21,7 @@ _RETRY_S: Final = 1.0
 def checked(reply: Any) -> Any:
     """Returns `reply`, or raises ClientError if it is an error reply."""
     if isinstance(reply, hiredis.ReplyError):
-        raise ClientError(str(reply), str(reply).split(" ", 1)[0])
+        raise ClientError(str(reply), error_code(reply))
     return reply
 
 
@@ -38,6 +39,11 @@ class Pipeline(Client):
     def checked(self, commands: Sequence[Sequence[Any]]) -> list[Any]:
         """Sends the commands and returns their replies. An error reply raises ClientError."""
         return [checked(reply) for reply in self.ask(commands)]
+
+    def select(self, database: int) -> bool:
+        """Selects `database`. Returns False if the server does not have it."""
+        reply = self.ask([("SELECT", database)])[0]
+        return not any(text in str(reply) for text in _NO_SUCH_DATABASE) and bool(checked(reply))
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
         """Sends the commands without waiting; read their results with `replies`."""
@@ -92,4 +98,10 @@ class ReadingPipeline(Pipeline):
 
 
 def _is_transient(reply: Any) -> bool:
-    return isinstance(reply, hiredis.ReplyError) and str(reply).split(" ", 1)[0] in TRANSIENT_CODES
+    return isinstance(reply, hiredis.ReplyError) and error_code(reply) in TRANSIENT_CODES
+
+
+def lacks_password(address: Address) -> bool:
+    """Whether the server answers NOAUTH to a client with the credentials of `address`. Raises ClientError."""
+    with Pipeline(address) as server:
+        return str(server.ask([("PING",)])[0]).startswith("NOAUTH")

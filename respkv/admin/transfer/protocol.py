@@ -43,7 +43,7 @@ class BadReplication(ClientError):
 
 
 class Resync(NamedTuple):
-    """The reply to PSYNC. `offset` is None if the stream continues; then `id` is empty unless it has changed."""
+    """The reply to PSYNC. In a partial resynchronization, `offset` is None and `id` is empty unless it changed."""
 
     id: bytes
     offset: int | None
@@ -58,7 +58,7 @@ def parse_resync(line: bytes) -> Resync:
 
 
 def parse_snapshot_header(line: bytes) -> int | bytes:
-    """Returns the snapshot's length, or the mark that ends it."""
+    """Returns the snapshot's length in bytes or, for a diskless transfer, the EOF mark that ends it."""
     match = _SNAPSHOT.fullmatch(line)
     if match is None:
         raise BadReplication("an invalid snapshot header", line)
@@ -66,7 +66,7 @@ def parse_snapshot_header(line: bytes) -> int | bytes:
 
 
 class CommandStream:
-    """Splits the replication stream into commands. Memory grows with the bytes received, not with those announced."""
+    """Splits the replication stream into commands. Memory grows with the bytes received, not with length headers."""
 
     def __init__(self) -> None:
         self._parser = Parser(Limits(_COMMAND_BYTES_MAX, (1 << 31) - 1, _COMMAND_BYTES_MAX))
@@ -74,7 +74,7 @@ class CommandStream:
         self._unparsed_bytes = 0
 
     def feed(self, data: bytes) -> None:
-        """Takes the next bytes of the stream. Raises BadReplication."""
+        """Takes the next bytes of the stream. Raises BadReplication if they violate the replication protocol."""
         try:
             commands = self._parser.feed(data)
         except ProtocolError as error:
@@ -92,8 +92,10 @@ class CommandStream:
 
 @contextmanager
 def interpreting(command: Sequence[bytes]) -> Iterator[None]:
-    """For code that reads a command's arguments. A master replicates only valid commands, so an argument that is
-    missing or is no number raises BadReplication."""
+    """Converts an IndexError or ValueError from parsing the arguments of `command` to BadReplication.
+
+    A master replicates only valid commands, so a missing or non-numeric argument is a protocol violation.
+    """
     try:
         yield
     except (IndexError, ValueError):

@@ -36,19 +36,24 @@ _ACK_EVERY_S: Final = 1.0
 _RETRY_S: Final = 1.0
 _VERSION: Final = "9.1.0"  # the Valkey version whose RDB files can be read
 _TRUNCATE_BYTES: Final = 64 << 20  # consumed bytes after which the stream's file is truncated
+_TRANSACTION_BYTES_MAX: Final = 1 << 20  # a larger transaction is split, to stay within the limits of the target
 
-START_AGAIN: Final = "start again with an empty target"
+START_AGAIN: Final = "start again with an empty target (FLUSHALL and FUNCTION FLUSH)"
 _BACKLOG_OVERRUN: Final = (
     f"the link broke and the source's backlog no longer has the missed writes (repl-backlog-size); {START_AGAIN}"
 )
 _RESTARTED: Final = (
-    f"the source was restarted and cannot resume replication; {START_AGAIN}, or use the target if the source has "
-    "lost data: it has the writes that were received"
+    f"the source was restarted or has failed over, and cannot resume replication; {START_AGAIN}, or use the target if "
+    "the source has lost data: it has the writes that were received"
 )
 
 
+class ReplicationRefused(ClientError):
+    """The server does not accept replicas from this user, or has no REPLCONF or PSYNC command."""
+
+
 class Write(NamedTuple):
-    """A command that changed data, as a client would send it. `end` is the replication offset after it."""
+    """A replicated write, rewritten as a client would send it. `end` is the replication offset after it."""
 
     database: int
     command: list[bytes]
@@ -101,7 +106,7 @@ class _Link(Client):
         return data
 
     def begin(self, replication: bytes, offset: int) -> Resync:
-        """Requests the stream from `offset` on. Raises ClientError."""
+        """Sends PSYNC for the stream with the ID `replication`, from `offset` on. Raises ClientError."""
         self.call("REPLCONF", "capa", "eof", "capa", "psync2")
         with suppress(ClientError):  # only Valkey knows this option
             self.call("REPLCONF", "version", _VERSION)
@@ -120,10 +125,11 @@ class _Link(Client):
 
 
 class Replication:
-    """Replicates the server at `address`. `snapshot` is its RDB file, and `writes` yields the writes after it.
+    """Replicates the server at `address`. `snapshot` is its RDB file, and `transactions` yields what follows.
 
     Raises:
-        ClientError: the server is unreachable or does not accept replicas.
+        ReplicationRefused: the server does not accept replicas.
+        ClientError: the server is unreachable or not ready.
         OSError: the temporary directory is full.
     """
 
@@ -131,11 +137,15 @@ class Replication:
         self.address = address
         self.failure = ""  # why the stream has ended permanently
         self._link = _Link(address)
-        self.id, offset = self._link.begin(b"?", -1)
+        try:
+            self.id, offset = self._link.begin(b"?", -1)
+        except ClientError as error:
+            self._link.close()
+            raise ReplicationRefused(str(error), error.code) if error.code in ("ERR", "NOPERM") else error from None
         if offset is None:
             raise BadReplication("no snapshot", b"+CONTINUE")
         self._offset = offset
-        self.consumed_offset = self._offset  # the offset up to which `writes` has yielded the stream
+        self.consumed_offset = self._offset  # the offset up to which `transactions` has read the stream
         self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - outlives this call
         try:
             with naming(tempfile.gettempdir()):
@@ -144,6 +154,8 @@ class Replication:
             raise ClientError(f"{address} has not sent all of its data: {error}; {START_AGAIN}") from None
         self._database = stream_database(self.snapshot)
         self._reader = CommandStream()
+        self._in_multi = False
+        self._queued: list[Write] = []  # the writes of a transaction whose EXEC has not arrived
         self._taken = 0  # bytes of the stream's file that were fed to the reader
         self._stream: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
         self._lock = threading.Lock()  # guards the stream's file and its offsets
@@ -234,16 +246,19 @@ class Replication:
             return
 
     def source_offset(self) -> int:
-        """The server's current replication offset. Raises ClientError, also if that offset belongs to another history
-        than the one that is followed."""
+        """Returns the source's current replication offset.
+
+        Raises ClientError if the query fails, or if `self.id` is neither the source's current nor its previous
+        replication ID.
+        """
         with Client(self.address, TIMEOUT_S) as client:
             info = parse_info(client.text("INFO", "replication"))
         if self.id.decode() not in (info["master_replid"], info["master_replid2"]):
             raise ClientError(_RESTARTED)
         return int(info["master_repl_offset"])
 
-    def writes(self) -> Iterator[Write]:
-        """Yields the writes that were received and not yet yielded.
+    def transactions(self) -> Iterator[list[Write]]:
+        """Yields the writes that were received and not yet yielded: those of one MULTI block or one command at a time.
 
         Raises ClientError if the stream has ended permanently and no writes remain.
         """
@@ -253,18 +268,28 @@ class Replication:
                 command, size = parsed
                 self.consumed_offset += size
                 with interpreting(command):
-                    if command[0].upper() == b"SELECT":
-                        self._database = int(command[1])
-                    elif write := for_client(command):
-                        yield Write(self._database, write, self.consumed_offset)
+                    self._queue(command)
+                queued = self._queued
+                if queued and (not self._in_multi or self.consumed_offset - queued[0].end > _TRANSACTION_BYTES_MAX):
+                    self._queued = []
+                    yield queued
             if not (data := self._take()):
                 break
             self._reader.feed(data)
         if failure and self.consumed_offset == start:
             raise ClientError(failure)
 
+    def _queue(self, command: list[bytes]) -> None:
+        name = command[0].upper()
+        if name == b"SELECT":
+            self._database = int(command[1])
+        elif name in (b"MULTI", b"EXEC"):
+            self._in_multi = name == b"MULTI"
+        elif write := for_client(command):
+            self._queued.append(Write(self._database, write, self.consumed_offset))
+
     def _take(self) -> bytes:
-        """Returns the next bytes of the stream's file, and truncates the file once enough of it has been consumed."""
+        """Returns the next buffered bytes of the stream. Empties the buffer file if it is large and fully consumed."""
         with self._lock:
             if self._taken == self._received >= _TRUNCATE_BYTES:
                 self._stream.seek(0)

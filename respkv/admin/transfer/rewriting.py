@@ -16,18 +16,21 @@ from respkv.reply import RespError
 _DROPPED: Final = frozenset(
     (
         *(b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH"),
-        *(b"MULTI", b"EXEC"),  # the writes of a transaction are applied one by one, as they may span shards
+        *(b"MULTI", b"EXEC"),  # the callers delimit transactions themselves
         *(b"XCFGSET", b"XIDMPRECORD"),  # the deduplication state of idempotent stream producers (Redis 8.6)
         b"TRIMSLOTS",  # removes keys that another master has taken over (Redis 8.4)
     )
 )
 _STREAM_FLAGS: Final = frozenset((b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED"))
 _DROPPED_STREAM_OPTIONS: Final = {b"LIMIT": 2, b"IDMPAUTO": 2, b"IDMP": 3}
-"""Their length in words. A master replicates a trim with its exact result, so a replica ignores LIMIT."""
+"""The dropped options of XADD and XTRIM, each with its length in words.
+
+A master replicates a trim with its exact result, so a replica ignores LIMIT.
+"""
 
 
 def for_client(command: list[bytes]) -> list[bytes] | None:
-    """The command with the same effect, its name in upper case; None if it changes no data."""
+    """Returns the client form of a replicated command, its name in upper case; None if it changes no data."""
     name = command[0].upper()
     if name in _DROPPED or (name == b"CLUSTER" and command[1].upper() == b"SYNCSLOTS"):
         return None
@@ -39,7 +42,7 @@ def for_client(command: list[bytes]) -> list[bytes] | None:
 
 
 def _repeatable_function(subcommand: bytes, words: list[bytes]) -> list[bytes]:
-    """Makes loading a library repeatable: every master of a cluster loads the same ones."""
+    """Makes the arguments of FUNCTION LOAD or RESTORE idempotent, as every master loads the same libraries."""
     if subcommand == b"LOAD":
         return [subcommand, b"REPLACE", words[-1]]
     if subcommand == b"RESTORE" and words[-1].upper() != b"FLUSH":
@@ -48,7 +51,7 @@ def _repeatable_function(subcommand: bytes, words: list[bytes]) -> list[bytes]:
 
 
 def _stream_arguments(words: list[bytes]) -> list[bytes]:
-    """The arguments after the key of XADD or XTRIM, without the options that must be dropped."""
+    """The arguments after the key of XADD or XTRIM, without those in `_DROPPED_STREAM_OPTIONS`."""
     kept: list[bytes] = []
     at = 0
     while at < len(words):
@@ -76,10 +79,11 @@ def keys_of(command: Sequence[bytes]) -> Sequence[bytes]:
 
 
 def is_replayable(command: Sequence[bytes]) -> bool:
-    """Whether the command is certain to repeat its effect, given the same values in the keys that it names.
+    """Whether the command has the same effect on any server on which the keys that it names have the same values.
 
-    SORT also reads the keys that match its patterns, and its order depends on the server. Redis 8.8 replicates a wrong
-    threshold for `MINID ~` with DELREF or ACKED, and replaces the `~` by `=`.
+    False for SORT, which also reads the keys that match its patterns, and whose order depends on the server. Also false
+    for XADD and XTRIM with MINID and either DELREF or ACKED: Redis 8.8 replicates a wrong threshold for `MINID ~`
+    there, and replaces the `~` by `=`.
     """
     if command[0] in (b"XADD", b"XTRIM"):
         options = set(map(bytes.upper, command[2:8]))
@@ -96,3 +100,10 @@ def other_databases(command: Sequence[bytes]) -> list[int]:
     if command[0] == b"COPY":
         return [int(command[at + 1]) for at in range(3, len(command) - 1) if command[at].upper() == b"DB"][-1:]
     return []
+
+
+def with_other_database(command: list[bytes], database: int) -> list[bytes]:
+    """Returns a MOVE or COPY whose destination is `database`."""
+    if command[0] == b"MOVE":
+        return [*command[:2], b"%d" % database]
+    return [*command, b"DB", b"%d" % database]  # the last DB option counts

@@ -1,4 +1,4 @@
-"""The source of an import, seen as a client: its masters, and the current state of single keys."""
+"""Queries the source of an import over ordinary client connections: its masters, and the state of single keys."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from respkv.admin.transfer.replication import START_AGAIN
 RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"
 )
-"""The ACL rules that a following import needs at the source. docs/moving.md lists the same."""
+"""The ACL rules that an import needs at the source to follow its writes. docs/moving.md lists the same."""
 _TRANSIENT: Final = frozenset(("", "LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"))  # "": no connection
 _UNUSABLE: Final = frozenset(("fail", "noaddr", "handshake"))
 
 
 class Redirect(NamedTuple):
-    """Another master has the key. `asking`: its slot is being migrated there."""
+    """A MOVED or ASK redirection to the master at `address`. `asking` is true for ASK."""
 
     address: Address
     asking: bool
 
 
 class KeyState(NamedTuple):
-    """A key at one replication offset of one server.
+    """The state of one key name in all databases of a source server, read atomically at replication `offset`.
 
     `values` has, for each database, the expiry (Unix time in ms, 0 for none) and the DUMP payload (None if absent).
     """
@@ -90,7 +90,7 @@ def cluster_masters(address: Address) -> dict[str, Address]:
 
 
 def check_masters(masters: dict[str, Address]) -> None:
-    """Raises ClientError if a node other than these owns a slot or is receiving one."""
+    """Raises ClientError if a node that is not in `masters` owns a slot or is importing one."""
     for address in masters.values():
         nodes = _nodes(address)
         receiving = {slot.partition("->-")[2].rstrip("]") for node in nodes for slot in node.slots}
@@ -109,7 +109,10 @@ def unknown_master(address: Address) -> ClientError:
 def read_keys(
     address: Address, keys: Sequence[tuple[bytes, bool]], databases: Sequence[int]
 ) -> list[KeyState | Redirect]:
-    """Reads each key atomically with the server's replication offset. The flag beside a key sends ASKING first."""
+    """Reads each key atomically with the server's replication offset.
+
+    `keys` holds `(key, asking)` pairs; with `asking`, the read is preceded by ASKING.
+    """
     with Pipeline(address) as server:
         has_expiretime = "unknown command" not in str(server.ask([("PEXPIRETIME", keys[0][0])])[0])  # Redis 7.0
         requests = [_request(key, databases, asking=asking, has_expiretime=has_expiretime) for key, asking in keys]
@@ -121,7 +124,7 @@ def _request(key: bytes, databases: Sequence[int], *, asking: bool, has_expireti
     commands: list[Sequence[Any]] = [("ASKING",)] if asking else []
     commands += ("MULTI",), ("INFO", "replication")
     for database in databases:
-        commands += [("SELECT", database)] if len(databases) > 1 else []
+        commands += [("SELECT", database)] if list(databases) != [0] else []
         commands += [("DUMP", key), ("PEXPIRETIME" if has_expiretime else "PTTL", key)]
     return [*commands, *([] if has_expiretime else [("TIME",)]), ("EXEC",)]
 

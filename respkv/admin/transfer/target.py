@@ -1,33 +1,45 @@
 """The cluster that an import writes to.
 
 When a node fails, `OutcomeUnknown` is raised, and `reconnect` connects to another node or to the same one after its
-restart. The commands in flight may or may not have been executed, so each command carries a tag that tells the caller
-what to repair.
+restart. The commands in flight may or may not have been executed, so the caller gives each command a tag, such as its
+position in the input, and `reconnect` returns the tags of those commands.
 """
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import cycle
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 import hiredis
 
-from respkv.admin.client import Address, ClientError
+from respkv.admin.client import Address, ClientError, error_code
 from respkv.admin.overview import gather
-from respkv.admin.transfer.pipeline import TRANSIENT_CODES, Pipeline
+from respkv.admin.transfer.pipeline import TRANSIENT_CODES, Pipeline, checked
 
 _BATCH_BYTES: Final = 1 << 20
 _BATCH_COMMANDS: Final = 1000
 _CONNECT_TIMEOUT_S: Final = 60.0
 _RETRY_S: Final = 1.0  # long enough for commands that a failed node forwarded to finish
 _TRIES: Final = 5  # attempts per command
+_SCAN_KEYS: Final = 1000
+_PROBE: Final = (("MULTI",), ("EXISTS", *range(32)), ("EXEC",))  # these keys are on several shards, if there are any
+_UNKNOWN_DATABASE: Final = -1
 
 T = TypeVar("T")
+
+
+class _Sent(NamedTuple, Generic[T]):
+    """A command in flight. For an EXEC, `queued` has the tags of its transaction's commands."""
+
+    packed: bytes
+    tag: T
+    may_fail: bool
+    queued: Sequence[T] = ()
 
 
 class TargetError(ClientError):
@@ -38,8 +50,21 @@ class OutcomeUnknown(TargetError):
     """The outcome of the commands in flight is unknown."""
 
 
+@contextmanager
+def _as_target_error() -> Iterator[None]:
+    """Raises a `ClientError` of the block as `OutcomeUnknown` if a retry may succeed, and as `TargetError` if not."""
+    try:
+        yield
+    except ClientError as error:
+        is_transient = error.code in ("", *TRANSIENT_CODES)
+        raise (OutcomeUnknown if is_transient else TargetError)(str(error), error.code) from None
+
+
 def nodes_of(address: Address) -> list[Address]:
-    """Returns `address` and the standalone addresses of its cluster's other reachable nodes. Raises ClientError."""
+    """Returns `address` and the other reachable nodes of its cluster. Raises ClientError.
+
+    The other nodes' addresses have their `port` (or `tls-port`), which serves all keys without MOVED redirections.
+    """
     with Pipeline(address):
         pass
     found = [address]
@@ -50,6 +75,18 @@ def nodes_of(address: Address) -> list[Address]:
                 _, port = other.call("CONFIG", "GET", "tls-port" if address.tls else "port")
             found.append(replace(address, host=endpoint.host, port=int(port)))
     return found
+
+
+def has_database(nodes: Sequence[Address], database: int) -> bool:
+    """Whether the cluster of `nodes` has this database. Raises ClientError."""
+    if database == 0:
+        return True
+    with Target[None](nodes) as target:
+        while True:
+            try:
+                return target.try_select(database)
+            except OutcomeUnknown:
+                target.reconnect()
 
 
 class Target(Generic[T]):
@@ -78,8 +115,9 @@ class Target(Generic[T]):
         self._database = 0
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
-        self._in_flight: deque[tuple[bytes, T, bool]] = deque()
+        self._in_flight: deque[_Sent[T]] = deque()
         self._rejected: list[T] = []
+        self._has_transactions: bool | None = None
 
     def add(self, database: int, command: Sequence[Any], tag: T, *, may_fail: bool = False) -> None:
         """Sends the command in a batch, at the latest when `flush` is called. An error reply raises ClientError, from
@@ -87,6 +125,31 @@ class Target(Generic[T]):
         if database != self._database:
             self._select(database, tag)
         self._add(command, tag, may_fail=may_fail)
+        self._send_if_full()
+
+    def add_transaction(self, commands: Sequence[tuple[int, Sequence[Any], T]]) -> None:
+        """Like `add` with `may_fail` for each database, command and tag, but between MULTI and EXEC.
+
+        It requires `has_transactions`. If the target rejects the transaction as a whole, every command is rejected.
+        """
+        first_database, _, first_tag = commands[0]
+        for database in dict.fromkeys(database for database, _, _ in commands if database not in self._databases):
+            self._select(database, first_tag)  # inside MULTI, a failed SELECT would not stop the commands after it
+        if first_database != self._database:
+            self._select(first_database, first_tag)
+        self._add(("MULTI",), first_tag)
+        queued, selected = [], first_database
+        for database, command, tag in commands:
+            if database != selected:
+                self._add(("SELECT", database), tag)
+                queued.append(tag)
+                selected, self._database = database, _UNKNOWN_DATABASE  # an aborted transaction selects nothing
+            self._add(command, tag, may_fail=True)
+            queued.append(tag)
+        self._add(("EXEC",), first_tag, may_fail=True, queued=queued)
+        self._send_if_full()
+
+    def _send_if_full(self) -> None:
         if self._unsent_bytes >= _BATCH_BYTES or len(self._unsent) >= _BATCH_COMMANDS:
             self._send()
 
@@ -98,11 +161,11 @@ class Target(Generic[T]):
             self._databases.add(database)
         self._database = database
 
-    def _add(self, command: Sequence[Any], tag: T, *, may_fail: bool = False) -> None:
+    def _add(self, command: Sequence[Any], tag: T, *, may_fail: bool = False, queued: Sequence[T] = ()) -> None:
         packed = hiredis.pack_command(tuple(command))
         self._unsent.append(packed)
         self._unsent_bytes += len(packed)
-        self._in_flight.append((packed, tag, may_fail))
+        self._in_flight.append(_Sent(packed, tag, may_fail, queued))
 
     def _send(self) -> None:
         """Sends the current batch, then reads the replies to all earlier batches."""
@@ -126,13 +189,43 @@ class Target(Generic[T]):
 
     def now_ms(self) -> int:
         """The target's Unix time. Call it only after `flush`."""
-        try:
+        with _as_target_error():
             seconds, microseconds = self._link.call("TIME")
-        except ClientError as error:
-            raise (OutcomeUnknown if error.code in ("", *TRANSIENT_CODES) else TargetError)(
-                str(error), error.code
-            ) from None
         return int(seconds) * 1000 + int(microseconds) // 1000
+
+    def has_transactions(self) -> bool:
+        """Whether this user may run transactions on any keys. Call it only after `flush`.
+
+        False on the Redis Cluster port, and if the cluster has several shards and still uses version 1 of the peer
+        protocol, which has no cross-shard transactions.
+        """
+        if self._has_transactions is None:
+            with _as_target_error():
+                reply = self._link.ask(_PROBE)[-1]
+                if isinstance(reply, hiredis.ReplyError) and error_code(reply) in TRANSIENT_CODES:
+                    checked(reply)
+            self._has_transactions = isinstance(reply, list)
+        return self._has_transactions
+
+    def keys_in(self, database: int) -> Iterator[bytes]:
+        """Yields the names of all keys in `database`. Call it only after `flush`."""
+        cursor = b"0"
+        with _as_target_error():
+            self._link.call("SELECT", str(database))
+            self._database = database
+            while True:
+                cursor, keys = self._link.call("SCAN", cursor, "COUNT", str(_SCAN_KEYS))
+                yield from keys
+                if cursor == b"0":
+                    return
+
+    def try_select(self, database: int) -> bool:
+        """Selects `database`, or returns False if the target does not have it. Call it only after `flush`."""
+        with _as_target_error():
+            exists = self._link.select(database)
+        if exists:
+            self._database = database
+        return exists
 
     def _receive(self, count: int) -> None:
         try:
@@ -140,15 +233,18 @@ class Target(Generic[T]):
         except ClientError as error:
             raise OutcomeUnknown(str(error)) from None
         for reply in replies:
+            packed, tag, may_fail, queued = self._in_flight[0]
             if isinstance(reply, hiredis.ReplyError):
-                packed, tag, may_fail = self._in_flight[0]
-                code = str(reply).split(" ", 1)[0]
+                code = error_code(reply)
                 if code in TRANSIENT_CODES or not may_fail:
                     words = [word[:60].decode(errors="replace") for word in packed.split(b"\r\n", 6)[2:6:2]]
                     raise (OutcomeUnknown if code in TRANSIENT_CODES else TargetError)(
                         f"{reply} ({' '.join(words)})", code
                     )
-                self._rejected.append(tag)
+                self._rejected += queued or [tag]
+            elif queued:
+                results = zip(queued, reply, strict=True)
+                self._rejected += [each for each, result in results if isinstance(result, hiredis.ReplyError)]
             self._in_flight.popleft()
             self._tries_left = _TRIES
 
@@ -160,7 +256,7 @@ class Target(Generic[T]):
         self._tries_left -= 1
         if not self._tries_left:
             raise  # noqa: PLE0704
-        unacknowledged = [tag for _, tag, _ in self._in_flight]
+        unacknowledged = [sent.tag for sent in self._in_flight]
         self._link.close()
         time.sleep(_RETRY_S)
         self._connect()

@@ -1,6 +1,10 @@
 """The hash field expiration commands of Redis 7.4 and 8.0.
 
 An expired field is invisible to all commands, even before it is removed (`respkv.keyspace.collections.timers`).
+
+Expiry times are in ms on the shard's clock, `db.now_ms`. It never goes backwards, so it can be ahead of Unix time, by
+`db.ahead_ms`. `base_ms` is the origin of a time argument or reply on that clock: `db.now_ms` for a TTL, `db.ahead_ms`
+for a Unix time.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 
 AT_MS_MAX: Final = (1 << 46) - 1
-"""The latest time at which a field may expire."""
+"""The latest expiry time that a hash field may have, in ms."""
 _COUNT_MAX: Final = (1 << 31) - 1
 
 # The per-field reply codes.

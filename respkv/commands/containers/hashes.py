@@ -6,7 +6,7 @@ from operator import itemgetter
 
 from respkv import errors
 from respkv.commands.core import longdouble
-from respkv.commands.core.args import INT_MAX, INT_MIN, integer, integer_else
+from respkv.commands.core.args import INT_MAX, INT_MIN, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import random_members, scan_members
 from respkv.commands.core.results import notify_removal
@@ -256,7 +256,7 @@ def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     increment = integer(args[3])
     value = db.changing(HashValue, args[1], whole=False)
     old = value.get(args[2])
-    total = (0 if old is None else integer_else(old, "hash value is not an integer")) + increment
+    total = (0 if old is None else integer_or_error(old, "hash value is not an integer")) + increment
     if not INT_MIN <= total <= INT_MAX:
         raise errors.increment_overflow()
     value.replace(args[2], b"%d" % total)

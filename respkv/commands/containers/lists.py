@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final
 
 from respkv import errors
-from respkv.commands.core.args import at_least, integer
+from respkv.commands.core.args import at_least, integer, pop_count
 from respkv.commands.core.context import Context
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import KeySpec, command, counted_keys
@@ -48,9 +48,9 @@ def push(db: Db, key: bytes, items: list[bytes], *, left: bool) -> int:
 
 
 def pop(db: Db, key: bytes, count: int, *, left: bool) -> list[bytes] | None:
-    """Pops up to `count` (at least 1) items from one end, outermost first. Returns None if the key does not exist.
+    """Pops up to `count` (at least 1) items from the head or tail, and returns them in pop order.
 
-    Raises RespError (WRONGTYPE).
+    Returns None if the key does not exist. Raises RespError (WRONGTYPE).
     """
     value = db.collection(ListValue, key)
     if value is None:
@@ -206,13 +206,7 @@ def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
     if keys_count + 1 >= len(args):
         raise errors.syntax()
     left = is_left(args[keys_count + 1])
-    count, options = 1, args[keys_count + 2 :]
-    if options:
-        if len(options) < 2 or options[0].upper() != b"COUNT":
-            raise errors.syntax()
-        count = at_least(1, options[1], "count should be greater than 0")
-        if len(options) > 2:
-            raise errors.syntax()
+    count = pop_count(args[keys_count + 2 :])
     for key in args[1 : keys_count + 1]:
         found = pop(db, key, count, left=left)
         if found is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import islice, repeat
+from itertools import filterfalse, islice, repeat
 
 from respkv import errors
 from respkv.commands.core.args import at_least
@@ -16,6 +16,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
 from respkv.keyspace.suspension import in_chunks
 from respkv.reply import OrderedSet, Reply
+from respkv.reply_limit import Meter
 
 # --- one set ---
 
@@ -247,13 +248,18 @@ def _intersection(db: Db, keys: list[bytes]) -> Iterable[bytes]:
 
 
 def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
-    return set[bytes]().union(*[value.fields() for value in _sets(db, dict.fromkeys(keys)) if value is not None])
+    """Returns the members of the union of the sets at `keys`. Raises RespError at the reply size limit."""
+    members, meter = set[bytes](), Meter()
+    for value in _sets(db, dict.fromkeys(keys)):
+        if value is not None:
+            members.update(meter.each(filterfalse(members.__contains__, value.fields())))
+    return members
 
 
 def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     """Returns the members of the first set that are in none of the others."""
     first, *others = _sets(db, [keys[0], *dict.fromkeys(keys[1:])])
-    members = set(() if first is None else first.fields())
+    members = set(() if first is None else Meter().each(first.fields()))
     for value in others:
         if value is not None:
             smaller = len(value) < len(members)
@@ -263,13 +269,13 @@ def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
 
 def _set_reply(db: Db, members: Iterable[bytes]) -> OrderedSet:
     """Builds a set reply. As in Redis, a small set of integers is sorted in ascending order."""
-    found = list(members)
+    found = list(Meter().each(members))
     return OrderedSet(db.encodings.as_intset(found, len(found)) or found)
 
 
 def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Iterable[bytes]], event: bytes) -> int:
-    """Stores the result of `combine` on the source keys at the destination key, and returns its size."""
-    return store(db, SetValue, event, args[1], list(combine(db, args[2:])))
+    """Stores the set that `combine` computes from the keys `args[2:]` at `args[1]`, and returns its cardinality."""
+    return store(db, SetValue, event, args[1], list(Meter().each(combine(db, args[2:]))))
 
 
 _SOURCES = KeySpec(2, -1, 1, ("RO", "access"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from math import inf
 from typing import Final
@@ -38,7 +39,7 @@ def integer(text: bytes) -> int:
     raise errors.not_integer()
 
 
-def integer_else(text: bytes, error_text: str) -> int:
+def integer_or_error(text: bytes, error_text: str) -> int:
     """Parses an integer like `integer`, but raises RespError with the command's own `error_text`."""
     try:
         return integer(text)
@@ -48,7 +49,7 @@ def integer_else(text: bytes, error_text: str) -> int:
 
 def at_least(minimum: int, text: bytes, error_text: str) -> int:
     """Parses an integer that is at least `minimum`. Raises RespError with `error_text` for anything else."""
-    value = integer_else(text, error_text)
+    value = integer_or_error(text, error_text)
     if value < minimum:
         raise errors.generic(error_text)
     return value
@@ -135,6 +136,18 @@ def scan_cursor(text: bytes) -> int:
     return -value & _UNSIGNED_MAX if text[:1] == b"-" else value
 
 
+def pop_count(options: Sequence[bytes]) -> int:
+    """Parses the `[COUNT count]` that ends LMPOP and ZMPOP. The default is 1."""
+    if not options:
+        return 1
+    if len(options) < 2 or options[0].upper() != b"COUNT":
+        raise errors.syntax()
+    count = at_least(1, options[1], "count should be greater than 0")
+    if len(options) > 2:
+        raise errors.syntax()
+    return count
+
+
 @lru_cache(_TIMES_CACHED)
 def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
     """Converts the time argument of the EXPIRE family, which may be negative, to ms. `name` appears in errors."""
@@ -145,7 +158,10 @@ def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
 
 
 def expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
-    """Converts the time argument of the SET family, a positive number of units after `base_ms`, to an expiry in ms.
+    """Converts the time argument of the SET family to an expiry time in ms: `base_ms` plus `text` times `unit_ms`.
+
+    `text` must be positive. `base_ms` is the current time for a TTL, or the Unix epoch for EXAT and PXAT, both on the
+    clock by which the shard expires keys.
 
     Raises RespError (not an integer; invalid expire time in command `name`).
     """

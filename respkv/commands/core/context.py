@@ -1,9 +1,9 @@
-"""The context of data commands: size limits, randomness and the script runner."""
+"""The `ctx` argument of the commands that run on a shard: size limits, randomness and the script runner."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from respkv.keyspace.db import Db
@@ -57,7 +57,7 @@ class Scripts(Protocol):
 
     def add(self, body: bytes, *, broadcast: bool = False) -> bytes: ...
 
-    def knows(self, sha: bytes) -> bool: ...
+    def is_loaded(self, sha: bytes) -> bool: ...
 
     def find(self, sha: bytes) -> bytes: ...
 
@@ -74,15 +74,19 @@ VALUE_BYTES_MAX: Final = 512 << 20
 
 
 class Context:
-    """The state besides the data that the commands of one shard may use.
+    """What the commands of one shard use besides its keys: a size limit, a random generator and the script runner.
 
     `value_bytes_max` limits the values that commands such as APPEND can build. It is the same on all nodes, regardless
     of `proto-max-bulk-len`, so that any leader can modify a value that an earlier leader created.
+
+    `may_split_slots` returns whether SCAN may stop in the middle of a hash slot, which requires that all nodes run a
+    version that understands such a cursor.
     """
 
-    __slots__ = ("rng", "scripts", "value_bytes_max")
+    __slots__ = ("may_split_slots", "rng", "scripts", "value_bytes_max")
     scripts: Scripts
 
     def __init__(self, seed: int = 0, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
         self.value_bytes_max = value_bytes_max
+        self.may_split_slots: Callable[[], bool] = lambda: True
         self.rng = random.Random(seed)

@@ -1,4 +1,4 @@
-"""Renders a `Spec` in the reply formats of COMMAND INFO and COMMAND DOCS."""
+"""Renders a command's metadata (`Spec`) in the reply formats of COMMAND INFO and COMMAND DOCS."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def docs(spec: Spec) -> dict[bytes, Reply]:
 
 @cache  # bounded, because all syntax strings come from the command table
 def arguments(syntax: str) -> list[Any]:
-    """Returns the arguments that `syntax` declares, in the format of COMMAND DOCS."""
+    """Converts a command's synopsis, such as `key [count:integer]`, to the `arguments` array of COMMAND DOCS."""
     return [_argument(argument) for argument in parse(syntax)]
 
 
@@ -73,7 +73,8 @@ def _non_empty(texts: dict[bytes, str]) -> dict[bytes, Reply]:
 
 
 def children(spec: Spec) -> list[Spec]:
-    """Returns each subcommand once, sorted by name."""
+    """Returns the subcommands of `spec`, sorted by name. Each appears once, although the command table lists it in both
+    upper and lower case."""
     return [child for name, child in sorted(spec.subcommands.items()) if name.islower()]
 
 

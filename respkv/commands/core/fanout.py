@@ -1,10 +1,15 @@
-"""Fan-out strategies, which execute one command across several shards for clients of the standalone view.
+"""Fan-out strategies, which execute one command across several shards.
 
-`split` divides a command into one part per shard, and `merge` combines their replies. Both are pure, except for
-RANDOMKEY's choice. A fan-out is not atomic: each shard executes its part independently, as when a Redis Cluster client
-splits a command. If all parts fail, the client gets one of their errors, preferably one with an unknown outcome
-(TIMEOUT). If only some fail, a read returns the error and a write reports "applied in part". The dispatcher rejects
-cross-slot commands without a strategy, such as MSETNX, with CROSSSLOT.
+A client sees the cluster either as one Redis server with all keys (the *standalone view*) or as a Redis Cluster (the
+*cluster view*). Only the standalone view accepts keys from several slots in one command.
+
+`split` divides a command into *parts*, each a (shard, command) pair, and `merge` combines their replies. Both are pure,
+except for RANDOMKEY's choice. The parts normally execute atomically, by two-phase commit (`respkv.shard.cross_shard`).
+
+In three cases, each shard executes its part independently instead: in the cluster view, for keyless reads such as
+DBSIZE, and in a cluster that an earlier build founded and that has not been upgraded (cluster version 1). If all parts
+then fail, the client gets one of their errors, preferably one with an unknown outcome (TIMEOUT). If only some fail, a
+read returns the error and a write reports "applied in part".
 """
 
 from __future__ import annotations
@@ -15,12 +20,12 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core.args import integer, scan_cursor
+from respkv.keyspace.cursor import END, Cursor
 from respkv.reply import OK, Reply, RespError
 
 SlotOf = Callable[[bytes], int]
 Part = tuple[int, list[bytes]]
 
-SLOTS: Final = 16384
 _SCAN_COUNT: Final = 10
 
 
@@ -29,16 +34,16 @@ class FanOut:
 
     is_write = False
     iterates_keyspace = False
-    """Whether the command iterates over the keyspace. If its reply is delayed, the client's next command waits too."""
+    """Whether the command iterates over the keyspace. If so, the client's next command waits for this one's reply."""
 
     def split(
         self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
     ) -> list[Part]:
         """Returns a (shard, command) pair for each part. A shard may appear more than once.
 
-        `shard_of_slot` maps each slot to its owning shard, and `shards` lists all shards. In the cluster view of a node
-        that leads no shard, `shards` is empty, and so is the keyspace. Raises RespError if the arguments can be
-        rejected before any shard is contacted.
+        `shard_of_slot` maps each slot to its owning shard, and `shards` lists those to which a keyless command applies:
+        all in the standalone view, and in the cluster view those for which this node is the master, possibly none.
+        Raises RespError if the arguments can be rejected before any shard is contacted.
         """
         return [(shard, args) for shard in shards]
 
@@ -142,7 +147,7 @@ class _Flush(FanOut):
 
 
 class _RandomKey(FanOut):
-    """The strategy for RANDOMKEY: each shard returns a key and its size, and one key is chosen, weighted by size.
+    """The strategy for RANDOMKEY: each shard returns a key and its DBSIZE, and one key is chosen, weighted by DBSIZE.
 
     Every key is thus equally likely while the sizes are stable, and an empty shard is never chosen.
     """
@@ -166,10 +171,10 @@ class _RandomKey(FanOut):
 
 
 class _Scan(FanOut):
-    """The strategy for SCAN. The cursor is a slot number, and the slots of the shards are interleaved.
+    """The strategy for SCAN. All shards order keys by slot, then by key hash, and a cursor is a position in that order.
 
-    Every shard scans its share of COUNT from the same cursor. The next cursor is the smallest one returned. Keys beyond
-    it are dropped, and the next call returns them.
+    The slots of the shards are interleaved, so every shard scans its share of COUNT from the same cursor. The next
+    cursor is the smallest one returned. Keys beyond it are dropped, and the next call returns them.
     """
 
     iterates_keyspace = True
@@ -200,12 +205,12 @@ class _Scan(FanOut):
             return _reply(replies[0])
         if not replies:  # the cluster view of a node that leads no shard
             return [b"0", []]
-        ends = [int(cursor) or SLOTS for cursor, _ in replies]
+        ends = [END if cursor == b"0" else Cursor.decode(int(cursor)) for cursor, _ in replies]
         end = min(ends)
         found: list[bytes] = []
         for own_end, (_, keys) in zip(ends, replies, strict=True):
-            found += keys if own_end == end else [key for key in keys if slot_of(key) < end]
-        return [b"%d" % (end % SLOTS), found]
+            found += keys if own_end == end else filter(end.has_passed, keys)
+        return [b"%d" % end.encode(), found]
 
 
 class _InAll(FanOut):
@@ -216,7 +221,7 @@ class _InAll(FanOut):
 
 
 class _OneSucceeds(FanOut):
-    """A strategy that returns an error only if every shard does."""
+    """The strategy for commands such as SCRIPT KILL, which fail only if they fail on every shard."""
 
     def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf) -> Reply:
         done = [reply for reply in replies if not isinstance(reply, RespError)]
@@ -226,7 +231,8 @@ class _OneSucceeds(FanOut):
 class _FunctionStats(FanOut):
     """The strategy for FUNCTION STATS.
 
-    All shards have the same functions, so it prefers one that is running a script.
+    All shards have the same functions, so the reply of one is returned: that of a shard with a running script, if there
+    is one.
     """
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:

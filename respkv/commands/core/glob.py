@@ -1,14 +1,17 @@
-"""Glob patterns exactly as Redis matches them (`stringmatchlen` in its util.c), without its worst cases.
+"""Glob patterns exactly as Redis matches them (`stringmatchlen` in its util.c), without its worst-case running time.
 
-`*` any bytes, `?` one byte, `[abc]` `[^a-z]` a class, `\\x` the byte x. Redis's corner cases are kept: an unclosed
-class ends with the pattern, `[]` matches nothing, the bounds of a range may be in any order and count as *signed*
-bytes, in `[a-]` the `]` is a bound, and the empty string is matched by the empty pattern alone (but see `key_matcher`).
+`*` matches any bytes, `?` one byte, `[abc]` or `[^a-z]` a character class, and `\\x` the byte x. Redis's corner cases
+are kept: an unclosed class ends with the pattern, `[]` matches nothing, the bounds of a range may be in any order and
+count as *signed* bytes, in `[a-]` the `]` is a bound, and the empty string is matched by the empty pattern alone (but
+see `key_matcher`).
 
 Stars divide a pattern into segments of fixed length. The first segment is anchored at the start of the text and the
-last at its end. For each one in between the leftmost match is correct, so there is no backtracking.
+last at its end. For each one in between the leftmost match is correct, so there is no backtracking. A parsed segment is
+a list of *classes*, each the set of bytes that match at one position; a literal byte and `?` are classes too.
 
-Short patterns are compiled at once and cached. A long pattern is parsed only as far as the longest text so far
-requires, and is not given to `re`, whose compiler is too slow for it.
+Short patterns (up to 256 bytes) are compiled immediately and cached. A long pattern is parsed incrementally, only as
+far as needed for the longest text that it has been matched against, and is not given to `re`, whose compiler is too
+slow for it.
 """
 
 from __future__ import annotations
@@ -156,7 +159,7 @@ def _literal(classes: list[_Class]) -> _Literal | None:
 
 
 class _Regex:
-    """A segment of a short pattern."""
+    """A non-literal segment of a short pattern, matched with a regular expression."""
 
     __slots__ = ("_regex", "length")
 
@@ -229,7 +232,10 @@ def _parse(pattern: bytes, ignore_case: bool, segments: list[list[_Class]]) -> I
 
 
 def _parse_class(pattern: bytes, position: int, ignore_case: bool) -> tuple[int, int]:
-    """The members of the class whose items start at `position`, as bits, and the position after the class."""
+    """Parses a character class from `position`, after its `[` or `[^`.
+
+    Returns its members as a 256-bit mask, and the position after its `]`.
+    """
     items: set[bytes] = set()
     while some := _CLASS_ITEMS.match(pattern, position):
         items.update(_CLASS_ITEM.findall(some[0]))
@@ -257,11 +263,11 @@ def _class_of(bits: int) -> _Class:
 
 @cache
 def _byte_classes(ignore_case: bool) -> list[_Class]:
-    """The class that each literal byte stands for."""
+    """Returns the character class of each literal byte: the byte itself and, with `ignore_case`, its other case."""
     return [_class_of(_range_bits(byte, byte, ignore_case)) for byte in range(256)]
 
 
 @cache
 def _only_members() -> dict[_Class, int]:
-    """The byte of each class that has exactly one member."""
+    """Maps each character class that matches exactly one byte to that byte."""
     return {members: byte for byte, members in enumerate(_byte_classes(False))}

@@ -109,7 +109,10 @@ def _scaled(digits: int, exponent: int, base: int) -> tuple[int, int] | None:
 
 
 def _rounded(numerator: int, denominator: int, exponent: int) -> tuple[int, int] | None:
-    """Rounds the non-negative `numerator / denominator * 2**exponent` to 64 bits. Returns None on overflow."""
+    """Rounds the non-negative `numerator / denominator * 2**exponent` to a 64-bit mantissa and an exponent.
+
+    Returns None on overflow.
+    """
     if numerator == 0:
         return (0, 0)
     shift = numerator.bit_length() - denominator.bit_length() - _MANTISSA_BITS  # an estimate that may be one too low
@@ -137,7 +140,7 @@ def _half_even(numerator: int, denominator: int) -> int:
 
 
 def _bounded_int(text: bytes) -> int:
-    """Parses an exponent. A huge one is clamped to a value that is still out of range."""
+    """Parses an exponent, clamping its magnitude to 10**7, which is still beyond the range of a long double."""
     sign = -1 if text[:1] == b"-" else 1
     digits = text.lstrip(b"+-").lstrip(b"0")
     return sign * (int(digits or b"0") if len(digits) <= 7 else 10**7)

@@ -18,7 +18,7 @@ from respkv.reply import Pairs, Reply
 from respkv.reply_limit import Meter
 
 REPEATED_MAX: Final = 1 << 20
-"""The maximum number of random members that a client may request with repetitions."""
+"""The maximum number of members that SRANDMEMBER, HRANDFIELD or ZRANDMEMBER returns for a negative count."""
 _COUNT: Final = 10
 _WITHOUT: Final = {HashValue: b"NOVALUES", SortedSetValue: b"NOSCORES"}
 
@@ -34,7 +34,7 @@ class ScanOptions:
 
 
 def scan_options(args: list[bytes], start: int, *, of_keys: bool = False, without: bytes = b"") -> ScanOptions:
-    """Parses COUNT, MATCH and (for SCAN) TYPE from `args[start:]`. Raises RespError.
+    """Parses COUNT, MATCH and, with `of_keys` (for SCAN), TYPE from `args[start:]`. Raises RespError.
 
     `without` is the option that omits the values, such as NOVALUES.
     """

@@ -1,4 +1,4 @@
-"""Helpers that finish a collection command: keyspace events and storing a result."""
+"""Helpers for list, set, sorted set and hash commands: they emit keyspace events and store results (SUNIONSTORE)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def notify_removal(db: Db, kind: type[Collection], event: bytes, key: bytes) -> 
 def store(db: Db, kind: type[Collection], event: bytes, key: bytes, items: Any) -> int:
     """Stores `items` as a collection at `key`, or deletes the key if there are none. Returns the number of items.
 
-    `items` has the format that `Collection.page_of` accepts.
+    `items` holds list elements or set members, or is a dict of hash values or scores.
     """
     if items:
         db.set_collection(kind, key, items)

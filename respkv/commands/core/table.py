@@ -1,10 +1,10 @@
 """The command table. Each command is declared once, by a decorator on the function that implements it.
 
 A *data* command is a deterministic function of one shard's data, `fn(db, args, ctx) -> Reply`. It performs no I/O, and
-uses only `db.now_ms` for the time and `ctx.rng` for randomness. It reports invalid input by raising `RespError` before
-its first write to `db`. A *server* command (PING, CLIENT, INFO ...) is declared with `kind="server"`, and the server
-defines its signature. `Spec` holds the metadata that Redis reports in COMMAND INFO and COMMAND DOCS, so that clients
-locate keys in the same way.
+uses only `db.now_ms` (the shard's clock) for the time and `ctx.rng` for randomness. It reports invalid input by raising
+`RespError` before its first write to `db`. A *server* command (PING, CLIENT, INFO ...) is declared with
+`kind="server"`, and the server defines its signature. `Spec` holds the metadata that Redis reports in COMMAND INFO and
+COMMAND DOCS, so that clients locate keys in the same way.
 
 Names are unique, and `COMMANDS` finds the upper-case and lower-case spellings with one lookup. Permissions, key routing
 and fan-out are handled elsewhere.
@@ -54,13 +54,16 @@ _GROUP_CATEGORY: Final = {
 
 
 class Growth(IntEnum):
-    """How much memory and disk space a command can consume, in increasing order."""
+    """How much memory and disk space a command can consume, in increasing order.
+
+    When space is low, the server rejects the commands at or above a given level.
+    """
 
     NONE = 0
     FEW_BYTES = 1
     """A few tens of bytes, regardless of the size of the value (DEL, EXPIRE)."""
     REWRITES = 2
-    """No new data, but the log holds a second copy until it is merged (RENAME)."""
+    """No new data, but the value is written again, and the old copy takes disk space until compaction (RENAME)."""
     ADDS = 3
     """New data (SET). Redis flags these commands as `denyoom`."""
 
@@ -75,9 +78,12 @@ class KeySpec:
         step: the distance between two keys.
         access: Redis's key spec flags in Redis's order, such as `("RW", "access", "update")`.
         counted: the argument at `first` is the number of keys that follow, and `last` is ignored (`keynum`).
-        keyword: the keys are the first half of the arguments after this keyword, which is searched from `first` on.
-            If `first` is negative, they are all arguments after it; if `last` is 0, only the next one. In these two
-            cases `Spec.keys_of` locates them, because the keyword may be repeated or be a key itself.
+        keyword: if set, the keys follow this keyword, and the search for it starts at `first`. There are three forms:
+            - `first` is negative: all arguments after the keyword are keys (MIGRATE's KEYS).
+            - `last` is 0: only the next argument is a key (GEORADIUS's STORE).
+            - Otherwise, the first half of the arguments after the keyword are keys (XREAD's STREAMS).
+            `positions` handles only the third form. For the other two, the command supplies `Spec.keys_of`, because
+            the keyword may be repeated or be the name of a key.
     """
 
     first: int
@@ -99,7 +105,8 @@ class KeySpec:
             start = first + words.index(word) + 1 if word in words else len(args)
             return range(start, start + (len(args) - start) // 2)
         if self.counted:
-            count = int(args[first]) if args[first].isdigit() and len(args[first]) < 10 else 0
+            text = args[first]
+            count = int(text) if text.isdigit() and len(text) < 10 and not text.startswith(b"0") else 0
             end = first + 1 + count * self.step
             return range(first + 1, end if end <= len(args) else 0, self.step)
         last = len(args) + self.last if self.last < 0 else first + self.last
@@ -107,7 +114,7 @@ class KeySpec:
 
 
 def counted_keys(first: int, access: str, notes: str = "", step: int = 1) -> KeySpec:
-    """Returns the spec for keys that are preceded by their count, which is at index `first`."""
+    """Returns the key spec for keys that follow a `numkeys` argument, which is at index `first`."""
     return KeySpec(first, 0, step, tuple(access.split()), notes, counted=True)
 
 
@@ -119,8 +126,9 @@ class Spec:
         name: the full lower-case name, such as `"get"` or `"client|list"`.
         arity: the number of arguments, including the name. `-n` means at least n.
         first, last, step: the key positions. A negative `last` counts from the end; `first` 0 means no fixed keys.
+        key_slice: the same positions as a slice of the arguments.
         keys_of: locates keys that are not at fixed positions. It returns none if the declared key count is wrong.
-        fan_out: the fan-out strategy of the standalone view. If None, all keys must be in one slot.
+        fan_out: how to split the command across shards and merge the replies, if its keys are independent.
         categories: the ACL categories, without `@`.
         syntax: the arguments, in the notation of `respkv.commands.core.syntax`.
         history: the changes to the command, as (version, text) pairs.
@@ -136,6 +144,7 @@ class Spec:
     first: int
     last: int
     step: int
+    key_slice: slice
     key_specs: tuple[KeySpec, ...]
     group: str
     since: str
@@ -198,7 +207,8 @@ def command(
       `group_category=False` omits the group's category.
     - `syntax` declares the arguments in the notation of `respkv.commands.core.syntax`.
     - Each `history` entry, and `deprecated` (which names the replacement), starts with a version: `"6.2.0 Added ..."`.
-    - `rewrites` sets the command's `Growth` to `REWRITES`, regardless of `access`.
+    - `rewrites` declares that the command adds no data but writes an existing value again (`Growth.REWRITES`).
+      Otherwise its `Growth` is derived from `flags` and `access`.
 
     A container such as CLIENT must be declared before its subcommands. Raises ValueError for a duplicate name.
     """
@@ -223,6 +233,7 @@ def command(
             first=keys[0],
             last=keys[1],
             step=keys[2],
+            key_slice=slice(keys[0], keys[1] + 1 or None, keys[2] or 1) if keys[0] else slice(0),
             key_specs=key_specs,
             group=group,
             since=since,
@@ -249,8 +260,13 @@ def command(
 
 def _keys_by(key_specs: tuple[KeySpec, ...]) -> Callable[[Sequence[bytes]], list[bytes]]:
     def keys_of(args: Sequence[bytes]) -> list[bytes]:
-        found = [key_spec.positions(args) for key_spec in key_specs]
-        return [args[at] for positions in found for at in positions] if all(found) else []
+        keys: list[bytes] = []
+        for key_spec in key_specs:
+            found = key_spec.positions(args)
+            if not found:
+                return []
+            keys += args[found.start : found.stop : found.step]
+        return keys
 
     return keys_of
 
@@ -326,7 +342,7 @@ def resolve(args: Sequence[bytes]) -> Spec:
 
 
 def run_subcommand(db: Any, args: list[bytes], ctx: Any) -> Any:
-    """Runs the subcommand that `args` names. Containers of data commands use this as their implementation."""
+    """Runs the subcommand that `args` names. This implements container commands such as OBJECT and XGROUP."""
     fn = resolve(args).fn
     assert fn is not None
     return fn(db, args, ctx)
@@ -334,13 +350,4 @@ def run_subcommand(db: Any, args: list[bytes], ctx: Any) -> Any:
 
 def spec_keys(spec: Spec, args: Sequence[bytes]) -> Sequence[bytes]:
     """Returns the keys in `args`, in order and including duplicates."""
-    if spec.keys_of is not None:
-        return spec.keys_of(args)
-    first = spec.first
-    if first == 0:
-        return []
-    last = spec.last
-    if last == first:
-        return args[first : first + 1]
-    end = len(args) + last + 1 if last < 0 else last + 1
-    return args[first : end : spec.step]
+    return args[spec.key_slice] if spec.keys_of is None else spec.keys_of(args)

@@ -35,6 +35,8 @@ def encoding(db: Db, key: bytes) -> str | None:
     collection = db.any_collection(key)
     if collection is not None:
         return db.encodings.of(collection)
+    if (db.string_length(key) or 0) > _EMBEDDED_BYTES_MAX:  # so a large value is not loaded
+        return "raw"
     value = db.string(key)
     return None if value is None else string_encoding(db, key, value)
 

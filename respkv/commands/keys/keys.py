@@ -1,6 +1,8 @@
 """The generic key commands: existence, deletion, expiry and iteration, and the removal of expired and evicted keys.
 
-Relative times are based on `db.now_ms`, the timestamp of the log entry. SCAN's cursor is the next slot to visit.
+Expiry times are in ms on the shard's clock, `db.now_ms`, which for a write is the timestamp of its Raft log entry. That
+clock never goes backwards, so it can be ahead of Unix time, by `db.ahead_ms`. `base_ms` is the origin of a time
+argument or reply on that clock: `db.now_ms` for a TTL, `db.ahead_ms` for a Unix time.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from respkv.reply import OK, Reply, Simple
 def expire_keys(db: Db, keys: list[bytes]) -> int:
     """Removes the `keys` that have expired at `db.now_ms`, and returns their number.
 
-    For the timer key of a hash, it removes the expired fields instead. A key whose value or expiry has changed since
-    the leader proposed its removal is kept.
+    A hash with expiring fields has a *timer*, a hidden key that expires when one of its fields does. For a timer, the
+    expired fields of its hash are removed instead. A key whose value or expiry has changed since the leader proposed
+    its removal is kept.
     """
     count, fields_max = 0, timers.FIELDS_MAX
     for key in keys:
@@ -37,7 +40,7 @@ def expire_keys(db: Db, keys: list[bytes]) -> int:
 
 
 def evict_keys(db: Db, keys: list[bytes]) -> int:
-    """Removes the `keys` that the leader chose to evict, even if they have changed. Returns how many existed."""
+    """Removes the `keys` that the leader chose to evict, even if they were written since. Returns how many existed."""
     removed = list(filter(db.delete, keys))
     for key in removed:
         db.notify(EVICTED, b"evicted", key)
@@ -48,10 +51,12 @@ def evict_keys(db: Db, keys: list[bytes]) -> int:
 
 
 def _delete(db: Db, keys: list[bytes]) -> int:
-    removed = list(filter(db.delete, keys))
-    for key in removed:
-        db.notify(GENERIC, b"del", key)
-    return len(removed)
+    removed = 0
+    for key in keys:
+        if db.delete(key):
+            db.notify(GENERIC, b"del", key)
+            removed += 1
+    return removed
 
 
 @command(
@@ -394,7 +399,7 @@ def keys(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor = scan_cursor(args[1])
     options = scan_options(args, 2, of_keys=True)
-    next_cursor, found = db.keys.scan(cursor, options.count)
+    next_cursor, found = db.keys.scan(cursor, options.count, ctx.may_split_slots)
     if options.pattern is not None:
         found = list(filter(key_matcher(options.pattern), found))
     if options.type_name is not None:

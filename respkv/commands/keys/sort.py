@@ -1,6 +1,7 @@
 """SORT and SORT_RO for lists, sets and sorted sets.
 
-Strings are compared bytewise. Ties are broken bytewise in a numeric sort, and by collection order otherwise.
+Strings are compared bytewise. Ties are broken bytewise in a numeric sort, and otherwise by *collection order*: by index
+for a list, by rank for a sorted set, and bytewise for a set.
 """
 
 from __future__ import annotations
@@ -101,11 +102,11 @@ def _slice(value: ListValue | SetValue | SortedSetValue, start: int, stop: int) 
         return value.slice(start, stop)
     if isinstance(value, SortedSetValue):
         return value.names(start, stop)
-    return sorted(value.fields())[start:stop]
+    return sorted(Meter().each(value.fields()))[start:stop]
 
 
 def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
-    """Returns the selected elements of `key` in the requested order. Raises RespError."""
+    """Returns the elements of `key`, sorted as `order` specifies and restricted by LIMIT. Raises RespError."""
     value = db.any_collection(key)
     if value is None and not db.exists(key):
         return []
@@ -136,7 +137,10 @@ def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
 
 
 def _numbers(db: Db, texts: Sequence[bytes | None]) -> list[float]:
-    """Parses sort weights as strtod(3) does, up to a NUL. A missing or empty weight is 0. Raises RespError."""
+    """Parses the weights of a numeric SORT (the elements, or the values that BY selects) as strtod(3) does.
+
+    Each is read up to its first NUL. A missing or empty weight is 0. Raises RespError.
+    """
     try:
         return map_in_chunks(_number, texts, db.pages.check)
     except RespError:
@@ -159,16 +163,33 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
     if pattern == b"#":
         meter.add_strings(elements)
         return elements
-    before, star, rest = pattern.partition(b"*")
-    after, _, field = rest.partition(b"->")
-    if not field:
-        after = rest
-    if not star or len(before) + len(after) > KEY_BYTES_MAX:
+    parts = _split_pattern(pattern)
+    if parts is None:
         return meter.collect([None] * len(elements))
+    before, after, field = parts
     found: list[bytes | None] = []
     for piece in in_chunks(elements, db.pages.check):
         found += meter.collect(_value(db, b"%b%b%b" % (before, element, after), field) for element in piece)
     return found
+
+
+def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes] | None:
+    """Returns the text before and after the `*` of a key pattern, and its hash field. None if it matches no key."""
+    before, star, rest = pattern.partition(b"*")
+    after, _, field = rest.partition(b"->")
+    if not field:
+        after = rest
+    return (before, after, field) if star and len(before) + len(after) <= KEY_BYTES_MAX else None
+
+
+def indirect_keys(db: Db, args: Sequence[bytes]) -> list[bytes]:
+    """Returns the keys that the BY and GET patterns of a SORT derive from its elements. Raises RespError."""
+    order = _Order(args, may_store=args[0].lower() == b"sort")
+    value = db.any_collection(args[1])
+    elements = _slice(value, 0, len(value)) if isinstance(value, ListValue | SetValue | SortedSetValue) else []
+    patterns = filter(None, map(_split_pattern, [order.by or b"", *order.gets]))
+    keys = (before + element + after for before, after, _ in patterns for element in elements)
+    return [key for key in dict.fromkeys(keys) if len(key) <= KEY_BYTES_MAX and not key.startswith(RESERVED)]
 
 
 def _value(db: Db, key: bytes, field: bytes) -> bytes | None:

@@ -1,14 +1,14 @@
 """The commands that move or serialize keys: RENAME, RENAMENX, MOVE, COPY, SWAPDB, DUMP and RESTORE.
 
-Payloads (`respkv.keyspace.rdb`) are interchangeable with Redis's. RESTORE's IDLETIME lasts until the node stops, and
-its FREQ as long as `maxmemory-policy` is an LFU policy.
+DUMP payloads (`respkv.keyspace.rdb`) are interchangeable with Redis's. The idle time that RESTORE's IDLETIME sets is
+kept until the node stops, and the access frequency that FREQ sets is kept while `maxmemory-policy` is an LFU policy.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from respkv import errors
+from respkv import errors, reply_limit
 from respkv.commands.core.args import database, integer, wrap64
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import FLUSH
@@ -25,7 +25,10 @@ from respkv.reply import OK, Reply
 _FREQUENCY_MAX = 255
 SWAPPED_MAX = 10_000
 RESTORED_ITEMS_MAX = 12_000_000
-"""Limits the elements that a compressed payload may expand to. A larger payload may have one element per byte."""
+"""The maximum number of elements that a compressed RESTORE payload may expand to.
+
+If the payload's size in bytes is greater, that size is the limit.
+"""
 
 
 def _rename(db: Db, args: list[bytes], *, only_new: bool) -> bool:
@@ -98,6 +101,12 @@ def move(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
+def check_swappable(key_count: int) -> None:
+    """Raises RespError if two databases with `key_count` keys together on one shard are too large for SWAPDB."""
+    if key_count > SWAPPED_MAX:
+        raise errors.generic(f"SWAPDB rewrites every key and is limited to {SWAPPED_MAX} keys")
+
+
 @command(
     "SWAPDB",
     arity=3,
@@ -115,8 +124,7 @@ def swapdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     first, second = (db.database(database(text)) for text in args[1:])
     if first is second:
         return OK
-    if len(first.keys) + len(second.keys) > SWAPPED_MAX:
-        raise errors.generic(f"SWAPDB rewrites every key and is limited to {SWAPPED_MAX} keys")
+    check_swappable(len(first.keys) + len(second.keys))
     for key in {*first.keys, *second.keys}:
         if not second.exists(key):
             first.rename(key, key, second)
@@ -177,12 +185,30 @@ def copy(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.any_collection(args[1])
+    if value is not None and value.is_larger_than(reply_limit.REPLY_BYTES_MAX):
+        raise reply_limit.too_large()
+    return payload_of(db, args[1])
+
+
+def payload_of(db: Db, key: bytes) -> bytes | None:
+    """Returns the DUMP payload of `key`, whatever its size, or None if the key is absent."""
+    value = db.any_collection(key)
     if isinstance(value, HashValue):
         return rdb.dump(HASH, value.content(), {field: at_ms - db.ahead_ms for field, at_ms in value.expiries()})
     if value is not None:
         return rdb.dump(value.type, value.content())
-    string = db.string(args[1])
+    string = db.string(key)
     return None if string is None else rdb.dump(STRING, string)
+
+
+def store_value(db: Db, key: bytes, value: rdb.Value, expire_at_ms: int) -> None:
+    """Sets `key` to the decoded DUMP payload `value`."""
+    if value.type == STRING:
+        db.set_string(key, value.content, expire_at_ms)
+    else:
+        db.set_collection(VALUES[value.type], key, value.content, expire_at_ms)
+    if value.expiries:
+        db.expire_fields(key, [(field, at_ms + db.ahead_ms) for field, at_ms in value.expiries.items()])
 
 
 class _Options(NamedTuple):
@@ -275,12 +301,7 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if db.delete(key):
             db.notify(GENERIC, b"del", key)
         return OK
-    if value.type == STRING:
-        db.set_string(key, value.content, ttl_ms or NO_EXPIRY)
-    else:
-        db.set_collection(VALUES[value.type], key, value.content, ttl_ms or NO_EXPIRY)
-    if value.expiries:
-        db.expire_fields(key, [(field, at_ms + db.ahead_ms) for field, at_ms in value.expiries.items()])
+    store_value(db, key, value, ttl_ms or NO_EXPIRY)
     db.notify(GENERIC, b"restore", key)
     if options.idle_s >= 0:
         db.set_idle(key, options.idle_s * 1000)

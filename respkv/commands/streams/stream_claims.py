@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from respkv import errors
-from respkv.commands.core.args import INT_MAX, at_least, integer, integer_else
+from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
 from respkv.commands.streams.stream_groups import find_group, now_ms_of, touch_consumer
@@ -25,7 +25,11 @@ _DEFAULT_COUNT: Final = 100
 
 
 class _Claim(NamedTuple):
-    """The IDs and options of XCLAIM. If None, `delivered_ms` means now, and `deliveries` means an increment."""
+    """The IDs and options of XCLAIM.
+
+    `delivered_ms` is the new delivery time (IDLE or TIME), or None for now. `deliveries` is the new delivery count
+    (RETRYCOUNT), or None to increment the count unless JUSTID is given.
+    """
 
     ids: list[bytes]
     delivered_ms: int | None = None
@@ -62,7 +66,7 @@ class _Claim(NamedTuple):
     def _with(self, name: str, text: bytes, now_ms: int) -> _Claim:
         if name == "LASTID":
             return self._replace(last_id=parse_id(text))
-        number = integer_else(text, f"Invalid {name} option argument for XCLAIM")
+        number = integer_or_error(text, f"Invalid {name} option argument for XCLAIM")
         if name == "RETRYCOUNT":
             return self._replace(deliveries=number if number >= 0 else None)
         at_ms = now_ms - number if name == "IDLE" else number
@@ -85,7 +89,7 @@ class _Claim(NamedTuple):
 )
 def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = find_group(db, args[1], args[2])
-    idle_ms = integer_else(args[4], "Invalid min-idle-time argument for XCLAIM")
+    idle_ms = integer_or_error(args[4], "Invalid min-idle-time argument for XCLAIM")
     now_ms = now_ms_of(db)
     claim = _Claim.parse(args[5:], now_ms)
     if claim.last_id > group.last_id:
@@ -127,7 +131,7 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     history=("7.0.0 Reports the pending entries that were deleted",),
 )
 def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    idle_ms = integer_else(args[4], "Invalid min-idle-time argument for XAUTOCLAIM")
+    idle_ms = integer_or_error(args[4], "Invalid min-idle-time argument for XAUTOCLAIM")
     start, count, only_ids = parse_start(args[5]), _DEFAULT_COUNT, False
     words = iter(args[6:])
     for word in words:
@@ -135,7 +139,7 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if word.upper() == b"JUSTID":
             only_ids = True
         elif word.upper() == b"COUNT" and (number := next(words, None)) is not None:
-            count = integer_else(number, "COUNT must be > 0")
+            count = integer_or_error(number, "COUNT must be > 0")
             if not 0 < count < 1 << 59:
                 raise errors.generic("COUNT must be > 0")
         else:
@@ -166,7 +170,7 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 class _Release(NamedTuple):
-    """The arguments of XNACK that follow its mode."""
+    """The IDS, RETRYCOUNT and FORCE arguments of XNACK."""
 
     ids: list[bytes]
     deliveries: int | None
@@ -174,7 +178,7 @@ class _Release(NamedTuple):
 
 
 def _release_of(words: Sequence[bytes]) -> _Release:
-    """Parses the arguments of XNACK that follow its mode. Raises RespError."""
+    """Parses the arguments of XNACK that follow its mode (SILENT, FAIL or FATAL). Raises RespError."""
     ids: Sequence[bytes] = ()
     deliveries, force, at = None, False, 0
     while at < len(words):
@@ -212,7 +216,10 @@ def _release_of(words: Sequence[bytes]) -> _Release:
     "[force=FORCE]",
 )
 def xnack(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """Releases pending entries. SILENT decrements the delivery count, FAIL keeps it, and FATAL maximizes it."""
+    """Removes the owner of pending entries, so that any consumer can claim them.
+
+    SILENT decrements their delivery count, FAIL keeps it, and FATAL sets it to the maximum.
+    """
     stream, group = find_group(db, args[1], args[2])
     mode = args[3].upper()
     if mode not in (b"SILENT", b"FAIL", b"FATAL"):

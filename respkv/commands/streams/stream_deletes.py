@@ -47,7 +47,8 @@ def xdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _ids_of(args: Sequence[bytes], at: int) -> tuple[bytes, Sequence[bytes]]:
-    """Parses the reference policy (one of `REFERENCES`) and the IDs of XDELEX or XACKDEL. Raises RespError."""
+    """Parses the reference policy (KEEPREF, DELREF or ACKED) and the IDs of XDELEX or XACKDEL, from `args[at:]`. Raises
+    RespError."""
     references, ids = b"", args[:0]
     while at < len(args):
         name, left = args[at].upper(), len(args) - at - 1
@@ -85,7 +86,10 @@ _ABSENT: Final = -1
     syntax=f"key {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
 )
 def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """Returns for each entry 1 if it was deleted, -1 if it did not exist, or 2 if a group still needs it."""
+    """Deletes stream entries. Returns for each ID 1 if it was deleted, -1 if it did not exist, or 2 if it was kept.
+
+    With ACKED, an entry is kept until every consumer group has read and acknowledged it.
+    """
     references, ids = _ids_of(args, 2)
     stream = db.collection(StreamValue, args[1])
     if stream is None:
@@ -116,7 +120,10 @@ def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax=f"key group {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
 )
 def xackdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """Returns for each entry 1 if it was deleted, -1 if it was not pending, or 2 if another group still needs it."""
+    """Acknowledges and deletes stream entries. Returns for each ID 1 if deleted, -1 if not pending, or 2 if kept.
+
+    With ACKED, an entry is kept until every consumer group has read and acknowledged it.
+    """
     references, ids = _ids_of(args, 3)
     stream = db.collection(StreamValue, args[1])
     group = None if stream is None else stream.group(args[2])

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from respkv import errors
@@ -30,7 +29,7 @@ def now_ms_of(db: Db) -> int:
 
 
 def _no_group(key: bytes, group: bytes, suffix: str = "") -> RespError:
-    """Returns the NOGROUP error. `key` may be the client's name for the key or the stored one."""
+    """Returns the NOGROUP error. The message shows `key` without the prefix that encodes its database in storage."""
     shown_key = quoted(client_key(key)[1])
     return RespError(f"NOGROUP No such key '{shown_key}' or consumer group '{quoted(group)}'{suffix}")
 
@@ -48,7 +47,7 @@ def find_group(db: Db, key: bytes, name: bytes, suffix: str = "") -> tuple[Strea
 
 
 def has_gaps(stream: StreamValue, start: bytes) -> bool:
-    """Whether an entry from id `start` on may have been deleted."""
+    """Whether an entry with an ID of `start` or higher may have been deleted (Redis: streamRangeHasTombstones)."""
     deleted = stream.max_deleted_id
     return len(stream) > 0 and deleted != ID_MIN and start <= deleted
 
@@ -81,7 +80,10 @@ def lag(stream: StreamValue, group: Group) -> int | None:
 
 
 def _advance(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -> Group:
-    """Returns the group after the delivery of its next entry, `entry_id`. `first` is the stream's first ID."""
+    """Returns `group` with its last-delivered ID and `entries-read` advanced to `entry_id`, its next entry.
+
+    `first` is the ID of the stream's first entry.
+    """
     if group.entries_read is not None and group.last_id >= first and not has_gaps(stream, group.last_id):
         read: int | None = min(group.entries_read + 1, INT_MAX)
     else:
@@ -94,7 +96,7 @@ def touch_consumer(
 ) -> bool:
     """Creates the consumer if necessary, and returns whether it is new.
 
-    `refresh` updates the seen time of an existing consumer, and `active` also its active time.
+    `refresh` updates an existing consumer's `seen-time` (as in XINFO), and `active` also its `active-time`.
     """
     now_ms, known = now_ms_of(db), stream.consumer(group, name)
     active_ms = now_ms if active else 0 if known is None else known.active_ms
@@ -120,18 +122,7 @@ def touch_consumer(
 def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
     name = reading.group or b""
-    starts: list[bytes | None] = []
-    for key, text in zip(reading.keys, reading.ids, strict=True):
-        find_group(db, key, name, " in XREADGROUP with GROUP option")
-        if text in (b"$", b"+"):
-            sign = text.decode()
-            raise errors.generic(
-                f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history of this "
-                f"consumer by specifying a proper ID, or use the > ID to get new messages. The {sign} ID would just "
-                "return an empty result set."
-            )
-        start = ID_MAX if text == b">" else parse_id(text)
-        starts.append(None if start == ID_MAX else start)
+    starts = group_read_starts(db, reading)
     found: list[tuple[bytes, list[Reply]]] = []
     meter = Meter()
     for key, last in zip(reading.keys, starts, strict=True):
@@ -155,12 +146,29 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return read_reply(found)
 
 
+def group_read_starts(db: Db, reading: Reading) -> list[bytes | None]:
+    """Validates the streams of an XREADGROUP, and returns the ID of each, or None for `>`. Raises RespError."""
+    starts: list[bytes | None] = []
+    for key, text in zip(reading.keys, reading.ids, strict=True):
+        find_group(db, key, reading.group or b"", " in XREADGROUP with GROUP option")
+        if text in (b"$", b"+"):
+            sign = text.decode()
+            raise errors.generic(
+                f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history of this "
+                f"consumer by specifying a proper ID, or use the > ID to get new messages. The {sign} ID would just "
+                "return an empty result set."
+            )
+        start = ID_MAX if text == b">" else parse_id(text)
+        starts.append(None if start == ID_MAX else start)
+    return starts
+
+
 def _idle_entries(
     db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None, meter: Meter
 ) -> list[tuple[Entry, Pending]]:
     """Returns the pending entries that still exist and have been idle for at least `idle_ms`, longest idle first."""
     latest_ms = now_ms_of(db) - idle_ms
-    due = sorted((each for each in stream.pending(group) if each.delivered_ms <= latest_ms), key=_delivered)
+    due = takewhile(lambda each: each.delivered_ms <= latest_ms, stream.pending_by_delivery(group))
     entries = ((stream.entry(each.id), each) for each in due)
     present = ((entry, pending) for entry, pending in entries if entry is not None)
     found = []
@@ -168,10 +176,6 @@ def _idle_entries(
         meter.add(entry_reply(entry))
         found.append((entry, pending))
     return found
-
-
-def _delivered(pending: Pending) -> int:
-    return pending.delivered_ms
 
 
 def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: Entry, pending: Pending) -> Reply:
@@ -199,7 +203,7 @@ def _history(
     if start is None:
         return []
     consumer, limit = reading.consumer, reading.limit
-    own = (each for each in stream.pending(group, start) if each.owner == consumer)
+    own = stream.pending_of(group, consumer, start)
     replies: list[Reply] = []
     for pending in list(islice(own, limit) if limit else own):
         entry = stream.entry(pending.id)
@@ -244,7 +248,7 @@ def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="5.0.0",
     summary="List the delivered entries that a group has not acknowledged",
     tips="nondeterministic_output",
-    complexity="O(N) for N pending entries",
+    complexity="O(N) for N entries returned or skipped by IDLE; the summary is O(C) for C consumers",
     syntax="key group [filters: [IDLE min-idle-time:integer@6.2.0] start end count:integer [consumer]]",
     history=("6.2.0 Accepts `IDLE`, and `(` for exclusive bounds",),
 )
@@ -260,22 +264,22 @@ def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
         return _pending_summary(*find_group(db, args[1], args[2]))
     count, start, end = max(0, integer(rest[2])), parse_start(rest[0]), parse_end(rest[1])
     stream, group = find_group(db, args[1], args[2])
-    now_ms, wanted = now_ms_of(db), rest[3] if len(rest) > 3 else None
+    now_ms = now_ms_of(db)
+    pending = stream.pending_of(group, rest[3], start, end) if len(rest) > 3 else stream.pending(group, start, end)
     found = (
         [format_id(each.id), each.consumer, -1 if each.is_free else max(0, now_ms - each.delivered_ms), each.deliveries]
-        for each in stream.pending(group, start, end)
-        if wanted in {None, each.owner} and now_ms - each.delivered_ms >= idle_ms
+        for each in pending
+        if now_ms - each.delivered_ms >= idle_ms
     )
     return list(islice(found, count))
 
 
 def _pending_summary(stream: StreamValue, group: Group) -> Reply:
-    pending = list(stream.pending(group))
-    if not pending:
+    first, last = next(stream.pending(group), None), stream.last_pending(group)
+    if first is None or last is None:
         return [0, None, None, NULL_ARRAY]
-    counts = Counter(each.consumer for each in pending if not each.is_free)
-    consumers: list[Reply] = [[name, b"%d" % counts[name]] for name in sorted(counts)]
-    return [len(pending), format_id(pending[0].id), format_id(pending[-1].id), consumers]
+    consumers: list[Reply] = [[name, b"%d" % count] for name, count in sorted(stream.pending_counts(group).items())]
+    return [stream.pending_count(group), format_id(first.id), format_id(last.id), consumers]
 
 
 # --- XGROUP ---

@@ -19,12 +19,12 @@ def format_id(entry_id: bytes) -> bytes:
 
 
 def after(entry_id: bytes) -> bytes | None:
-    """Returns the next ID, or None after the maximum ID."""
+    """Returns the smallest possible ID above `entry_id`, or None if `entry_id` is the maximum."""
     return None if entry_id == ID_MAX else (int.from_bytes(entry_id, "big") + 1).to_bytes(16, "big")
 
 
 def before(entry_id: bytes) -> bytes | None:
-    """Returns the previous ID, or None before the minimum ID."""
+    """Returns the largest possible ID below `entry_id`, or None if `entry_id` is the minimum."""
     return None if entry_id == ID_MIN else (int.from_bytes(entry_id, "big") - 1).to_bytes(16, "big")
 
 
@@ -76,14 +76,14 @@ class NewId(NamedTuple):
     def parse(cls, text: bytes) -> NewId:
         """Parses the ID argument of XADD. Raises RespError."""
         if text == b"*":
-            return cls(None, None)
+            return AUTOMATIC
         ms, dash, rest = text.partition(b"-")
         if dash and rest == b"*":
             return cls(_half(ms), None)
         return cls(_half(ms), _half(rest) if dash else 0)
 
     def following(self, last: bytes, now_ms: int) -> bytes | None:
-        """Returns the ID for a new entry after `last`, or None if no greater ID satisfies the request."""
+        """Returns the ID for a new entry after `last`, or None if this argument allows no ID above `last`."""
         last_ms, last_sequence = _ID.unpack(last)
         if self.ms is None:
             return _ID.pack(now_ms, 0) if now_ms > last_ms else after(last)
@@ -96,3 +96,6 @@ class NewId(NamedTuple):
         else:
             found = _ID.pack(self.ms, last_sequence + 1)
         return found if found > last else None
+
+
+AUTOMATIC: Final = NewId(None, None)

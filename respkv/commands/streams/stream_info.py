@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 
 from respkv import errors
@@ -74,7 +73,7 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
         b"recorded-first-entry-id": format_id(first_id(stream)),
     }
     if count is None:
-        found[b"groups"] = sum(1 for _ in stream.groups())
+        found[b"groups"] = stream.group_count()
         found[b"first-entry"] = next(map(entry_reply, stream.entries()), None)
         found[b"last-entry"] = next(map(entry_reply, stream.entries_backwards()), None)
         return found
@@ -99,26 +98,28 @@ def _full_count(args: Sequence[bytes]) -> int | None:
 
 
 def _full_group(stream: StreamValue, group: Group, count: int | None) -> Reply:
-    pending = list(stream.pending(group))
+    pending, counts = islice(stream.pending(group), count), stream.pending_counts(group)
     return {
         b"name": group.name,
         b"last-delivered-id": format_id(group.last_id),
         b"entries-read": group.entries_read,
         b"lag": lag(stream, group),
-        b"pel-count": len(pending),
-        b"pending": [[format_id(each.id), each.consumer, *each[2:]] for each in pending[:count]],
-        b"consumers": [_full_consumer(consumer, pending, count) for consumer in stream.consumers(group)],
+        b"pel-count": stream.pending_count(group),
+        b"pending": [[format_id(each.id), each.consumer, *each[2:]] for each in pending],
+        b"consumers": [
+            _full_consumer(each, counts.get(each.name, 0), islice(stream.pending_of(group, each.name), count))
+            for each in stream.consumers(group)
+        ],
     }
 
 
-def _full_consumer(consumer: Consumer, pending: list[Pending], count: int | None) -> Reply:
-    own = [each for each in pending if each.owner == consumer.name]
+def _full_consumer(consumer: Consumer, pending_count: int, shown: Iterable[Pending]) -> Reply:
     return {
         b"name": consumer.name,
         b"seen-time": consumer.seen_ms,
         b"active-time": consumer.active_ms or -1,
-        b"pel-count": len(own),
-        b"pending": [[format_id(each.id), *each[2:]] for each in own[:count]],
+        b"pel-count": pending_count,
+        b"pending": [[format_id(each.id), *each[2:]] for each in shown],
     }
 
 
@@ -139,8 +140,8 @@ def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [
         {
             b"name": group.name,
-            b"consumers": sum(1 for _ in stream.consumers(group)),
-            b"pending": sum(1 for _ in stream.pending(group)),
+            b"consumers": stream.consumer_count(group),
+            b"pending": stream.pending_count(group),
             b"last-delivered-id": format_id(group.last_id),
             b"entries-read": group.entries_read,
             b"lag": lag(stream, group),
@@ -167,12 +168,12 @@ def xinfo_consumers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group = stream.group(args[3])
     if group is None:
         raise no_such_group(args[2], args[3])
-    counts = Counter(each.owner for each in stream.pending(group))
+    counts = stream.pending_counts(group)
     now_ms = db.now_ms - db.ahead_ms
     return [
         {
             b"name": each.name,
-            b"pending": counts[each.name],
+            b"pending": counts.get(each.name, 0),
             b"idle": max(0, now_ms - each.seen_ms),
             b"inactive": max(0, now_ms - each.active_ms) if each.active_ms else -1,
         }

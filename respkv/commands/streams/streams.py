@@ -6,12 +6,23 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+import msgspec
+
 from respkv import errors
-from respkv.commands.core.args import integer, integer_else
+from respkv.commands.core.args import integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.streams.stream_deletes import REFERENCES, REFERENCES_SYNTAX
-from respkv.commands.streams.stream_ids import NewId, after, before, format_id, parse_end, parse_id, parse_start
+from respkv.commands.streams.stream_ids import (
+    AUTOMATIC,
+    NewId,
+    after,
+    before,
+    format_id,
+    parse_end,
+    parse_id,
+    parse_start,
+)
 from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import ID_MAX, Entry, StreamValue
 from respkv.keyspace.db import Db
@@ -33,7 +44,7 @@ def entry_reply(entry: Entry) -> list[Reply]:
 
 
 def metered(entries: Iterable[Entry], meter: Meter) -> Iterator[Entry]:
-    """Counts entries for a reply as they are loaded. Raises RespError at the reply size limit."""
+    """Yields `entries`, adding the size of each to the reply size in `meter`. Raises RespError at the size limit."""
     for entry in entries:
         meter.add_strings(entry.fields, other_bytes=_ENTRY_BYTES)
         yield entry
@@ -47,11 +58,12 @@ def first_id(stream: StreamValue) -> bytes:
 # --- adding and trimming ---
 
 
-class _Trim(NamedTuple):
+class _Trim(msgspec.Struct, frozen=True, gc=False):
     """A trim request: keep the last `length_max` entries or, if that is None, the entries from `least_id` on.
 
-    With `is_approximate` (`~`), only whole nodes are removed, as in Redis's radix tree, and at most `limit` entries (0
-    means no limit, None means `_NODES_MAX` nodes). `references` is one of `REFERENCES`.
+    With `is_approximate` (`~`), entries are removed only in whole *nodes*, blocks of `stream-node-max-entries` entries
+    that emulate Redis's radix tree nodes, and at most `limit` entries (0 means no limit, None means `_NODES_MAX`
+    nodes). `references` is KEEPREF, DELREF, ACKED or empty.
     """
 
     length_max: int | None
@@ -61,9 +73,11 @@ class _Trim(NamedTuple):
     references: bytes
 
     def run(self, stream: StreamValue, node_entries: int) -> int:
-        """Trims the stream, which has `node_entries` entries per node. Returns the number of entries removed."""
+        """Trims `stream` and returns the number of entries removed. `node_entries` is `stream-node-max-entries`."""
         length = len(stream)
         excess = stream.count_before(self.least_id) if self.length_max is None else length - self.length_max
+        if excess <= 0:
+            return 0
         if self.is_approximate:
             excess = min(excess, (_NODES_MAX * node_entries if self.limit is None else self.limit) or excess)
             if excess < length:  # assumes that a node starts at every `node_entries`-th entry ever added
@@ -78,17 +92,19 @@ class _Trim(NamedTuple):
 
     def _trim_acknowledged(self, stream: StreamValue, excess: int) -> int:
         """Deletes up to `excess` entries that all groups have acknowledged. With MINID, only those below that ID."""
-        entries = islice(stream.entries(), excess if self.length_max is None and excess > 0 else None)
-        done = [entry.id for entry in islice((each for each in entries if stream.is_done(each.id)), max(0, excess))]
+        excess = max(0, excess)
+        done = list(islice(stream.done_ids(excess if self.length_max is None else None), excess))
         return sum([stream.delete(entry_id) for entry_id in done])
 
 
-def _check_threshold(strategy: bytes, threshold: bytes) -> None:
-    """Validates the threshold of MAXLEN or MINID. Raises RespError."""
+def _threshold(strategy: bytes, text: bytes) -> tuple[int | None, bytes]:
+    """Parses the threshold of MAXLEN or MINID into the `length_max` and `least_id` of a `_Trim`. Raises RespError."""
     if strategy == b"MINID":
-        parse_id(threshold)
-    elif integer(threshold) < 0:
+        return None, parse_id(text)
+    length_max = integer(text)
+    if length_max < 0:
         raise errors.generic("The MAXLEN argument must be >= 0.")
+    return length_max, ID_MIN
 
 
 def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, bool]:
@@ -97,7 +113,8 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
     Returns the index after the options, the trim request, and whether NOMKSTREAM is given.
     """
     at, must_exist = 2, False
-    strategy, threshold, is_approximate, limit, references = b"", b"", False, None, b""
+    strategy, is_approximate, limit, references = b"", False, None, b""
+    length_max, least_id = None, ID_MIN
     while at < len(args):
         name, left = args[at].upper(), len(args) - at - 1
         if name in (b"MAXLEN", b"MINID") and left:
@@ -105,8 +122,7 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
                 raise errors.generic("syntax error, MAXLEN and MINID options at the same time are not compatible")
             strategy, is_approximate = name, args[at + 1] == b"~" and left > 1
             at += 1 + (args[at + 1] in (b"~", b"=") and left > 1)
-            threshold = args[at]
-            _check_threshold(strategy, threshold)
+            length_max, least_id = _threshold(strategy, args[at])
         elif name == b"LIMIT" and left:
             at += 1
             limit = integer(args[at])
@@ -129,8 +145,6 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
         return at, None, must_exist
     if limit is not None and not is_approximate:
         raise errors.generic("syntax error, LIMIT cannot be used without the special ~ option")
-    length_max = integer(threshold) if strategy == b"MAXLEN" else None
-    least_id = ID_MIN if strategy == b"MAXLEN" else parse_id(threshold)
     return at, _Trim(length_max, least_id, is_approximate, limit, references), must_exist
 
 
@@ -156,7 +170,7 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
 )
 def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     at, trim, must_exist = _options(args, adds=True)
-    new_id = NewId.parse(args[at]) if at < len(args) else NewId(None, None)
+    new_id = NewId.parse(args[at]) if at < len(args) else AUTOMATIC
     fields = args[at + 1 :]
     if not fields or len(fields) % 2:
         raise errors.arity("xadd")
@@ -319,7 +333,8 @@ def xrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
 class Reading(NamedTuple):
     """The arguments of XREAD and XREADGROUP.
 
-    `block_ms` is None without BLOCK, `claim_ms` is None without CLAIM, and `limit` is 0 if there is no limit.
+    `block_ms` is None without BLOCK, `claim_ms` is None without CLAIM, and `limit` is COUNT, or 0 if there is no limit.
+    `acknowledges` is set by NOACK, which treats entries as acknowledged on delivery.
     """
 
     keys: Sequence[bytes]
@@ -366,7 +381,7 @@ def reading_of(args: Sequence[bytes]) -> Reading:
             if word == b"NOACK":
                 acknowledges = True
             elif word == b"CLAIM":
-                claim_ms = integer_else(args[at + 1], "min-idle-time is not an integer or out of range")
+                claim_ms = integer_or_error(args[at + 1], "min-idle-time is not an integer or out of range")
                 if claim_ms < 0:
                     raise errors.generic("min-idle-time must be a positive integer")
                 at += 1
@@ -380,14 +395,14 @@ def reading_of(args: Sequence[bytes]) -> Reading:
 
 
 def _timeout_ms(text: bytes) -> int:
-    found = integer_else(text, "timeout is not an integer or out of range")
+    found = integer_or_error(text, "timeout is not an integer or out of range")
     if found < 0:
         raise errors.generic("timeout is negative")
     return found
 
 
 def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
-    """Builds the reply from the entries read per stream. It is null if there are none."""
+    """Builds the reply of XREAD or XREADGROUP from (key, entries) pairs. It is null if there are no pairs."""
     pairs = list(found)
     return PairMap(pairs) if pairs else NULL_ARRAY
 

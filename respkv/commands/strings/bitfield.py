@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, Literal, NamedTuple
 
 from respkv import errors
-from respkv.commands.core.args import integer, integer_else, wrap64
+from respkv.commands.core.args import integer, integer_or_error, wrap64
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
 from respkv.commands.strings.bits import bit_offset
@@ -116,14 +116,14 @@ def _type(text: bytes) -> tuple[bool, int]:
     signed = text.startswith(b"i")
     if not signed and not text.startswith(b"u"):
         raise errors.generic(_BAD_TYPE)
-    width = integer_else(text[1:].partition(b"\0")[0], _BAD_TYPE)
+    width = integer_or_error(text[1:].partition(b"\0")[0], _BAD_TYPE)
     if not 1 <= width <= (64 if signed else 63):
         raise errors.generic(_BAD_TYPE)
     return signed, width
 
 
 def _change(operation: _Operation, data: bytearray) -> int | None:
-    """Executes SET or INCRBY and returns its reply, which is None if OVERFLOW FAIL prevented the change."""
+    """Applies a SET or INCRBY operation to `data`. Returns its reply, or None if OVERFLOW FAIL prevented the change."""
     field, number = operation.field, operation.value
     old = field.read(data)
     if operation.name == b"SET":

@@ -12,11 +12,12 @@ from functools import partial, reduce
 from typing import Final
 
 from respkv import errors
-from respkv.commands.core.args import integer, integer_else, wrap64
+from respkv.commands.core.args import integer, integer_or_error, wrap64
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
+from respkv.keyspace.strings import HELD_BYTES_MAX
 from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
 
@@ -40,10 +41,10 @@ _BAD_BIT: Final = "bit is not an integer or out of range"
 def bit_offset(text: bytes, ctx: Context, width: int = 0) -> int:
     """Parses a bit offset, which must lie within the maximum string size. Raises RespError.
 
-    If `width` is given, `#n` means n times `width`.
+    If the `width` of a BITFIELD field is given, `#n` means n times `width`.
     """
     counts_fields = width > 0 and text.startswith(b"#")
-    offset = integer_else(text[1:] if counts_fields else text, _BAD_OFFSET)
+    offset = integer_or_error(text[1:] if counts_fields else text, _BAD_OFFSET)
     if counts_fields:
         offset = wrap64(offset * width)
     if offset < 0 or offset >> 3 >= ctx.value_bytes_max:
@@ -70,15 +71,15 @@ def _bit(db: Db, key: bytes, offset: int) -> int:
 def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     offset = bit_offset(args[2], ctx)
-    wanted = integer_else(args[3], _BAD_BIT)
-    if wanted not in (0, 1):
+    target_bit = integer_or_error(args[3], _BAD_BIT)
+    if target_bit not in (0, 1):
         raise errors.generic(_BAD_BIT)
     at, mask = offset >> 3, 0x80 >> (offset & 7)
     length = db.string_length(key)
     byte = (db.string_part(key, at, at + 1) or b"\0")[0]
     previous = int(byte & mask > 0)
-    if wanted != previous or length is None or at >= length:
-        db.write_part(key, at, bytes((byte ^ mask if wanted != previous else byte,)))
+    if target_bit != previous or length is None or at >= length:
+        db.write_part(key, at, bytes((byte ^ mask if target_bit != previous else byte,)))
         db.notify(STRING, b"setbit", key)
     return previous
 
@@ -141,23 +142,24 @@ def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
     history=("7.0.0 Accepts `BYTE` and `BIT`",),
 )
 def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    value = db.string(args[1])
-    if value is None:
-        return 0
+    key = args[1]
     if len(args) == 2:
-        return popcount(value)
+        return popcount(db.string(key) or b"")
+    length = db.string_length(key)
+    if length is None:
+        return 0
     if len(args) not in (4, 5):
         raise errors.syntax()
     start, end = integer(args[2]), integer(args[3])
     if start < 0 and end < 0 and start > end:
         return 0
     in_bits = len(args) == 5 and _is_bits(args[4])
-    start, end = _clamp(start, end, len(value) * 8 if in_bits else len(value))
+    start, end = _clamp(start, end, length * 8 if in_bits else length)
     if start > end:
         return 0
     if not in_bits:
-        return popcount(value[start : end + 1])
-    part = value[start >> 3 : (end >> 3) + 1]
+        return popcount(db.string_part(key, start, end + 1))
+    part = db.string_part(key, start >> 3, (end >> 3) + 1)
     before, after = part[0] >> (8 - (start & 7)), part[-1] & (0x7F >> (end & 7))
     return popcount(part) - before.bit_count() - after.bit_count()
 
@@ -176,23 +178,26 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     history=("7.0.0 Accepts `BYTE` and `BIT`",),
 )
 def bitpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    wanted = integer(args[2])
-    if wanted not in (0, 1):
+    target_bit = integer(args[2])
+    if target_bit not in (0, 1):
         raise errors.generic("The bit argument must be 1 or 0.")
-    value = db.string(args[1])
-    if value is None:
-        return -1 if wanted else 0
-    start, end = _bit_range(args, len(value))
+    length = db.string_length(args[1])
+    if length is None:
+        return -1 if target_bit else 0
+    start, end = _bit_range(args, length)
     if start > end:
         return -1
-    found = _find_bit(value, wanted, start, end)
-    if found < 0 and not wanted and len(args) <= 4:
+    found = _find_bit(_part_reader(db, args[1], length), target_bit, start, end)
+    if found < 0 and not target_bit and len(args) <= 4:
         return end + 1  # without an explicit end, the string is treated as padded with zeros
     return found
 
 
 def _bit_range(args: list[bytes], size: int) -> tuple[int, int]:
-    """Parses BITPOS's range into inclusive bit offsets. It is empty if start exceeds end. Raises RespError."""
+    """Parses BITPOS's range into inclusive bit offsets.
+
+    `size` is the string's length in bytes. The range is empty if start exceeds end. Raises RespError.
+    """
     if len(args) == 3:
         return 0, size * 8 - 1
     if len(args) > 6:
@@ -204,17 +209,25 @@ def _bit_range(args: list[bytes], size: int) -> tuple[int, int]:
     return (start, end) if in_bits or start > end else (start * 8, end * 8 + 7)
 
 
-def _find_bit(value: bytes, wanted: int, start: int, end: int) -> int:
-    """Returns the offset of the first bit from `start` to `end` that equals `wanted`, or -1."""
-    skipped = b"\0" if wanted else b"\xff"
+def _part_reader(db: Db, key: bytes, length: int) -> Callable[[int, int], bytes]:
+    """Returns a function that reads slices of a string. A string that is too large to be cached is loaded only once."""
+    if length <= HELD_BYTES_MAX:
+        return partial(db.string_part, key)
+    value = db.string(key) or b""
+    return lambda start, end: value[start:end]
+
+
+def _find_bit(read: Callable[[int, int], bytes], target_bit: int, start: int, end: int) -> int:
+    """Returns the offset of the first bit from `start` to `end` that equals `target_bit`, or -1."""
+    skipped = b"\0" if target_bit else b"\xff"
     first, last = start >> 3, end >> 3
-    head = value[first] ^ skipped[0]  # matching bits are now 1
+    head = read(first, first + 1)[0] ^ skipped[0]  # matching bits are now 1
     head &= 0xFF >> (start & 7)
     if head:
         found = first * 8 + 8 - head.bit_length()
         return found if found <= end else -1
     for at in range(first + 1, last + 1, _CHUNK_BYTES):
-        rest = value[at : min(at + _CHUNK_BYTES, last + 1)]
+        rest = read(at, min(at + _CHUNK_BYTES, last + 1))
         stripped = rest.lstrip(skipped)
         if stripped:
             byte = at + len(rest) - len(stripped)
@@ -288,7 +301,7 @@ def _exactly_one(numbers: Iterable[int]) -> int:
 
 
 def _combine(combine: Callable[[Iterable[int]], int], values: list[bytes], size: int, check: Check) -> bytes:
-    """Combines strings bitwise. Shorter strings are padded with zeros."""
+    """Applies the BITOP operation `combine` to `values`, each padded with zeros to `size` bytes."""
     parts = []
     for start in range(0, size, _CHUNK_BYTES):
         end = min(start + _CHUNK_BYTES, size)
@@ -297,7 +310,7 @@ def _combine(combine: Callable[[Iterable[int]], int], values: list[bytes], size:
 
 
 def _numbers(values: list[bytes], start: int, end: int, check: Check) -> Iterable[int]:
-    """Yields `[start:end]` of each string as an integer."""
+    """Yields bytes `start:end` of each string as a little-endian integer. `check` may yield to the event loop."""
     for value in values:
         check()
         yield int.from_bytes(value[start:end], "little")

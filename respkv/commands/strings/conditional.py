@@ -28,13 +28,16 @@ def digest_of(value: bytes) -> bytes:
 
 
 class Condition(NamedTuple):
-    """A comparison with an expected value or digest. `word` is one of `CONDITIONS`."""
+    """A comparison of a string with an expected value or digest. `word` is IFEQ, IFNE, IFDEQ or IFDNE."""
 
     word: bytes
     expected: bytes
 
     def holds(self, value: bytes | None) -> bool:
-        """Whether `value` meets the condition; None meets only IFNE and IFDNE. Raises RespError for a bad digest."""
+        """Whether `value` satisfies the condition. A missing key (None) satisfies only IFNE and IFDNE.
+
+        Raises RespError if the expected digest has the wrong length.
+        """
         wants_equal = not self.word.endswith(b"NE")
         if value is None:
             return not wants_equal

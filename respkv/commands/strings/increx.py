@@ -11,7 +11,7 @@ from typing import Final
 
 from respkv import errors
 from respkv.commands.core import longdouble
-from respkv.commands.core.args import INT_MAX, INT_MIN, integer_else
+from respkv.commands.core.args import INT_MAX, INT_MIN, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.longdouble import LongDouble
 from respkv.commands.core.table import command
@@ -59,7 +59,7 @@ class _Numbers:
     def parse(self, text: bytes, what: str) -> LongDouble:
         """Parses a number. Raises RespError, whose message refers to the number as `what`."""
         if not self.is_float:
-            return integer_else(text, f"{what} is not an integer or out of range"), 0
+            return integer_or_error(text, f"{what} is not an integer or out of range"), 0
         found = longdouble.parse(text)
         if found is None:
             raise errors.generic(f"{what} is not a valid float")
@@ -88,7 +88,7 @@ class _Numbers:
     "EXAT unix-time-seconds:unix-time | PXAT unix-time-milliseconds:unix-time | PERSIST] [ENX]",
 )
 def increx(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """Returns the new value and the applied increment.
+    """Increments a counter, and returns its new value and the increment that was applied.
 
     A result outside the bounds leaves the value unchanged, unless SATURATE clamps it to the bound.
     """
@@ -111,7 +111,7 @@ def increx(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _bounds(numbers: _Numbers, options: dict[bytes, bytes]) -> tuple[LongDouble, LongDouble]:
-    """Returns the lower and upper bound, clamped to the representable range. Raises RespError."""
+    """Returns LBOUND and UBOUND, which default to and are clamped to the counter type's range. Raises RespError."""
     lower = numbers.parse(options[b"LBOUND"], "LBOUND") if b"LBOUND" in options else numbers.minimum
     upper = numbers.parse(options[b"UBOUND"], "UBOUND") if b"UBOUND" in options else numbers.maximum
     if longdouble.is_less(upper, lower):
@@ -120,7 +120,7 @@ def _bounds(numbers: _Numbers, options: dict[bytes, bytes]) -> tuple[LongDouble,
 
 
 def _expiry(db: Db, options: dict[bytes, bytes]) -> int:
-    """Returns the requested expiry, or NO_EXPIRY. Raises RespError."""
+    """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY. Raises RespError."""
     if b"ENX" in options and options.keys().isdisjoint(EXPIRE_OPTIONS):
         raise errors.generic("ENX flag requires an expiration")
     requested = Options()

@@ -1,10 +1,10 @@
-"""Computes the longest common subsequence (LCS) of two strings, one whole table row at a time.
+"""Computes the longest common subsequence (LCS) of two strings, by bit-parallel dynamic programming.
 
-Adjacent cells in the table of prefix LCS lengths differ by at most one, so a row is a bit string: bit k is 0 where
-prefix k+1 of the longer string gains one over prefix k. Each row follows from the previous one by a few big-integer
-operations (Hyyrö, "Bit-Parallel LCS-length Computation Revisited", 2004), so 10^8 cells take well under a second.
-`matches` backtracks through the stored rows with the same tie-breaking as Redis, because the LCS is not unique and
-clients compare results.
+The *table* holds the LCS length of each pair of prefixes, with one row per prefix of the shorter string. Adjacent cells
+differ by at most one, so a row is a bit string: bit k is 0 if byte k of the longer string lengthens the LCS. Each row
+follows from the previous one by a few big-integer operations (Hyyrö, "Bit-Parallel LCS-length Computation Revisited",
+2004), so 10^8 cells take well under a second. `matches` backtracks through the stored rows with the same tie-breaking
+as Redis, because the LCS is not unique and clients compare results.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def length(first: bytes, second: bytes) -> int:
 
 
 def matches(first: bytes, second: bytes) -> list[Match]:
-    """The runs of the longest common subsequence that Redis would find, the last one first."""
+    """Returns the common substrings that form the LCS that Redis would find, by descending offset as in LCS IDX."""
     swapped = len(first) < len(second)
     short, long = (first, second) if swapped else (second, first)
     found = _walk(short, long, _masks(short, long), short_is_first=swapped)

@@ -1,7 +1,7 @@
 """The string commands: SET and GET with their variants, counters, APPEND, and the multi-key forms.
 
 Arguments are checked in Redis's order (syntax, numbers, type, condition), because that determines which error a client
-sees. Numbers are stored in canonical form, so that they can be parsed again.
+sees. Counters are stored as canonical decimal text, so that INCR and its variants can parse them again.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Options:
     expire_text = b""
 
     def at_ms(self, name: str, db: Db) -> int:
-        """Returns the requested expiry, or NO_EXPIRY. `name` is the command name for errors."""
+        """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY. `name` appears in errors."""
         if self.expire_kind not in EXPIRE_OPTIONS:
             return NO_EXPIRY
         unit_ms, relative = EXPIRE_OPTIONS[self.expire_kind]
@@ -76,7 +76,10 @@ class Options:
 
 
 def _options(args: Sequence[bytes], known: AbstractSet[bytes]) -> Options:
-    """Parses options, caching short and therefore common ones, because parsing is slow relative to the command."""
+    """Parses the options of SET or GETEX.
+
+    Short option lists such as `EX 60` are common, and are cached because parsing is slow relative to the command.
+    """
     is_short = 0 < len(args) <= 2 and len(args[-1]) <= _CACHED_BYTES_MAX
     return _parse_cached(known, *args) if is_short else Options.parse(args, known)
 

@@ -1,6 +1,6 @@
 """The geospatial commands, which store positions in sorted sets with their geohash as the score.
 
-A search reads only the members of up to nine cells around its centre, regardless of the size of the set.
+A search reads only the members of up to nine geohash cells around its centre, regardless of the size of the set.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from respkv import errors
-from respkv.commands.core.args import double, integer, integer_else
+from respkv.commands.core.args import double, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command
@@ -20,6 +20,7 @@ from respkv.commands.zsets.sorted_sets import zadd
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
+from respkv.reply_limit import Meter
 
 _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth
@@ -70,7 +71,7 @@ def _box(width: bytes, height: bytes, unit: bytes) -> tuple[Shape, float]:
 
 def _polygon(words: Sequence[bytes]) -> tuple[Polygon, int]:
     """Parses the arguments of BYPOLYGON. Returns the polygon and the number of arguments used. Raises RespError."""
-    count = integer_else(words[0], "invalid number of vertices")
+    count = integer_or_error(words[0], "invalid number of vertices")
     if count < 3 or len(words) <= 2 * count:
         raise errors.generic("GEOSEARCH BYPOLYGON must have at least 3 vertices")
     corners = zip(words[1 : 2 * count : 2], words[2 : 2 * count + 1 : 2], strict=True)
@@ -190,7 +191,7 @@ class _Found(NamedTuple):
 
 
 class _Search:
-    """The parameters of a search. `value` is the sorted set to search, or None if the key does not exist."""
+    """The parameters of a GEOSEARCH or GEORADIUS query. `value` is the sorted set, or None if the key is missing."""
 
     def __init__(self, db: Db, key: bytes) -> None:
         self.value = db.collection(SortedSetValue, key)
@@ -214,7 +215,7 @@ class _Search:
         return geohash.point_of(score)
 
     def read_common(self, words: Sequence[bytes], at: int) -> int:
-        """Parses an option at `at` that all search commands share. Raises RespError.
+        """Parses `words[at]` if it is an option of both GEOSEARCH and GEORADIUS, such as COUNT. Raises RespError.
 
         Returns the number of arguments consumed, which is 0 for any other option.
         """
@@ -235,20 +236,32 @@ class _Search:
         return 1
 
     def check(self, storing: str) -> None:
-        """Raises RespError if a storing search has WITH options. `storing` names the command in the message."""
+        """Raises RespError if the search stores its result and also has WITHDIST, WITHHASH or WITHCOORD.
+
+        `storing` names the command or option in the message.
+        """
         if self.target is not None and self.with_options:
             raise errors.generic(f"{storing} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def found(self) -> list[_Found]:
-        """Returns the matching members in the requested order."""
+        """Returns the matching members in the requested order. Raises RespError at the reply size limit."""
         if self.takes_any and not self.count:
             raise errors.generic("the ANY argument requires COUNT argument")
         if self.value is None:
             return []
-        found = list(islice(self._all(self.value), self.count if self.takes_any else None))
-        if self.order or (self.count and not self.takes_any):
-            found.sort(key=lambda each: each.distance, reverse=self.order == b"DESC")
-        return found[: self.count or None]
+        found: list[_Found] = []
+        keeps_best, meter = bool(self.count and not self.takes_any), Meter()
+        for each in islice(self._all(self.value), self.count if self.takes_any else None):
+            found.append(each)
+            meter.add(each.member)
+            if keeps_best and len(found) >= 2 * self.count:
+                found, meter = self._sorted(found), Meter()
+                meter.add_strings([kept.member for kept in found])
+        return self._sorted(found) if self.order or keeps_best else found
+
+    def _sorted(self, found: list[_Found]) -> list[_Found]:
+        """Sorts `found` stably by distance, nearest first unless DESC is given, and applies COUNT."""
+        return sorted(found, key=lambda each: each.distance, reverse=self.order == b"DESC")[: self.count or None]
 
     def _all(self, value: SortedSetValue) -> Iterator[_Found]:
         center, shape = self.center, self.shape
@@ -292,7 +305,8 @@ def _between(value: SortedSetValue, ranges: Iterable[tuple[int, int]]) -> Iterat
 
 
 def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
-    """Implements GEOSEARCH and GEOSEARCHSTORE. The source key is at index `at`."""
+    """Implements GEOSEARCH and GEOSEARCHSTORE. The source key is `args[at]`, and `target` is the destination key, if
+    any."""
     search, words = _Search(db, args[at]), args[at + 1 :]
     search.target = target
     at = from_member = 0

@@ -1,7 +1,9 @@
 """Encodes positions on Earth as 52-bit geohashes, as Redis does, so that nearby points tend to have close values.
 
 A geohash interleaves 26 bits each of longitude and latitude, starting with the highest bit of the longitude. Its first
-2n bits identify one of 4**n equal cells. Latitudes are limited to 85.05 degrees, as in the Web Mercator projection.
+2n bits identify one of the 4**n equal cells of the grid at *level* n, whose columns divide the longitudes and whose
+rows divide the latitudes. Latitudes are limited to 85.05 degrees, as in the Web Mercator projection. A *score* is a
+geohash stored as the score of a sorted set member.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ class Shape(Protocol):
 
     @property
     def reach(self) -> tuple[float, float, float]:
-        """The extent of the shape from its centre: to the east, to the north, and in any direction."""
+        """The maximum distance in metres from the centre to the shape's edge: east-west, north-south and overall."""
 
     def distance(self, center: Point, point: Point) -> float | None:
         """Returns the distance from `center` to `point`, or None if the point is outside the shape."""
@@ -149,7 +151,7 @@ def _cell(point: Point, levels: int, latitude_max: float = LATITUDE_MAX) -> tupl
 
 
 def _border(number: int, levels: int, end: float) -> float:
-    """Returns the coordinate at which a column or row begins, on an axis from `-end` to `end`."""
+    """Returns the coordinate at which column or row `number` of 2**levels begins, on an axis from `-end` to `end`."""
     return -end + number / (1 << levels) * (2 * end)
 
 
@@ -166,7 +168,7 @@ def point_of(score: float) -> Point:
 
 
 def text_of(score: float) -> str:
-    """Returns the standard geohash string, for latitudes up to 90 degrees.
+    """Converts `score` to a standard geohash string, whose latitude range is 90 degrees instead of 85.05.
 
     The last of its 11 characters is always 0.
     """
@@ -213,7 +215,7 @@ def ranges(center: Point, shape: Shape) -> list[tuple[int, int]]:
 
 
 def _neighbours_cover(number: int, levels: int, end: float, middle: float, reach: float) -> bool:
-    """Whether a column or row and its two neighbours cover everything within `reach` of `middle`."""
+    """Whether column or row `number` and its two neighbours cover everything within `reach` degrees of `middle`."""
     size = 1 << levels
     first, last = (number - 1) % size, (number + 1) % size
     return _border(first, levels, end) <= middle - reach and _border(last + 1, levels, end) >= middle + reach
@@ -222,7 +224,7 @@ def _neighbours_cover(number: int, levels: int, end: float, middle: float, reach
 def _needed_neighbours(
     number: int, levels: int, end: float, middle: float, reach: float
 ) -> tuple[int | None, int | None]:
-    """Returns the next and the previous column or row, each only if it is within `reach` of `middle`."""
+    """Returns the columns or rows after and before `number`, each None if it is beyond `reach` degrees of `middle`."""
     size = 1 << levels
     following, previous = (number + 1) % size, (number - 1) % size
     if levels == 1:

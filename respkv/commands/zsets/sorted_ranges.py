@@ -1,6 +1,7 @@
 """The sorted set range commands: by index, by score, or lexicographic if all scores are equal.
 
-Every kind of range is converted to a half-open range of ranks.
+Every kind of range is converted to a half-open range of ranks. A member's *name* is its string, as opposed to its
+score.
 """
 
 from __future__ import annotations
@@ -8,7 +9,9 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from math import inf, isnan, nextafter
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from respkv import errors
 from respkv.commands.core.args import integer, strtod
@@ -21,26 +24,30 @@ from respkv.reply import Pairs, Reply
 from respkv.reply_limit import Meter
 
 Bound = tuple[float | None, bytes] | None
-"""A range boundary, given as the smallest (score, name) after it.
+"""A boundary between the members of a sorted set, given as the smallest possible (score, member name) after it.
 
-If the score is None, only names are compared. None is the end of the set.
+A score of None compares only names (BYLEX). A bound of None is the end of the set.
 """
 
 _COMPLEXITY: Final = "O(log(N)+M) for M members"
 
 
-class _ByIndex(NamedTuple):
+class _ByIndex(msgspec.Struct, frozen=True, gc=False):
     """A range from `start` to `stop`, inclusive. Negative indexes count from the end."""
 
     start: int
     stop: int
 
     def ranks(self, value: SortedSetValue) -> tuple[int, int]:
-        length, start, stop = len(value), self.start, self.stop
-        return max(0, start + length if start < 0 else start), min(length, (stop + length if stop < 0 else stop) + 1)
+        length, start, end = len(value), self.start, self.stop + 1
+        if start < 0:
+            start = max(0, start + length)
+        if end <= 0:
+            end += length
+        return start, min(length, end)
 
 
-class _ByOrder(NamedTuple):
+class _ByOrder(msgspec.Struct, frozen=True, gc=False):
     start: Bound
     end: Bound
 
@@ -56,7 +63,10 @@ def _rank(value: SortedSetValue, bound: Bound) -> int:
 
 
 def _rank_of_name(value: SortedSetValue, name: bytes) -> int:
-    """Returns the rank at which `name` would be. As in Redis, names are assumed to be sorted even if scores differ."""
+    """Returns the rank of the first member that is lexicographically at least `name`, by binary search.
+
+    As in Redis, the members are assumed to be in lexicographic order even if their scores differ.
+    """
     last = len(value) - 1
     [(_, score)], [(_, highest)] = value.slice(0, 1), value.slice(last, last + 1)
     if score == highest:
@@ -65,7 +75,7 @@ def _rank_of_name(value: SortedSetValue, name: bytes) -> int:
 
 
 def _score_bound(text: bytes, *, after: bool) -> Bound:
-    """Parses a score bound. With `after`, an inclusive bound is placed after the score. Raises RespError."""
+    """Parses a BYSCORE bound, such as `1.5` or `(1.5`. `after` is set for the upper bound. Raises RespError."""
     text = text.partition(b"\0")[0]
     if text[:1] == b"(":
         text, after = text[1:], not after
@@ -78,7 +88,7 @@ def _score_bound(text: bytes, *, after: bool) -> Bound:
 
 
 def _name_bound(text: bytes, *, after: bool) -> Bound:
-    """Parses a lexicographic bound. With `after`, an inclusive bound is placed after the name. Raises RespError."""
+    """Parses a BYLEX bound: `[name`, `(name`, `-` or `+`. `after` is set for the upper bound. Raises RespError."""
     if text in (b"-", b"+"):
         return None if text == b"+" else (None, b"")
     if text[:1] not in (b"(", b"["):
@@ -132,7 +142,10 @@ class _Options:
 
 
 def _select(db: Db, key: bytes, low: bytes, high: bytes, options: _Options) -> tuple[SortedSetValue | None, int, int]:
-    """Returns the sorted set and the ranks that ZRANGE selects; None if the range is empty. Raises RespError."""
+    """Returns the sorted set and the half-open range of ranks that ZRANGE selects. Raises RespError.
+
+    The set is None if the key does not exist or the range is empty.
+    """
     if options.reverse and options.by:
         low, high = high, low
     bounds = _range(options.by, low, high)
@@ -140,10 +153,11 @@ def _select(db: Db, key: bytes, low: bytes, high: bytes, options: _Options) -> t
     if value is None:
         return None, 0, 0
     start, end = bounds.ranks(value)
-    if options.reverse and not options.by:
-        start, end = len(value) - end, len(value) - start
     if options.by:
         start, end = _limited(start, end, options)
+    elif options.reverse:
+        length = len(value)
+        start, end = length - end, length - start
     return value if start < end else None, start, end
 
 

@@ -10,7 +10,7 @@ from math import isnan
 from typing import Final
 
 from respkv import errors
-from respkv.commands.core.args import at_least, double
+from respkv.commands.core.args import at_least, double, pop_count
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import random_members, scan_members
 from respkv.commands.core.results import notify_removal
@@ -61,11 +61,12 @@ def _allow(options: set[bytes], before: float | None, score: float) -> bool:
 
 
 def _add(db: Db, key: bytes, options: set[bytes], words: Sequence[bytes]) -> int:
-    """Sets the score-member pairs in `words`. Returns the number of new members or, with CH, of changed members."""
+    """Sets the score-member pairs in `words`. Returns the number of members added or, with CH, added or updated."""
     scores = list(map(double, words[::2]))
     value = db.changing(SortedSetValue, key)
     added = changed = 0
-    for member, score in zip(words[1::2], scores, strict=True):
+    for at, score in enumerate(scores):
+        member = words[2 * at + 1]
         if options and not _allow(options, value.get(member), score):
             continue
         before = value.set_score(member, score)
@@ -327,13 +328,7 @@ def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
     side, options = args[keys_count + 1].upper(), args[keys_count + 2 :]
     if side not in (b"MIN", b"MAX"):
         raise errors.syntax()
-    count = 1
-    if options:
-        if len(options) < 2 or options[0].upper() != b"COUNT":
-            raise errors.syntax()
-        count = at_least(1, options[1], "count should be greater than 0")
-        if len(options) > 2:
-            raise errors.syntax()
+    count = pop_count(options)
     for key in args[1 : keys_count + 1]:
         found = pop(db, key, count, highest=side == b"MAX")
         if found:

@@ -1,4 +1,7 @@
-"""Union, intersection and difference of sorted sets. Plain sets are accepted too; their members have the score 1."""
+"""Union, intersection and difference of sorted sets.
+
+A *source* is the value at one input key: a sorted set, or a plain set, whose members have the score 1.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,15 @@ from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.reply import Pairs, Reply, RespError
+from respkv.reply_limit import Meter
 
 Source = SetValue | SortedSetValue
 Aggregate = Callable[[float, float], float]
 Scores = dict[bytes, float]
 
 _SOURCES_UNCHECKED: Final = 16
-"""With more sources than this, the lookups for one member are slow enough to check for suspension after each."""
+"""With more input sets than this, looking up one member in all of them is slow, so an intersection checks for each
+member whether it should yield to the event loop."""
 
 
 def _number(value: float) -> float:
@@ -50,7 +55,11 @@ class _Operands(NamedTuple):
     with_scores: bool
 
     def weighted(self, score: float, weight: float) -> float:
-        """Returns the weighted score. Infinity times zero is NaN, which ZINTER zeroes only for the first source."""
+        """Returns the weighted score.
+
+        Infinity times zero is NaN. ZUNION replaces it with 0 for every source, ZINTER only for the one with the fewest
+        members.
+        """
         return weight if self.counts else score * weight
 
 
@@ -105,23 +114,29 @@ def _weights(words: list[bytes], count: int) -> list[float]:
 
 
 def _present(operands: _Operands) -> list[tuple[Source, float]]:
-    """Returns the existing sources with their weights, smallest first: floating-point sums depend on the order."""
+    """Returns (source, weight) for each input key that exists, by ascending cardinality.
+
+    The order matters because floating-point sums depend on it.
+    """
     pairs = zip(operands.sources, operands.weights, strict=True)
     return sorted(((source, weight) for source, weight in pairs if source is not None), key=lambda pair: len(pair[0]))
 
 
 def _union(db: Db, operands: _Operands) -> Scores:
-    found: Scores = {}
+    found, meter = Scores(), Meter()
     for source, weight in _present(operands):
         db.suspender.check()
         for member, score in source.items():
             own = _number(operands.weighted(score, weight))
-            found[member] = operands.aggregate(found[member], own) if member in found else own
+            if member in found:
+                found[member] = operands.aggregate(found[member], own)
+            else:
+                found[meter.add(member)] = own
     return found
 
 
 def _intersection(db: Db, operands: _Operands) -> Scores:
-    present, found = _present(operands), Scores()
+    present, found, meter = _present(operands), Scores(), Meter()
     if len(present) < len(operands.sources):
         return found
     (first, first_weight), *others = present
@@ -135,14 +150,15 @@ def _intersection(db: Db, operands: _Operands) -> Scores:
                 break
             total = operands.aggregate(total, operands.weighted(score, weight))
         else:
-            found[member] = total
+            found[meter.add(member)] = total
     return found
 
 
 def _difference(db: Db, operands: _Operands) -> Scores:
     """Returns the members of the first source that are in none of the others."""
     first, *others = operands.sources
-    found = Scores(() if first is None else first.items())
+    meter = Meter()
+    found = {} if first is None else {meter.add(member): score for member, score in first.items()}
     if isinstance(first, SetValue):
         found = dict.fromkeys(found, 1.0)
     for source in others:

@@ -1,7 +1,7 @@
 """Hashes, lists, sets, sorted sets and streams: their storage format and the interface that commands use.
 
-A collection of at most `pages.PAGE_ITEMS_MAX` items and `pages.PAGE_BYTES_MAX` bytes is one page, stored under its own
-key. A larger collection, and every stream, is a tree of pages whose root is stored under the key (`tree`). Commands use
-`HashValue` and the other classes in `kinds`, whatever the size. `memory` caches pages and turns changed pages into
-records.
+A collection of at most `pages.PAGE_ITEMS_MAX` items and `pages.PAGE_BYTES_MAX` bytes is one *page* (the unit of storage
+and caching), stored under its own key. A larger collection, and every stream, is a tree of pages whose root is stored
+under the key (`tree`). Commands use `HashValue` and the other classes in `kinds`, whatever the size. `memory` caches
+pages and turns changed pages into records.
 """

@@ -1,7 +1,7 @@
-"""Reads the applied collections of a shard, for background work that walks many of them in slices.
+"""Reads a shard's collections as of the last applied Raft entry, for background work that scans many of them.
 
-It loads pages into a small cache of its own. So it does not evict the pages that commands use, and it never sees
-changes that are not applied yet.
+Collections are stored in *pages* of a bounded number of items. The reader loads them into a small cache of its own, so
+it does not evict the pages that commands use, and it never sees changes that are not applied yet.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.collections.values import Collection, Mapping
-from respkv.keyspace.values import PARTED
+from respkv.keyspace.values import TREE_FLAG
 from respkv.storage.engine import Engine
 
 MEMORY_BYTES: Final = 8 << 20
@@ -29,16 +29,16 @@ class Applied:
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 
     def find(self, key: bytes) -> Collection | None:
-        """The collection stored under `key`; None if there is none. It is valid until the next entry is applied. Raises
-        `Damaged`."""
+        """The collection stored under `key`; None if there is none. It is valid until the next Raft entry is applied.
+        Raises `Damaged` if it is corrupt."""
         root = self.pages.applied(key)
         if root is None:
             return None
-        return VALUES[root.type & ~PARTED](self, key, root)  # type: ignore[arg-type]  # reads need no `Db`
+        return VALUES[root.type & ~TREE_FLAG](self, key, root)  # type: ignore[arg-type]  # reads need no `Db`
 
     def slices(self, key: bytes, count: int) -> Iterator[list[Any]]:
-        """Yields the contents of a collection, about `count` at a time: the items of a list, the encoded rows of a
-        stream, or the field-value pairs of the other types.
+        """Yields the contents of a collection, about `count` at a time: the items of a list, the encoded entries and
+        consumer group state of a stream, or the field-value pairs of the other types.
 
         Writes between two slices may or may not be included.
         """

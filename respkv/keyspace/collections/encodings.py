@@ -76,7 +76,8 @@ class Encodings(NamedTuple):
         return sorted(integers, key=int) if len(integers) == count else None
 
     def is_large_with(self, record_type: int, count: int, field: bytes, value: Any) -> bool:
-        """Whether a collection of `count` items, one of which is the given one, needs the large encoding."""
+        """Whether a collection of `count` items that includes `field` with `value` needs the large encoding. The sizes
+        of its other items are not considered."""
         if record_type == HASH:
             return count > self.hash_items or len(field) > self.hash_bytes or len(value) > self.hash_bytes
         if record_type == SET:

@@ -1,4 +1,8 @@
-"""The interface through which commands read and change hashes."""
+"""The interface through which commands read and change hashes.
+
+A large hash is a B+ tree whose leaf *pages* hold its fields. A *write transaction* collects the writes of all commands
+in one Raft log entry.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +32,9 @@ class HashValue(Mapping):
 
     def get(self, field: bytes) -> bytes | None:
         """The value of `field`; None if it is absent. Outside a write transaction, raises `ReadNeedsLog` for an expired
-        field."""
-        page = self._page(field)
+        field, so that the read is repeated through the Raft log."""
+        root: Any = self.root
+        page = self._page(field) if type(root) is Root else root
         value: bytes | None = page.data.get(field)
         if page.expiries and self._has_expired(page.expiries, field):
             if self._db.batch is None:
@@ -63,7 +68,7 @@ class HashValue(Mapping):
         count_items(path, 0)
 
     def replace(self, field: bytes, value: bytes) -> None:
-        """Like `put`, but keeps the field's expiry."""
+        """Sets the value of `field` and, unlike HSET, keeps its expiry."""
         at_ms = self.expire_at_ms(field)
         self.put(field, value)
         if at_ms > self._db.now_ms:
@@ -76,8 +81,8 @@ class HashValue(Mapping):
             yield from (page.expiries or {}).items()
 
     def remove_expired(self, fields_max: int) -> tuple[int, int]:
-        """Examines about `fields_max` fields and removes the expired ones. Returns the number removed and the number
-        examined; each page adds `_PAGE_COST` to the latter."""
+        """Examines about `fields_max` fields and removes the expired ones. Returns the number removed and the work
+        done: the fields examined, plus `_PAGE_COST` for each page visited."""
         self._change()
         root: Any = self.root
         if isinstance(root, Root):
@@ -89,10 +94,10 @@ class HashValue(Mapping):
         return removed, examined
 
     def _remove_expired(self, root: Root, node: Node, fields_max: int) -> tuple[int, int]:
-        """Does `remove_expired` for the subtree of `node`, starting with the child that expired first."""
+        """Does `remove_expired` for the subtree of `node`, starting with the child with the earliest field expiry."""
         removed = examined = 0
         now_ms = self._db.now_ms
-        for _, at in sorted((due_ms, at) for at, due_ms in enumerate(node.dues) if 0 < due_ms <= now_ms):
+        for _, at in sorted((due_ms, at) for at, due_ms in enumerate(node.child_due_ms) if 0 < due_ms <= now_ms):
             if examined >= fields_max:
                 break
             child: Any = self._db.pages.child(root, 0, node, at)
@@ -101,7 +106,7 @@ class HashValue(Mapping):
             count_items([(node, at)], -here[0])
             node.log_child(at, child.due_ms)
             removed, examined = removed + here[0], examined + here[1]
-        node.due_ms = earliest(node.dues)
+        node.due_ms = earliest(node.child_due_ms)
         return removed, examined
 
     def _remove_from(self, page: Fields) -> tuple[int, int]:

@@ -1,4 +1,7 @@
-"""The interface through which commands read and change lists."""
+"""The interface through which commands read and change lists.
+
+A small list is stored as one *page* of items, and a large one as a B+ tree of pages.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +118,7 @@ class ListValue(Collection):
             start += len(page)
 
     def _parts_from_end(self) -> Iterator[tuple[int, list[bytes]]]:
-        """Yields the items page by page in reverse, each reversed page with the position of its last item."""
+        """Yields the pages from last to first: the list position of each page's last item, and its items reversed."""
         root, last = self.root, len(self) - 1
         if not isinstance(root, Root):
             assert isinstance(root, Items)
@@ -128,7 +131,8 @@ class ListValue(Collection):
             last -= offset + 1
 
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
-        """The items `[start:stop]`. `meter` counts the items of a large list as they are loaded."""
+        """The items `[start:stop]`. `meter` checks the items of a large list against the reply size limit as they are
+        loaded."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Items)

@@ -1,20 +1,29 @@
 """The page cache of a shard's collections, and the conversion of changed pages into records.
 
-A root page is cached with the stamp of its newest record. If the engine reports another stamp, the key was written
-elsewhere and the page is loaded again. The other pages of a collection are cached below its root.
+A *page* holds a bounded number of items. A collection is one page or, if it is large, one or two B+ trees of pages. Its
+*root* page is stored under its key. A large collection also has a *name part*: a record that holds its key, so that its
+pages can be garbage collected.
 
-A write transaction changes pages in place. Until its entry is applied, these pages are *open*: they are ahead of the
-applied state, and only that transaction may read them. If the entry is never applied, they are discarded.
+A root page is cached with the version of its newest record. If the storage engine reports another version, as after
+applying another leader's entry, the page is loaded again. The other pages of a collection are cached below its root.
+
+A write transaction, which executes the commands of one Raft log entry, changes pages in place. Until its entry is
+applied, these pages are *open*: they are ahead of the applied state, and only that transaction may read them. If the
+entry is never applied, they are discarded.
 
 The cache has two generations. A page moves to the newer one when it is used, and eviction takes pages from the older
 one. When the older generation is empty, the newer one takes its place. So the hot pages of a large collection stay
 cached. Discarded pages are freed incrementally, because freeing a million items at once would block the event loop.
+
+Many small collections are written once and rarely read. Each is therefore *packed* (kept only in encoded form) soon
+after its creation, but only that once, so that those in use are decoded at most one more time.
 """
 
 from __future__ import annotations
 
 import os
 from collections import deque
+from collections.abc import Iterator
 from typing import Any, Final
 
 from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, Page, Part, Ranks, earliest
@@ -22,7 +31,7 @@ from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Node, Root, count_items, items_in
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import FAMILY_BYTES, TYPE, part_key, timer_key
-from respkv.keyspace.values import HASH, LIST, PARTED, SET, SORTED_SET, STREAM, ReadNeedsLog
+from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
 from respkv.storage.batch import GONE, Batch, is_expiry
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
@@ -34,6 +43,8 @@ SLICE_BYTES: Final = 1 << 19
 """The amount of memory to free in one step, which takes up to a millisecond."""
 _IN_USE_MAX: Final = 64
 """The number of list pages that are kept unpacked."""
+UNPACKED_NEW_MAX = 1024
+"""A new hash, set or sorted set is packed once this many newer ones exist."""
 _ROOT_BYTES_MAX: Final = 32 << 10
 _PAGES_PER_CHECK: Final = 16  # pages written between two calls of `check`
 _TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM))
@@ -49,13 +60,13 @@ def _page_class(record_type: int, order: int) -> type[Fields | Items | Ranks | R
 
 
 def _root_class(record_type: int) -> type[Page]:
-    if record_type & PARTED:
-        return StreamRoot if record_type & ~PARTED == STREAM else Root
+    if record_type & TREE_FLAG:
+        return StreamRoot if record_type & ~TREE_FLAG == STREAM else Root
     return Items if record_type == LIST else Fields
 
 
 class Pages:
-    """The page cache of one shard. `check` is called for each page visited (`respkv.keyspace.suspension`)."""
+    """The page cache of one shard. `check` is called for each page visited, and may suspend a slow command."""
 
     def __init__(self, engine: Engine, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
         self._memory_bytes = memory_bytes
@@ -67,17 +78,19 @@ class Pages:
         self._aged: list[Root] = []  # roots of the newer generation that have pages in the older one
         self._gone: list[dict[Any, Page]] = []
         self._in_use: deque[Part] = deque()
+        self._created: deque[bytes] = deque()  # the keys of the newest small hashes, sets and sorted sets
         self._in_transaction = False
         self._new_bytes = 0
         self.lookups = 0
         """The number of tree lookups so far, used to call `check` only occasionally."""
         self.changed: dict[bytes, Page] = {}  # roots changed by the open write transaction
+        self.finishing = b""  # the key that `finish` has reached, which identifies the command if it fails
         self._open: dict[bytes, Page] = {}  # roots changed by the last transaction, until it is applied
         self._expiry_changed: dict[bytes, Page] = {}  # roots of which the transaction changes only the expiry
         self._names: list[bytes] = []  # name parts written by the last transaction
         self.new_names: set[bytes] = set()
-        """The name parts of collections that became large here, until `respkv.keyspace.collections.orphans` takes
-        them."""
+        """The stored keys of the name parts that this replica's transactions have written, until the page garbage
+        collector (`respkv.keyspace.collections.orphans`) consumes them."""
 
     # --- memory
 
@@ -103,6 +116,14 @@ class Pages:
                 return False
             memory_bytes -= PAGE_BYTES if page is None else page.counted_bytes + PAGE_BYTES
         return True
+
+    def free_all(self) -> Iterator[None]:
+        """Frees the pages of a closed engine, including those of an unfinished transaction. Yields after each
+        `SLICE_BYTES` freed, so that the event loop can run."""
+        self._in_transaction = False
+        self.clear()
+        while self._gone and self.free(SLICE_BYTES):
+            yield
 
     def _free_one_discarded(self) -> Page | None:
         pages = self._gone[-1]
@@ -154,6 +175,16 @@ class Pages:
             root.held_bytes += more
         self._newer_bytes += more
 
+    def recount(self, root: Page) -> None:
+        """Updates the memory accounting for a cached root page that has grown without a write, for example by being
+        unpacked."""
+        if self._newer.get(root.key) is root:
+            before = root.counted_bytes
+            self._account(root, root)
+            self._evict_for(root.counted_bytes - before)
+        elif self._older.get(root.key) is root:
+            self._promote(root.key)
+
     def _remove(self, root: Root, number: int) -> None:
         """Removes page `number` of the collection `root` from the cache."""
         page = root.parts.pop(number)
@@ -194,26 +225,29 @@ class Pages:
         """The root page of the collection stored under `key`; None if there is none.
 
         Raises:
-            ReadNeedsLog: the collection has changes that are not applied yet.
+            ChangeInFlight: the collection has changes that are not applied yet.
             Damaged: its records are corrupt.
         """
         engine = self._engine
-        stamp = engine.stamp(key)
-        if stamp is None:
+        version = engine.record_version(key)
+        if version is None:
             return None
         if key in self._open:
-            raise ReadNeedsLog
+            raise ChangeInFlight
         root = self._newer.get(key)
         if root is None and self._older:
             root = self._promote(key)
-        if root is not None and root.stamp == stamp:
+        if root is not None and root.version == version:
+            if root.packed_image:
+                root.unpack()
+                self.recount(root)
             return root
         records = engine.versions(key, engine.bucket_of(key))
-        if not records or records[0].type & ~PARTED not in _TYPES:
+        if not records or records[0].type & ~TREE_FLAG not in _TYPES:
             return None
         record_type = records[0].type
         root = _root_class(record_type).load(record_type, key, records)
-        root.stamp = stamp
+        root.version = version
         self._insert(key, root)
         self._evict_for(root.counted_bytes)
         return root
@@ -242,7 +276,10 @@ class Pages:
         self._account(root, root)
 
     def child(self, root: Root, order: int, node: Node, at: int) -> Page:
-        """Returns child number `at` of `node` in tree number `order`, loading it if necessary. Raises `Damaged`."""
+        """Returns child number `at` of `node` in tree number `order`, loading it if necessary.
+
+        Raises `Damaged` if its record is corrupt.
+        """
         self.check()
         number = node.numbers[at]
         child = root.parts.get(number)
@@ -262,7 +299,8 @@ class Pages:
         return child
 
     def _unpack(self, part: Part) -> None:
-        """Unpacks a list page before it is read or changed, and packs the page that has been unpacked the longest."""
+        """Unpacks a page of a large list before it is read or changed. If more than `_IN_USE_MAX` such pages are then
+        unpacked, packs the one that was unpacked first."""
         part.in_use = True
         part.unpack()
         self._in_use.append(part)
@@ -274,15 +312,16 @@ class Pages:
     def _load(self, key: bytes, order: int, *, is_node: bool) -> Page:
         records = self._engine.versions(key, self._engine.bucket_of(key))
         if not records:
-            damaged = Damaged(self._engine.path, 0, "a page of a collection is missing")
-            self._engine.on_damage(damaged)
-            raise damaged
+            corruption = Damaged(self._engine.path, 0, "a page of a collection is missing")
+            self._engine.on_damage(corruption)
+            raise corruption
         record_type = records[0].type
         kind: type[Page] = Node if is_node else _page_class(record_type, order)
         return kind.load(record_type, key, records)
 
     def empty(self, root: Root, node: Node, at: int) -> Page:
-        """Replaces a list page with an empty one without loading it, and returns the new page."""
+        """Replaces the list page that is child `at` of `node` with an empty one, without loading it. Returns the new
+        page."""
         number = node.numbers[at]
         page, before = Part(LIST, part_key(root.family, number), []), root.parts.get(number)
         page.counted_bytes = 0 if before is None else before.counted_bytes
@@ -306,7 +345,7 @@ class Pages:
     def note_expiry_change(self, key: bytes) -> None:
         """Keeps the cached pages of `key` valid although the write transaction changes its expiry."""
         root = self._newer.get(key)
-        if root is not None and root.stamp == self._engine.stamp(key):
+        if root is not None and root.version == self._engine.record_version(key):
             self._expiry_changed[key] = root
 
     def renamed(self, root: Page, key: bytes) -> Page:
@@ -330,10 +369,11 @@ class Pages:
     def finish(self, batch: Batch) -> None:
         """Ends the write transaction and writes the records of all changed pages to `batch`.
 
-        `batch` has a placeholder record for each changed collection that still exists. A collection without one was
-        deleted or overwritten.
+        `batch` holds the transaction's writes by key. For each changed collection that still exists, it has a
+        placeholder record with the type and expiry. A collection without one was deleted or overwritten.
         """
         for key, root in self.changed.items():
+            self.finishing = key
             state = batch.changes.get(key)
             if isinstance(state, Record) and state.type == root.type:
                 root = self._open[key] = self._write_root(batch, key, root, state.expire_ms)
@@ -346,13 +386,25 @@ class Pages:
         self._expiry_changed = {key: root for key, root in expiry_changed if is_expiry(changes.get(key, GONE))}
         self._in_transaction = False
 
-    def settle(self) -> None:
-        """Marks the open pages as current, after the transaction's entry was applied."""
-        stamp_of = self._engine.stamp
+    def refresh_roots(self) -> None:
+        """Updates the record version of each cached root page that the last transaction changed, so that the page is
+        not reloaded. Call it after the transaction's log entry was applied."""
+        version_of = self._engine.record_version
         for key, root in (*self._open.items(), *self._expiry_changed.items()):
-            root.stamp = stamp_of(key)
+            if root.version is None and type(root) is Fields:
+                self._created.append(key)
+            root.version = version_of(key)
         self.new_names.update(self._names)
         self._open, self._expiry_changed, self._names = {}, {}, []
+        while len(self._created) > UNPACKED_NEW_MAX:
+            self._pack(self._created.popleft())
+
+    def _pack(self, key: bytes) -> None:
+        """Packs a small collection until it is next used."""
+        root = self._newer.get(key)
+        if type(root) is Fields and not root.packed_image:
+            root.pack()
+            self._account(root, root)
 
     def _write_root(self, batch: Batch, key: bytes, root: Page, expire_ms: int) -> Page:
         if not isinstance(root, Root):
@@ -361,7 +413,7 @@ class Pages:
                 return root
             self.drop(key)
             root = self._newer[key] = self._convert_to_tree(batch, key, root, pieces)
-        if root.stamp is None:
+        if root.version is None:
             name = part_key(root.family, 0)
             batch.changes[name] = Record(TYPE, 0, key)
             self._names.append(name)
@@ -381,16 +433,15 @@ class Pages:
         return root
 
     def _write(self, batch: Batch, root: Page, page: Page, expire_ms: int = 0) -> int:
-        """Writes the record of `page` to `batch` and returns 1, or returns the number of pages into which it must be
-        split first."""
-        if not page.has_too_many_items:
-            record = page.record(expire_ms)
-            if not page.has_too_many_bytes:
-                batch.put_record(page.key, record)
-                if not page.deltas:  # recounting at each image is accurate enough
-                    self._account(root, page)
-                return 1
-        return page.split_count
+        """Writes the record of `page` to `batch` and returns 1. If the page is too large, writes nothing and returns
+        the number of pages into which it must be split."""
+        record = page.record_within_limits(expire_ms)
+        if record is None:
+            return page.split_count
+        batch.put_record(page.key, record)
+        if not page.deltas:  # recounting at each full rewrite is accurate enough
+            self._account(root, page)
+        return 1
 
     def _convert_to_tree(self, batch: Batch, key: bytes, page: Page, pieces: int) -> Root:
         """Converts a single-page collection into a tree and returns the root."""
@@ -408,7 +459,8 @@ class Pages:
         return root
 
     def _split(self, batch: Batch, root: Root, page: Page, pieces: int) -> tuple[list[Bound], list[int], list[Page]]:
-        """Splits `page` and writes the new pages. Returns their lower bounds, their numbers and the pages."""
+        """Splits `page` into at most `pieces` pages and writes them to `batch`. Returns their lower bounds (the
+        separator keys for the parent node), their page numbers and the pages."""
         bounds: list[Bound] = []
         numbers: list[int] = []
         found: list[Page] = []
@@ -454,10 +506,10 @@ class Pages:
                 bounds, numbers, found = self._split(batch, root, child, pieces)
                 batch.changes[child.key] = GONE
                 node.replace(at, 1, [node.bounds[at], *bounds[1:]], numbers, found)
-            elif node.counts[at] != before or child.due_ms != node.dues[at]:
+            elif node.counts[at] != before or child.due_ms != node.child_due_ms[at]:
                 node.log_child(at, child.due_ms)
         if expires:
-            node.due_ms = earliest(node.dues)
+            node.due_ms = earliest(node.child_due_ms)
 
     def _merge_left(self, root: Root, node: Node, at: int, child: Page) -> bool:
         """Moves the items of an underfull child into its left sibling, if that is cached and has room. Returns whether

@@ -1,7 +1,8 @@
 """Finds orphans: the pages of large collections that no longer exist.
 
-Deleting, overwriting or expiring a collection removes only its root, whatever its size. The leader later finds the
-remaining pages and removes them in separate entries, a few at a time (`respkv.shard.replica.gc`).
+A large collection is a tree of *pages*, or *parts*, each stored under an internal key. Deleting, overwriting or
+expiring a collection removes only its root, whatever its size. The leader later finds the remaining pages and removes
+them in separate log entries, a few at a time (`respkv.shard.replica.gc`).
 
 All page keys are scanned at startup and whenever a collection has disappeared. Otherwise only one *name part* per
 collection is checked: part 0, which holds the collection's key.
@@ -15,14 +16,14 @@ from typing import Final
 from respkv.keyspace.collections.pages import decode
 from respkv.keyspace.collections.values import CollectionOwner
 from respkv.keyspace.system import PARTS_BUCKET, is_name, part_of
-from respkv.keyspace.values import PARTED
+from respkv.keyspace.values import TREE_FLAG
 from respkv.storage.engine import Engine
 
 PARTS_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
 _KEYS_PER_STEP: Final = 5000  # keys examined per step
 _READS_PER_STEP: Final = 10  # roots read per step
-_Seen = tuple[int, bytes, int]  # the name part's stamp, the collection's key, and its root's base stamp
+_Seen = tuple[int, bytes, int]  # the name part's version, the collection's key, and its root's base version
 _UNSEEN: Final[_Seen] = (-1, b"", -1)
 
 
@@ -41,8 +42,8 @@ class Orphans:
         self._clean_at = -1  # the last applied index at which there were no orphans
 
     def find(self) -> Iterator[list[bytes]]:
-        """Yields lists, possibly empty, of the stored keys of orphans. Each step takes at most about a millisecond.
-        Raises `Damaged`."""
+        """Yields lists, possibly empty, of the internal keys of orphaned pages. Finding each list takes at most about a
+        millisecond. Raises `Damaged` if a record is corrupt."""
         applied = self._engine.applied
         if applied == self._clean_at:
             return
@@ -56,11 +57,11 @@ class Orphans:
         gone: list[bytes] = []
         reads = 0
         for count, (name, before) in enumerate(list(self._seen.items()), 1):
-            stamp = self._engine.stamp(name)
-            if stamp is None:  # all pages of the collection were removed
+            version = self._engine.record_version(name)
+            if version is None:  # all pages of the collection were removed
                 del self._seen[name]
                 continue
-            seen = self._owner(name, stamp, before)
+            seen = self._owner(name, version, before)
             if seen is None:
                 gone.append(name)
             else:
@@ -74,29 +75,28 @@ class Orphans:
         else:
             self._clean_at = applied
 
-    def _owner(self, name: bytes, stamp: int, seen: _Seen) -> _Seen | None:
-        """Checks the collection whose name part is `name`. Returns an update of `seen`, the result of the previous
-        check, or None if the collection no longer exists."""
+    def _owner(self, name: bytes, version: int, seen: _Seen) -> _Seen | None:
+        """Checks the collection whose name part is `name`. Returns None if it no longer exists, and otherwise its key
+        and record versions, which the next check receives as `seen` to skip unchanged records."""
         engine = self._engine
-        if seen[0] != stamp:
+        if seen[0] != version:
             record = engine.get(name, PARTS_BUCKET)
             assert record is not None
-            seen = (stamp, record.value, -1)
-        _, key, seen_base_stamp = seen
-        base_stamp = engine.base_stamp(key)
-        if base_stamp is None:
+            seen = (version, record.value, -1)
+        _, key, seen_base_version = seen
+        base_version = engine.base_version(key)
+        if base_version is None:
             return None
-        if base_stamp == seen_base_stamp:
+        if base_version == seen_base_version:
             return seen
         base = engine.base(key, engine.bucket_of(key))
-        if base is None or not base.type & PARTED or decode(base.value)[0] != part_of(name)[0]:
+        if base is None or not base.type & TREE_FLAG or decode(base.value)[0] != part_of(name)[0]:
             return None
-        return stamp, key, base_stamp
+        return version, key, base_version
 
     def _all_parts(self) -> Iterator[list[bytes]]:
-        parts = self._engine.keys_in(PARTS_BUCKET)
-        for start in range(0, len(parts), _KEYS_PER_STEP):
-            yield parts[start : start + _KEYS_PER_STEP]
+        for _, parts in self._engine.scan(range(PARTS_BUCKET, PARTS_BUCKET + 1)):
+            yield list(parts)
 
     def _parts_of(self, names: list[bytes]) -> Iterator[list[bytes]]:
         """Yields all pages of the collections with these name parts, and the name parts last."""

@@ -1,7 +1,9 @@
 """Pages: the in-memory form of one record of a collection, with the changes made since it was last written.
 
 A record is either an *image* of the whole page or a delta (`respkv.storage.delta`), which lists operations on the
-previous state in order. Both are encoded in MessagePack.
+previous state in order. Both are encoded in MessagePack. A small collection is one page, and a large one is a B+ tree
+of pages. The *root* page is the one stored under the collection's key. The tree orders fields by their CRC-32, their
+*checksum*. A page's *lower bound* is its separator key in the parent node.
 
 | page     | contents                                       | image                      | operation              |
 | -------- | ---------------------------------------------- | -------------------------- | ---------------------- |
@@ -47,7 +49,8 @@ _WORTH_PACKING: Final = 16  # fewer items are either large or use little memory
 Order = tuple[float, bytes]
 """The sort key of a sorted set member: its score and its name."""
 Bound = int | Order | bytes
-"""The lower bound of a page in a tree: a field checksum, the sort key of a member, or the key of a row."""
+"""The lower bound of a page in a tree: the CRC-32 of a field, a sorted set's `Order`, or the sort key of a stream item,
+such as an entry id."""
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode: Final = msgspec.msgpack.Decoder(list[Any]).decode
@@ -63,6 +66,7 @@ _PAIR: Final = 0x92
 _INTERNED_FIELDS_MAX: Final = 32
 _NAMES_MAX: Final = 10_000
 _names: dict[bytes, bytes] = {}
+_NO_FIELDS: Final[dict[bytes, Any]] = {}  # shared by all packed pages, and never written
 
 P = TypeVar("P", bound="Page")
 
@@ -83,28 +87,32 @@ def intern_field(field: bytes) -> bytes:
 
 
 class _PageState(msgspec.Struct, kw_only=True, gc=False, eq=False):
-    """The bookkeeping of a page, apart from its items.
+    """The state of a page other than its items: pending operations, sizes and cache accounting.
 
     Attributes:
-        log: the operations of the open write transaction, added by `Page.note`.
+        log: the operations for the next delta, added by `Page.note`.
         due_ms: no field in or below this page expires earlier; 0 if none expires.
-        counted_bytes: the size with which the page cache accounts for this page.
-        held_bytes: in a root, the accounted size of the recently used pages below it.
-        stamp: in a root, the `Engine.stamp` of its newest record; None if it has not been written.
+        counted_bytes: the memory that the page cache has charged against its limit for this page.
+        held_bytes: in a root, the sum of `counted_bytes` of the recently used pages below it.
+        version: in a root, the storage engine's identifier of its newest record, by which the page cache detects a
+            stale page; None if it has not been written.
         was_large: in a root, whether removed items had required Redis's large encoding (for OBJECT ENCODING).
         base_bytes: the size of the stored image; 0 forces the next record to be an image.
         delta_bytes, deltas: the size and number of the deltas stored since the image.
+        packed_image: the image while the page is *packed*: it then holds no decoded items, which saves most of its
+            memory.
     """
 
     log: Sequence[Any] = ()
     due_ms: int = 0
     counted_bytes: int = 0
     held_bytes: int = 0
-    stamp: int | None = None
+    version: int | None = None
     was_large: bool = False
     base_bytes: int = 0
     delta_bytes: int = 0
     deltas: int = 0
+    packed_image: bytes = b""
 
 
 class Page(_PageState, gc=False, eq=False):
@@ -121,10 +129,11 @@ class Page(_PageState, gc=False, eq=False):
     key: bytes
 
     def note(self, *words: Any) -> None:
-        """Appends an operation to the next delta."""
-        if not self.log:
-            self.log = []
-        self.log.extend(words)  # type: ignore[attr-defined]  # it is a list
+        """Appends one operation, given as its elements `words`, to the page's next delta."""
+        if self.log:
+            self.log.extend(words)  # type: ignore[attr-defined]  # it is a list
+        else:
+            self.log = [*words]
 
     def __len__(self) -> int:
         raise NotImplementedError
@@ -145,9 +154,13 @@ class Page(_PageState, gc=False, eq=False):
         """Applies the operations of a delta."""
         raise NotImplementedError
 
+    def unpack(self) -> None:
+        """Decodes a packed page. Call this before its items are read or changed."""
+        raise NotImplementedError
+
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Self]]:
-        """Splits the page into at most `count` pages without keys, and returns each with its lower bound. `check` is
-        called periodically (`respkv.keyspace.suspension`)."""
+        """Splits the page into at most `count` pages, whose `key` the caller assigns, and returns each with its lower
+        bound. `check` is called periodically, and may suspend a slow command."""
         raise NotImplementedError
 
     @property
@@ -171,7 +184,7 @@ class Page(_PageState, gc=False, eq=False):
         return self
 
     def take_log(self) -> bytes:
-        """Returns and clears the value of the next delta; empty if nothing has changed."""
+        """Encodes the pending operations as the value of a delta, and clears them. Returns b"" if there are none."""
         log, self.log = self.log, ()
         return encode(log) if log else b""
 
@@ -186,6 +199,14 @@ class Page(_PageState, gc=False, eq=False):
         value = self.image()
         self.base_bytes, self.delta_bytes, self.deltas = len(value), 0, 0
         return Record(self.type, expire_ms, value)
+
+    def record_within_limits(self, expire_ms: int) -> Record | None:
+        """Like `record`, but returns None if the page has to be split instead."""
+        count = len(self)
+        if count > PAGE_ITEMS_MAX:
+            return None
+        record = self.record(expire_ms)
+        return None if self.base_bytes > PAGE_BYTES_MAX and count > 1 else record
 
     @property
     def has_too_many_items(self) -> bool:
@@ -205,11 +226,6 @@ class Page(_PageState, gc=False, eq=False):
         return available_bytes > 0 and len(other.image()) <= available_bytes
 
     @property
-    def has_too_many_bytes(self) -> bool:
-        """Whether the last image written exceeds `PAGE_BYTES_MAX` and the page can be split."""
-        return self.base_bytes > PAGE_BYTES_MAX and len(self) > 1
-
-    @property
     def split_count(self) -> int:
         """The number of pages into which this one should be split; 1 if it is within the limits."""
         count = len(self)
@@ -226,6 +242,18 @@ def cuts(count: int, pieces: int) -> list[tuple[int, int]]:
     """The start and end indexes that divide `count` items into `pieces` equal slices."""
     ends = [count * number // pieces for number in range(pieces + 1)]
     return list(pairwise(ends))
+
+
+def _decode_fields(record_type: int, image: bytes) -> dict[bytes, Any]:
+    """Decodes the image of a `Fields` page without expiries."""
+    if record_type == SET:
+        return dict.fromkeys(_decode_items(image), True)
+    if record_type != HASH:
+        return _decode_scores(image)
+    data = _decode_hash(image)
+    if len(data) > _INTERNED_FIELDS_MAX:
+        return data
+    return {_names.get(field) or intern_field(field): value for field, value in data.items()}
 
 
 class Fields(Page):
@@ -259,16 +287,18 @@ class Fields(Page):
         data = self.data
         if field not in data:
             if len(data) < _INTERNED_FIELDS_MAX and self.type == HASH:
-                field = intern_field(field)
+                field = _names.get(field) or intern_field(field)
             if self.names:
                 self.names.append(field)
         data[field] = value
-        self.note(field, value)
+        if self.base_bytes > _SMALL_BYTES:  # otherwise the next record is an image
+            self.note(field, value)
         if self.expiries:
             self.expiries.pop(field, None)
 
     def pick(self, rng: random.Random) -> bytes:
-        """A uniformly random field. It is moved to the end of `names`, where `pop` expects it."""
+        """A uniformly random field. It is moved to the end of `names`, so that removing it next keeps that list
+        valid."""
         names = self.names = self.names or list(self.data)
         at = int(rng.random() * len(names))
         names[at], names[-1] = names[-1], names[at]
@@ -317,22 +347,23 @@ class Fields(Page):
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Fields:
         value = records[0].value
-        data: dict[bytes, Any]
-        expiries: dict[bytes, int] = {}
         if record_type == HASH and value[0] == _PAIR:
             data, expiries = _decode_expiring(value)
-        elif record_type == HASH:
-            data = _decode_hash(value)
-            if len(data) <= _INTERNED_FIELDS_MAX:
-                data = dict(zip(map(intern_field, data), data.values(), strict=True))
-        elif record_type == SET:
-            data = dict.fromkeys(_decode_items(value), True)
         else:
-            data = _decode_scores(value)
-        page = _replayed(cls(record_type, key, data, expiries or None), records)
+            data, expiries = _decode_fields(record_type, value), {}
+        page = replayed(cls(record_type, key, data, expiries or None), records)
         if page.expiries:
             page.due_ms = min(page.expiries.values())
         return page
+
+    def pack(self) -> None:
+        """Replaces the items with their image, unless fields have expiries. The page must have no pending changes."""
+        if not self.expiries:
+            self.packed_image = bytes(memoryview(self.image()))  # the copy drops the encoder's spare capacity
+            self.data, self.order, self.names = _NO_FIELDS, None, None
+
+    def unpack(self) -> None:
+        self.data, self.packed_image = _decode_fields(self.type, self.packed_image), b""
 
     def replay(self, words: list[Any]) -> None:
         data = self.data
@@ -372,7 +403,8 @@ class Fields(Page):
             self.expiries = (self.expiries or {}) | other.expiries
 
     def ranked(self, check: Check = lambda: None) -> Ranks:
-        """The score order of a small sorted set. `SortedSetValue` keeps it up to date."""
+        """The members of a single-page sorted set, ordered by score. The result is cached in `order`, which the caller
+        must update whenever it changes the sorted set."""
         if self.order is None:
             rows = sorted_in_chunks(list(zip(self.data.values(), self.data, strict=True)), check)
             scores = array("d", [score for score, _ in rows])
@@ -407,7 +439,7 @@ class Items(Page):
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Items:
-        return _replayed(cls(record_type, key, _decode_items(records[0].value)), records)
+        return replayed(cls(record_type, key, _decode_items(records[0].value)), records)
 
     def replay(self, words: list[Any]) -> None:
         data = self.data
@@ -428,18 +460,16 @@ class Items(Page):
 
 
 class Part(Items):
-    """One page of a large list. Most such pages are idle and *packed*: they hold only their image, which needs a third
-    of the memory.
+    """One page of a large list. Most such pages are idle and packed, which needs a third of the memory.
 
     Attributes:
-        packed_image: the image while the page is packed; `data` is then empty.
         count: the number of items in the packed image.
-        in_use: whether the page must stay unpacked until the page cache packs it.
+        in_use: whether the page is among the few that the page cache keeps unpacked for commands. Only the cache may
+            pack it then.
     """
 
     item_bytes = 0  # the image is the only memory counted
 
-    packed_image: bytes = b""
     count: int = 0
     in_use: bool = False
 
@@ -466,7 +496,6 @@ class Part(Items):
             self.packed_image, self.count, self.data = encode(self.data), len(self.data), []
 
     def unpack(self) -> None:
-        """Decodes a packed page. Call this before `data` is read or changed."""
         if self.packed_image:
             self.data, self.packed_image = _decode_items(self.packed_image), b""
 
@@ -483,7 +512,7 @@ class Ranks(Page):
         return len(self.members)
 
     def rank_of(self, order: Order) -> int:
-        """The number of members in this page that sort before `order`."""
+        """The number of members in this page that sort before `order`, a pair of score and member."""
         score, member = order
         scores, members = self.scores, self.members
         start = bisect_left(scores, score)
@@ -528,7 +557,7 @@ class Ranks(Page):
         scores = array("d", encoded)
         if sys.byteorder == "big":
             scores.byteswap()
-        return _replayed(cls(record_type, key, scores, members), records)
+        return replayed(cls(record_type, key, scores, members), records)
 
     def replay(self, words: list[Any]) -> None:
         for score, member, present in zip(words[::3], words[1::3], words[2::3], strict=True):
@@ -542,7 +571,8 @@ class Ranks(Page):
         self.members += other.members
 
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Ranks]]:
-        """Splits the page evenly. Each bound has the shortest name that separates its page from the previous one."""
+        """Splits the page evenly. Each lower bound is a score and the shortest member prefix that separates the new
+        page from the previous one."""
         found: list[tuple[Bound, Ranks]] = []
         for start, end in cuts(len(self.members), count):
             member = self.members[start]
@@ -561,7 +591,8 @@ def _separator(before: bytes, after: bytes) -> bytes:
     return after[: same + 1]
 
 
-def _replayed(page: P, records: list[Record]) -> P:
+def replayed(page: P, records: list[Record]) -> P:
+    """Applies the deltas in `records` to `page`, which was decoded from the first record, and returns it."""
     for record in islice(records, 1, None):
         if record.value:
             page.replay(decode(record.value))

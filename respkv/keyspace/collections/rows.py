@@ -1,6 +1,8 @@
-"""The pages of streams: rows ordered by key.
+"""The pages of streams: rows ordered by key. A *row* is a stream entry, consumer group, consumer or pending entry.
 
-An image is an array of keys and an array of rows. An operation is a key and its row, or nil to delete the row.
+A page's stored form, its *image*, is an array of keys and an array of rows. A delta record holds operations, each of
+which is a key and its row, or nil to delete the row. A stream has two B+ trees of such pages: one for its entries and
+one for all other rows.
 """
 
 from __future__ import annotations
@@ -11,7 +13,8 @@ from typing import Any, Final
 
 from msgspec import field
 
-from respkv.keyspace.collections.pages import Bound, Page, cuts, decode, encode
+from respkv.keyspace.collections.pages import Bound, Page, cuts, decode, encode, replayed
+from respkv.keyspace.collections.pending import PendingIndex
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import FAMILY_BYTES, part_key
@@ -62,11 +65,7 @@ class Rows(Page):
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Rows:
-        page = cls(record_type, key, *decode(records[0].value))
-        for record in records[1:]:
-            if record.value:
-                page.replay(decode(record.value))
-        return page.loaded(records)
+        return replayed(cls(record_type, key, *decode(records[0].value)), records)
 
     def replay(self, words: list[Any]) -> None:
         for key, row in zip(words[::2], words[1::2], strict=True):
@@ -91,13 +90,22 @@ class Rows(Page):
 
 
 class StreamRoot(Root):
-    """The root of a stream. Its image and its deltas have `head` after the last page number.
+    """The root page of a stream: the top interior nodes of its two trees, and the stream's metadata, `head`.
 
-    `head` holds the last id, the greatest deleted id, the number of entries ever added, and the number of the newest
-    group.
+    `head` holds the last id, the greatest deleted id, the number of entries ever added, and the number assigned to the
+    newest consumer group. `head` is written into the page's image and into each of its delta records.
+
+    `indexes` caches, in memory only, the indexes of a group's pending entries. Its key is the group's number and the
+    class of the index: by consumer or by delivery time (`respkv.keyspace.collections.pending`).
     """
 
     head: list[Any] = field(default_factory=lambda: [ID_MIN, ID_MIN, 0, 0])
+    indexes: dict[int, dict[type, PendingIndex]] = field(default_factory=dict)
+
+    @property
+    def memory_bytes(self) -> int:
+        indexes = (index for of_group in self.indexes.values() for index in of_group.values())
+        return super().memory_bytes + sum(index.memory_bytes for index in indexes)
 
     @classmethod
     def new(cls, key: bytes) -> StreamRoot:
@@ -105,7 +113,7 @@ class StreamRoot(Root):
         return cls(STREAM, key, os.urandom(FAMILY_BYTES), 0, tops)
 
     def add_first(self, top: Node, keys: list[bytes], rows: list[Any]) -> None:
-        """Gives an empty tree its first page."""
+        """Adds the first leaf page to the empty tree whose top node is `top`."""
         number = self.next_number()
         page = self.parts[number] = Rows(STREAM, part_key(self.family, number), keys, rows)
         top.replace(0, 0, [FIRST], [number], [page])
@@ -135,5 +143,5 @@ class StreamRoot(Root):
 
     def rekeyed(self, key: bytes) -> StreamRoot:
         root = StreamRoot(STREAM, key, self.family, self.last, self.tops)
-        root.head = self.head
+        root.head, root.indexes = self.head, self.indexes
         return root

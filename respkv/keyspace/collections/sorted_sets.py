@@ -1,4 +1,8 @@
-"""The interface through which commands read and change sorted sets."""
+"""The interface through which commands read and change sorted sets.
+
+A small sorted set is stored as one *page*. A large one has two B+ trees of pages: tree 0 is ordered by the checksum of
+the member, and tree 1 by score. A `meter` argument enforces the reply size limit.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +35,11 @@ class SortedSetValue(Mapping):
         path, page = self._descend(0, crc32(member))
         before: float | None = page.data.get(member)
         if before != score:
+            score += 0.0
             self._change()
-            page.put(member, score + 0.0)
+            page.put(member, score)
             count_items(path, before is None)
-            self._move(member, before, score + 0.0)
+            self._move(member, before, score)
         return before
 
     def pop(self, field: bytes) -> float | None:
@@ -87,11 +92,11 @@ class SortedSetValue(Mapping):
         return self.slice(0, len(self))
 
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
-        """The members with ranks `[start:stop]`, with their scores. `meter` counts the members of a large sorted set as
-        they are loaded."""
+        """The members with ranks `[start:stop]`, with their scores. `meter` checks the members of a large sorted set
+        against the reply size limit as they are loaded."""
         found: list[tuple[bytes, float]] = []
         for ranks, first, end in self._ranks(start, stop, meter):
-            found += zip(ranks.members[first:end], ranks.scores[first:end], strict=True)
+            found += zip(ranks.members[first:end], ranks.scores[first:end])  # noqa: B905 - `strict` makes the call much slower
         return found
 
     def names(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
@@ -102,8 +107,8 @@ class SortedSetValue(Mapping):
         return found
 
     def take(self, start: int, count: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
-        """Removes and returns up to `count` members with their scores, from rank `start` on. `meter` counts the members
-        of a large sorted set as they are loaded."""
+        """Removes and returns up to `count` members with their scores, from rank `start` on. `meter` checks the members
+        of a large sorted set against the reply size limit as they are loaded."""
         self._change()
         root = self.root
         if isinstance(root, Root):
@@ -133,12 +138,13 @@ class SortedSetValue(Mapping):
             assert isinstance(root, Fields)
             yield root.ranked(), start, stop
             return
-        left = min(stop, len(root)) - start
-        if left > 0:
-            for ranks, first in self._pages(root, 1, start):
-                if meter is not None:
-                    meter.add_strings(ranks.members[first : first + left])
-                yield ranks, first, first + left
-                left -= len(ranks) - first
-                if left <= 0:
-                    return
+        stop = min(stop, len(root))
+        while start < stop:
+            path, first = self.path_to(root, 1, start)
+            node, at = path[-1]
+            ranks: Any = self._db.pages.child(root, 1, node, at)
+            end = min(node.counts[at], first + stop - start)
+            if meter is not None:
+                meter.add_strings(ranks.members[first:end])
+            yield ranks, first, end
+            start += end - first

@@ -1,6 +1,7 @@
 """The interface through which commands read and change streams and their consumer groups.
 
-A stream is always stored as two trees of rows (`respkv.keyspace.collections.tree`), numbered by `order`:
+A stream is always stored as two B+ trees (`respkv.keyspace.collections.tree`), numbered by `order`. Their items are
+called *rows*:
 
 | order | key                   | row                                                                |
 | ----- | --------------------- | ------------------------------------------------------------------ |
@@ -10,16 +11,22 @@ A stream is always stored as two trees of rows (`respkv.keyspace.collections.tre
 | 1     | 2, group number, id   | a pending entry: consumer, delivery time in ms, delivery count     |
 
 An id is milliseconds and a sequence number, 8 bytes each, big endian, so ids sort correctly as byte strings.
+Pending entries are found by consumer or by delivery time through `respkv.keyspace.collections.pending`.
 """
 
 from __future__ import annotations
 
+import builtins
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import Any, Final, NamedTuple
+from operator import attrgetter
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from respkv.keyspace.collections.pages import Page, encode
+from respkv.keyspace.collections.pending import DeliveryIndex, OwnerIndex, PendingIndex
+from respkv.keyspace.collections.pending import Pending as Pending  # noqa: PLC0414 - part of this interface
 from respkv.keyspace.collections.rows import FIRST, ID_MIN, Rows, StreamRoot
 from respkv.keyspace.collections.tree import Path, count_items
 from respkv.keyspace.collections.values import Collection
@@ -31,6 +38,11 @@ COUNT_MAX: Final = (1 << 63) - 1
 _ENTRIES, _GROUPS = 0, 1
 GROUP, CONSUMER, PENDING = b"\0", b"\1", b"\2"
 """The first byte of each kind of key in the tree of groups."""
+SCANNED_MAX = 128
+"""A query may scan this many pending entries before it builds an in-memory index of them. Small groups therefore need
+no index."""
+
+Index = TypeVar("Index", bound=PendingIndex)
 
 
 class Entry(NamedTuple):
@@ -53,25 +65,6 @@ class Consumer(NamedTuple):
     active_ms: int
 
 
-class Pending(NamedTuple):
-    """An entry that was delivered to a consumer and is not acknowledged."""
-
-    id: bytes
-    consumer: bytes
-    delivered_ms: int
-    deliveries: int
-
-    @property
-    def is_free(self) -> bool:
-        """Whether XNACK has released the entry from its consumer."""
-        return not self.consumer and not self.delivered_ms
-
-    @property
-    def owner(self) -> bytes | None:
-        """The consumer's name, which may be empty, or None for an entry that XNACK has released."""
-        return None if self.is_free else self.consumer
-
-
 def _number(group: Group) -> bytes:
     return group.number.to_bytes(4, "big")
 
@@ -82,11 +75,13 @@ class StreamValue(Collection):
     __slots__ = ()
     type = STREAM
     may_be_empty = True
+    content_trees = 2
     root: StreamRoot
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:
-        """Builds the root of a stream from the result of `content`, or an empty stream if `items` is empty."""
+        """Builds the root of a stream from `items`, which is `[metadata, rows of tree 0, rows of tree 1]`, with each
+        row as a (key, row) pair. Empty `items` give an empty stream."""
         root = StreamRoot.new(key)
         if items:
             root.head, *orders = items
@@ -151,6 +146,13 @@ class StreamValue(Collection):
                 yield key, row
             following = _next_bound(path)
 
+    def _rank(self, order: int, key: bytes) -> int:
+        """The number of rows whose key is below `key`."""
+        if not len(self.root.tops[order]):
+            return 0
+        path, page = self._descend(order, key)
+        return sum(sum(node.counts[:at]) for node, at in path) + bisect_left(page.keys, key)
+
     def _rows_backwards(self, order: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, Any]]:
         """Yields the rows with keys from `end` down to `start` inclusive."""
         top = self.root.tops[order]
@@ -172,8 +174,8 @@ class StreamValue(Collection):
             page, stop, before = child, offset + 1, before - 1 - offset
 
     def encoded(self, position: Any, count: int) -> tuple[Any, list[bytes]]:
-        """For digests: returns the next cursor and up to `count` encoded rows from the cursor `position` on. A scan
-        starts and ends with cursor 0."""
+        """Scans all rows, for the stream's digest (a hash of its contents). Returns the next cursor and up to `count`
+        MessagePack-encoded rows from the cursor `position` on. A scan starts and ends with cursor 0."""
         order, start = position or (_ENTRIES, FIRST)
         rows = list(islice(self._rows(order, start), count))
         if len(rows) == count:
@@ -230,10 +232,7 @@ class StreamValue(Collection):
 
     def count_before(self, entry_id: bytes) -> int:
         """The number of entries whose id is below `entry_id`."""
-        if not len(self.root.tops[_ENTRIES]):
-            return 0
-        path, page = self._descend(_ENTRIES, entry_id)
-        return sum(sum(node.counts[:at]) for node, at in path) + bisect_left(page.keys, entry_id)
+        return self._rank(_ENTRIES, entry_id)
 
     def trim(self, count: int) -> int:
         """Removes up to `count` of the oldest entries and returns their number."""
@@ -244,6 +243,9 @@ class StreamValue(Collection):
     def groups(self) -> Iterator[Group]:
         """Yields the consumer groups, ordered by name."""
         return (Group(key[1:], *row) for key, row in self._rows(_GROUPS, GROUP, CONSUMER))
+
+    def group_count(self) -> int:
+        return self._rank(_GROUPS, CONSUMER)
 
     def group(self, name: bytes) -> Group | None:
         row = self._get(_GROUPS, GROUP + name)
@@ -259,6 +261,7 @@ class StreamValue(Collection):
 
     def delete_group(self, group: Group) -> None:
         self._remove(_GROUPS, GROUP + group.name)
+        self.root.indexes.pop(group.number, None)
         last_name = max((consumer.name for consumer in self.consumers(group)), default=b"")
         for kind, last in ((CONSUMER, last_name), (PENDING, ID_MAX)):
             prefix = kind + _number(group)
@@ -270,6 +273,14 @@ class StreamValue(Collection):
         rows = takewhile(lambda item: item[0].startswith(prefix), self._rows(_GROUPS, prefix))
         return (Consumer(key[5:], *row) for key, row in rows)
 
+    def consumer_count(self, group: Group) -> int:
+        return self._count_of(CONSUMER, group)
+
+    def _count_of(self, kind: bytes, group: Group) -> int:
+        """The number of consumers or pending entries of `group`, for `kind` `CONSUMER` or `PENDING`."""
+        following = (group.number + 1).to_bytes(4, "big")
+        return self._rank(_GROUPS, kind + following) - self._rank(_GROUPS, kind + _number(group))
+
     def consumer(self, group: Group, name: bytes) -> Consumer | None:
         row = self._get(_GROUPS, CONSUMER + _number(group) + name)
         return None if row is None else Consumer(name, *row)
@@ -279,16 +290,64 @@ class StreamValue(Collection):
 
     def delete_consumer(self, group: Group, name: bytes) -> int:
         """Deletes a consumer and its pending entries, and returns the number of those entries."""
-        pending = [each.id for each in self.pending(group) if each.owner == name]
+        pending = [each.id for each in self.pending_of(group, name)]
         for entry_id in pending:
             self.acknowledge(group, entry_id)
         self._remove(_GROUPS, CONSUMER + _number(group) + name)
         return len(pending)
 
+    # --- pending entries
+
+    def pending_count(self, group: Group) -> int:
+        return self._count_of(PENDING, group)
+
     def pending(self, group: Group, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Pending]:
         """Yields the pending entries of `group` with ids from `start` to `end` inclusive."""
         prefix = PENDING + _number(group)
         return (Pending(key[5:], *row) for key, row in self._rows(_GROUPS, prefix + start, prefix + end))
+
+    def last_pending(self, group: Group) -> Pending | None:
+        """The pending entry of `group` with the greatest id; None if it has none."""
+        prefix = PENDING + _number(group)
+        rows = self._rows_backwards(_GROUPS, prefix, prefix + ID_MAX)
+        return next((Pending(key[5:], *row) for key, row in rows), None)
+
+    def pending_of(
+        self, group: Group, consumer: bytes, start: bytes = ID_MIN, end: bytes = ID_MAX
+    ) -> Iterator[Pending]:
+        """Yields the pending entries of `consumer` with ids from `start` to `end` inclusive.
+
+        The in-memory index by consumer is built only if the caller is still iterating after `SCANNED_MAX` of the
+        group's pending entries were scanned. That matters on a follower, where every write to the stream discards the
+        index.
+        """
+        if not self._has_index(group, OwnerIndex):
+            for scanned, pending in enumerate(self.pending(group, start, end)):
+                if scanned == SCANNED_MAX:
+                    start = pending.id
+                    break
+                if pending.owner == consumer:
+                    yield pending
+            else:
+                return
+        ids = self._index(group, OwnerIndex).ids(consumer, start)
+        yield from self._pending_entries(group, takewhile(end.__ge__, ids))
+
+    def pending_counts(self, group: Group) -> dict[bytes, int]:
+        """The number of pending entries of each consumer that has any."""
+        if self._needs_index(group, OwnerIndex):
+            return self._index(group, OwnerIndex).counts()
+        return Counter(each.consumer for each in self.pending(group) if not each.is_free)
+
+    def pending_by_delivery(self, group: Group) -> Iterator[Pending]:
+        """Yields the pending entries of `group`, ordered by delivery time and then by id."""
+        if self._needs_index(group, DeliveryIndex):
+            return self._pending_entries(group, self._index(group, DeliveryIndex).ids())
+        return iter(sorted(self.pending(group), key=attrgetter("delivered_ms")))
+
+    def _pending_entries(self, group: Group, ids: Iterator[bytes]) -> Iterator[Pending]:
+        prefix = PENDING + _number(group)
+        return (Pending(entry_id, *self._get(_GROUPS, prefix + entry_id)) for entry_id in ids)
 
     def pending_entry(self, group: Group, entry_id: bytes) -> Pending | None:
         row = self._get(_GROUPS, PENDING + _number(group) + entry_id)
@@ -296,26 +355,69 @@ class StreamValue(Collection):
 
     def set_pending(self, group: Group, pending: Pending) -> None:
         row = [pending.consumer, pending.delivered_ms, min(pending.deliveries, COUNT_MAX)]
+        indexes = self.root.indexes.get(group.number)
+        before = self.pending_entry(group, pending.id) if indexes else None
         self._put(_GROUPS, PENDING + _number(group) + pending.id, row)
+        for index in indexes.values() if indexes else ():
+            if before is not None:
+                index.remove(before)
+            index.add(pending)
 
     def acknowledge(self, group: Group, entry_id: bytes) -> bool:
         """Removes an entry from the pending entries of `group`, and returns whether it was pending."""
-        return self._remove(_GROUPS, PENDING + _number(group) + entry_id)
+        indexes = self.root.indexes.get(group.number)
+        before = self.pending_entry(group, entry_id) if indexes else None
+        was_pending = self._remove(_GROUPS, PENDING + _number(group) + entry_id)
+        if indexes and before is not None:
+            for index in indexes.values():
+                index.remove(before)
+        return was_pending
 
     def is_done(self, entry_id: bytes) -> bool:
-        """Whether every group has read and acknowledged the entry."""
+        """Whether every consumer group has read and acknowledged the entry."""
         return all(
             entry_id <= group.last_id and self.pending_entry(group, entry_id) is None for group in list(self.groups())
         )
+
+    def done_ids(self, count: int | None) -> Iterator[bytes]:
+        """Yields the ids that every group has read and acknowledged, among the first `count` entries (None: all).
+
+        Entries that some group has not read yet are not visited.
+        """
+        groups = list(self.groups())
+        last_read = min((group.last_id for group in groups), default=ID_MAX)
+        for entry_id, _ in islice(self._rows(_ENTRIES, ID_MIN, last_read), count):
+            if all(self.pending_entry(group, entry_id) is None for group in groups):
+                yield entry_id
 
     def forget(self, entry_id: bytes) -> None:
         """Removes an entry from the pending entries of every group."""
         for group in list(self.groups()):
             self.acknowledge(group, entry_id)
 
+    # --- indexes of pending entries
+
+    def _has_index(self, group: Group, kind: builtins.type[PendingIndex]) -> bool:
+        return kind in self.root.indexes.get(group.number, ())
+
+    def _needs_index(self, group: Group, kind: builtins.type[PendingIndex]) -> bool:
+        """Whether a query about all pending entries of `group` should use an index rather than scan them."""
+        return self._has_index(group, kind) or self.pending_count(group) > SCANNED_MAX
+
+    def _index(self, group: Group, kind: builtins.type[Index]) -> Index:
+        """Returns the in-memory index of class `kind` (by consumer or by delivery time) of the pending entries of
+        `group`, building it if necessary. An interrupted build leaves no partial index."""
+        if not self._has_index(group, kind):
+            prefix = PENDING + _number(group)
+            index = kind(self._rows(_GROUPS, prefix, prefix + ID_MAX), self._db.pages.check)
+            self.root.indexes.setdefault(group.number, {})[kind] = index
+            self._db.pages.recount(self.root)
+        return cast("Index", self.root.indexes[group.number][kind])
+
 
 def _next_bound(path: Path) -> Any:
-    """The lower bound of the page after the one at the end of `path`; None for the last page."""
+    """The lower key bound of the next leaf; None for the last leaf. `path` lists the (node, child index) pairs from the
+    top of the tree to the current leaf."""
     for node, at in reversed(path):
         if at + 1 < len(node):
             return node.bounds[at + 1]

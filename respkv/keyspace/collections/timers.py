@@ -1,9 +1,10 @@
 """The expiry of hash fields.
 
-No reader ever sees an expired field. A hash knows a time at or before its first field expiry (`Page.due_ms`). After
-that time, the hash cannot be read as a whole until its expired fields are removed, which needs a log entry. A command
-that names its fields (`Db.collection` with `whole=False`) treats an expired field as absent. Outside a write
-transaction it raises `ReadNeedsLog` for such a field, because no entry would tell the next leader of the expiry.
+No reader ever sees an expired field. The *root page* of a hash, which is stored under its key, holds a lower bound for
+its earliest field expiry (`Page.due_ms`). After that time, the hash cannot be read as a whole until its expired fields
+are removed, which needs a log entry. A command that accesses only the fields it names, such as HGET, treats an expired
+field as absent. A read outside a log entry raises `ReadNeedsLog` for such a field and is repeated through the log,
+because otherwise the field could reappear under a new leader whose clock is behind.
 
 Fields that are never read are removed by active expiry, like keys. Each hash with field expiries has a *timer*: a
 hidden record that expires at `due_ms` (`respkv.keyspace.system`). A timer that is out of date, because its hash was
@@ -30,10 +31,10 @@ FIELDS_MAX: Final = 30_000
 
 
 def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
-    """Removes the expired fields of the hash under `key`. Returns its root, or None if no field is left.
+    """Removes the expired fields of the hash under `key`. Returns its root page, or None if no field is left.
 
     Raises:
-        ReadNeedsLog: no write transaction is open.
+        ReadNeedsLog: the caller is a read outside a log entry, which cannot write.
     """
     if db.batch is None:
         raise ReadNeedsLog
@@ -43,7 +44,8 @@ def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
 
 
 def _remove(db: CollectionOwner, value: HashValue, fields_max: int) -> int:
-    """Calls `HashValue.remove_expired` and reports the keyspace events. Returns the number of fields examined."""
+    """Removes the expired ones among about `fields_max` fields of the hash `value`, and reports the keyspace events.
+    Returns the number of fields examined."""
     removed, examined = value.remove_expired(fields_max)
     if removed:
         db.notify(HASH_EVENT, b"hexpired", value.key)
@@ -53,8 +55,8 @@ def _remove(db: CollectionOwner, value: HashValue, fields_max: int) -> int:
 
 
 def fire(db: CollectionOwner, key: bytes, fields_max: int) -> int:
-    """Handles the expired timer of the hash under `key`: removes expired fields and resets the timer. Returns the
-    number of fields examined."""
+    """Handles the expired timer of the hash under `key`: examines about `fields_max` fields, removes the expired ones
+    and resets the timer. Returns the number of fields examined."""
     value = db.collection(HashValue, key, whole=False) if db.type_of(key) == HASH else None
     examined = 0
     if value is not None and 0 < value.root.due_ms <= db.now_ms:

@@ -1,21 +1,23 @@
 """Large collections, stored as counted B+ trees of pages.
 
+A page is stored as an *image* of its whole content, followed by *deltas*: records that list later operations on it.
+
 A `Root` is stored under the collection's key. It holds the top `Node` of one tree per *order* of the items: a sorted
 set has two (by field checksum and by score), as has a stream, and the other types have one. For each child, a node
 lists its lower bound, its page number, the number of items below it, and the earliest expiry among them. So finding an
 item by position is as fast as by field, and a change touches one leaf page and its ancestors.
 
-| record | image                                     | operations                                  |
-| ------ | ----------------------------------------- | ------------------------------------------- |
-| root   | `[id, last number, node...]`              | last number, then each top node's list      |
-| node   | `[height, bounds, numbers, counts, dues]` | `[at, count, due]`, or `[at, removed, ...]` |
+| record | image                                             | operations                                  |
+| ------ | ------------------------------------------------- | ------------------------------------------- |
+| root   | `[id, last number, node...]`                      | last number, then each top node's list      |
+| node   | `[height, bounds, numbers, counts, child_due_ms]` | `[at, count, due]`, or `[at, removed, ...]` |
 
 In the second operation, `removed` is followed by the four lists for the children that replace the removed ones. The
 children of a node of height 0 are leaf pages, which hold the items. The id is random. Children are stored under
 `part_key(id, number)` (`respkv.keyspace.system`), and number 0 holds the collection's key.
 
 While commands execute, only the counts in the nodes change. Pages are split, merged and removed when the write
-transaction ends.
+transaction ends, after all commands of a Raft log entry.
 """
 
 from __future__ import annotations
@@ -28,15 +30,15 @@ from typing import Any, Final
 import msgspec
 from msgspec import field
 
-from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Page, cuts, decode, earliest, encode
+from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Page, cuts, decode, earliest, encode, replayed
 from respkv.keyspace.suspension import Check
-from respkv.keyspace.values import PARTED
+from respkv.keyspace.values import TREE_FLAG
 from respkv.storage.record import Record
 
 _decode_root = msgspec.msgpack.Decoder(list[Any]).decode
 
 END_SCAN_CHILDREN: Final = 16
-"""The number of children at each end that `Node.find` scans before it computes prefix sums."""
+"""The number of children at each end of a node that `Node.find` scans before it computes prefix sums."""
 Path = list[tuple["Node", int]]
 """The nodes from the top of a tree to a leaf page, each with the index of the child taken."""
 
@@ -49,7 +51,7 @@ class Node(Page):
     """An interior page of a tree.
 
     Attributes:
-        bounds, numbers, counts, dues: each child's lower bound, page number, item count and `due_ms`.
+        bounds, numbers, counts, child_due_ms: each child's lower bound, page number, item count and earliest expiry.
         items: the total number of items below this node.
         ends: the prefix sums of `counts`; empty until they are needed.
         earlier_ends: earlier prefix sums, valid while no count has increased; empty otherwise.
@@ -62,7 +64,7 @@ class Node(Page):
     bounds: list[Bound]
     numbers: list[int]
     counts: list[int]
-    dues: list[int]
+    child_due_ms: list[int]
     items: int = 0
     ends: list[int] = field(default_factory=list)
     earlier_ends: list[int] = field(default_factory=list)
@@ -70,7 +72,7 @@ class Node(Page):
 
     def __post_init__(self) -> None:
         self.items = sum(self.counts)
-        self.due_ms = earliest(self.dues)
+        self.due_ms = earliest(self.child_due_ms)
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -99,8 +101,8 @@ class Node(Page):
         return at, position - ends[at - 1]
 
     def pick(self, rng: random.Random) -> int:
-        """The index of a random child, weighted by its item count. It uses rejection sampling on earlier prefix sums,
-        and recomputes them only when half of the items are gone."""
+        """The index of a random child, weighted by its item count. It uses rejection sampling on `earlier_ends`, so
+        removals force a recomputation only once half of the items are gone."""
         if not self.earlier_ends or self.earlier_ends[-1] > 2 * self.items:
             self.earlier_ends = list(accumulate(self.counts))
         earlier_ends = self.earlier_ends
@@ -121,51 +123,47 @@ class Node(Page):
     def replace(self, at: int, removed: int, bounds: list[Bound], numbers: list[int], children: list[Page]) -> None:
         """Replaces `removed` children, from index `at` on, with `children`."""
         counts = [items_in(child) for child in children]
-        dues = [child.due_ms for child in children]
-        self.note((at, removed, bounds, numbers, counts, dues))
-        self._splice(at, removed, bounds, numbers, counts, dues)
+        child_due_ms = [child.due_ms for child in children]
+        self.note((at, removed, bounds, numbers, counts, child_due_ms))
+        self._splice(at, removed, bounds, numbers, counts, child_due_ms)
 
     def _splice(
-        self, at: int, removed: int, bounds: list[Bound], numbers: list[int], counts: list[int], dues: list[int]
+        self, at: int, removed: int, bounds: list[Bound], numbers: list[int], counts: list[int], child_due_ms: list[int]
     ) -> None:
         end = at + removed
         self.bounds[at:end], self.numbers[at:end] = bounds, numbers
-        self.counts[at:end], self.dues[at:end] = counts, dues
+        self.counts[at:end], self.child_due_ms[at:end] = counts, child_due_ms
         self.items, self.ends, self.earlier_ends = sum(self.counts), [], []
 
     def log_child(self, at: int, due_ms: int) -> None:
         """Sets the earliest expiry of child number `at`, and adds its count and expiry to the next delta."""
-        self.dues[at] = due_ms
+        self.child_due_ms[at] = due_ms
         self.note((at, self.counts[at], due_ms))
 
     def as_list(self) -> list[Any]:
-        return [self.height, self.bounds, self.numbers, self.counts, self.dues]
+        return [self.height, self.bounds, self.numbers, self.counts, self.child_due_ms]
 
     def image(self) -> bytes:
         return encode(self.as_list())
 
     @classmethod
     def of(cls, record_type: int, key: bytes, content: list[Any]) -> Node:
-        height, bounds, numbers, counts, dues = content
-        return cls(record_type, key, height, _bounds(bounds), numbers, counts, dues)
+        height, bounds, numbers, counts, child_due_ms = content
+        return cls(record_type, key, height, _bounds(bounds), numbers, counts, child_due_ms)
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Node:
-        node = cls.of(record_type, key, decode(records[0].value))
-        for record in records[1:]:
-            if record.value:
-                node.replay(decode(record.value))
-        return node.loaded(records)
+        return replayed(cls.of(record_type, key, decode(records[0].value)), records)
 
     def replay(self, words: list[Any]) -> None:
         for at, *rest in words:
             if len(rest) == 2:
-                self.counts[at], self.dues[at] = rest
+                self.counts[at], self.child_due_ms[at] = rest
             else:
                 removed, bounds, *lists = rest
                 self._splice(at, removed, _bounds(bounds), *lists)
         self.items, self.ends, self.earlier_ends = sum(self.counts), [], []
-        self.due_ms = earliest(self.dues)
+        self.due_ms = earliest(self.child_due_ms)
 
     def absorb(self, other: Page) -> None:
         assert isinstance(other, Node)
@@ -173,20 +171,21 @@ class Node(Page):
         self.bounds += other.bounds
         self.numbers += other.numbers
         self.counts += other.counts
-        self.items, self.ends = self.items + other.items, []
-        self.dues += other.dues
+        self.items, self.ends, self.earlier_ends = self.items + other.items, [], []
+        self.child_due_ms += other.child_due_ms
 
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Node]]:
         found = []
         for start, end in cuts(len(self), count):
             bounds, numbers, counts = self.bounds[start:end], self.numbers[start:end], self.counts[start:end]
-            part = Node(self.type, b"", self.height, bounds, numbers, counts, self.dues[start:end])
+            part = Node(self.type, b"", self.height, bounds, numbers, counts, self.child_due_ms[start:end])
             found.append((part.bounds[0], part))
         return found
 
 
 def count_items(path: Path, difference: int) -> None:
-    """Marks the leaf page at the end of `path` as changed, and adds `difference` to the counts along the path."""
+    """Marks the leaf page at the end of `path` as changed, and adds `difference` to the item counts along the path.
+    `path` lists the (node, child index) pairs from the top of the tree down."""
     for node, at in path:
         counts, changed = node.counts, node.changed
         if at not in changed:
@@ -212,9 +211,9 @@ class Root(Page):
         family: the collection's id.
         last: the highest page number assigned so far.
         tops: the top node of each tree.
-        parts: the cached pages below the top nodes, by page number.
-        older: the cached pages in the older generation (`respkv.keyspace.collections.memory`).
-        older_bytes: the accounted size of `older`.
+        parts: the recently used cached pages below the top nodes, by page number.
+        older: the other cached pages, which the page cache evicts first.
+        older_bytes: the memory that the page cache has charged against its limit for `older`.
     """
 
     family: bytes
@@ -225,14 +224,14 @@ class Root(Page):
     older_bytes: int = 0
 
     def __post_init__(self) -> None:
-        self.type |= PARTED
+        self.type |= TREE_FLAG
         self.due_ms = self.tops[0].due_ms if self.tops else 0
 
     def __len__(self) -> int:
         return self.tops[0].items
 
     def rekeyed(self, key: bytes) -> Root:
-        return Root(self.type & ~PARTED, key, self.family, self.last, self.tops)
+        return Root(self.type & ~TREE_FLAG, key, self.family, self.last, self.tops)
 
     @property
     def memory_bytes(self) -> int:
@@ -247,8 +246,8 @@ class Root(Page):
         return encode([self.family, self.last, *[top.as_list() for top in self.tops]])
 
     def take_log(self) -> bytes:
-        """Returns and clears the next delta. A new page number is written even if nothing else has changed, because it
-        must never be assigned again."""
+        """Encodes the pending operations of the top nodes as a delta, and clears them. A new page number is written
+        even if nothing else has changed, because it must never be assigned again."""
         logs, has_numbers, self.log = [top.log for top in self.tops], bool(self.log), ()
         for top in self.tops:
             top.log = ()
@@ -257,7 +256,7 @@ class Root(Page):
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Root:
         family, last, *tops = _decode_root(records[0].value)
-        kind = record_type & ~PARTED
+        kind = record_type & ~TREE_FLAG
         root = cls(kind, key, family, last, [Node.of(kind, b"", top) for top in tops])
         for record in records[1:]:
             if record.value:

@@ -2,6 +2,11 @@
 
 `Db.collection` finds a collection, and `Db.changing` also creates one. A collection that becomes empty deletes its key.
 Each type has its own module.
+
+A *page* holds a bounded number of items, and is the unit of storage and caching. A large collection has one B+ tree of
+pages, or two for a sorted set or stream; `order` selects the tree. A *path* lists the nodes from the top of a tree to a
+leaf, each with the index of the child taken. A *write transaction* collects the writes of all commands in one Raft log
+entry.
 """
 
 from __future__ import annotations
@@ -18,19 +23,19 @@ from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.pages import Bound, Fields, Page
 from respkv.keyspace.collections.tree import Node, Path, Root, count_items
 from respkv.keyspace.suspension import in_chunks
-from respkv.keyspace.values import PARTED
+from respkv.keyspace.values import TREE_FLAG
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch
 
 LOOKUPS_PER_CHECK: Final = 16
-"""The number of tree lookups per call of `Suspender.check`, which reads the clock."""
+"""The number of tree lookups between two checks for whether to suspend a slow command. A check reads the clock."""
 
 
 C = TypeVar("C", bound="Collection")
 
 
 class CollectionOwner(Protocol):
-    """The part of `Db` that collections and their timers use."""
+    """The part of `Db`, a shard's keyspace, that collections and hash field expiry use."""
 
     now_ms: int
     pages: Pages
@@ -50,11 +55,12 @@ class CollectionOwner(Protocol):
 
 
 class Collection:
-    """The collection stored under the live key `key`. `root` is its only page, or the root of its tree."""
+    """The collection stored under the unexpired key `key`. `root` is its only page, or the root of its tree."""
 
     __slots__ = ("_db", "_is_open", "key", "root")
     type: ClassVar[int]
     may_be_empty: ClassVar[bool] = False
+    content_trees: ClassVar[int] = 1  # any further tree is only an index
 
     def __init__(self, db: CollectionOwner, key: bytes, root: Page) -> None:
         self._db = db
@@ -67,7 +73,8 @@ class Collection:
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:
-        """Builds a page from `items`: list items, set members, or a dict of values or scores."""
+        """Builds the page of a new collection `key` from `items`: list items, set members, a hash's dict of field to
+        value, or a sorted set's dict of member to score."""
         raise NotImplementedError
 
     def content(self) -> Any:
@@ -77,6 +84,21 @@ class Collection:
     def items(self) -> Iterable[tuple[bytes, Any]]:
         """The fields and values of a hash, set or sorted set. Lists and streams have none."""
         return ()
+
+    def is_larger_than(self, bytes_max: int) -> bool:
+        """Whether the encoded items exceed `bytes_max`. Loads one page at a time, and stops at the limit.
+
+        A collection of one page is not measured, because it is already in memory.
+        """
+        root, size = self.root, 0
+        if not isinstance(root, Root):
+            return False
+        for order, top in enumerate(root.tops[: self.content_trees]):
+            for page, _ in self._pages(root, order) if len(top) else ():
+                size += len(page.image())
+                if size > bytes_max:
+                    return True
+        return False
 
     def _change(self) -> None:
         """Registers the collection with the write transaction. Call this before every change."""
@@ -92,11 +114,11 @@ class Collection:
             self._is_open = False
 
     def _descend(self, order: int, target: Bound) -> tuple[Path, Any]:
-        """Descends tree number `order` to the leaf page whose range contains `target`. Returns the path and the page;
-        for a small collection, an empty path and its only page."""
+        """Descends tree number `order` to the leaf page whose range contains the sort key `target`. Returns the path
+        and the page; for a small collection, an empty path and its only page."""
         root: Any = self.root
         path: Path = []
-        if not root.type & PARTED:
+        if not root.type & TREE_FLAG:
             return path, root
         pages = self._db.pages
         pages.lookups += 1
@@ -128,8 +150,8 @@ class Collection:
             node = self._db.pages.child(root, order, node, at) if child is None else child
 
     def _pages(self, root: Root, order: int, start: int = 0) -> Iterator[tuple[Any, int]]:
-        """Yields the leaf pages from the one that holds position `start` on, each with the offset of its first wanted
-        item."""
+        """Yields the leaf pages from the one that holds position `start` on, each with the offset at which to start
+        reading it: that of `start` in the first page, and 0 in the others."""
         path, offset = self.path_to(root, order, start)
         yield self._db.pages.child(root, order, *path[-1]), offset
         while path:
@@ -167,18 +189,22 @@ class Mapping(Collection):
 
     def put(self, field: bytes, value: Any) -> bool:
         """Sets `field` and returns whether it is new."""
-        path, page = self._descend(0, crc32(field))
+        root: Any = self.root
+        path, page = self._descend(0, crc32(field)) if type(root) is Root else (None, root)
         before = page.data.get(field)
         if before is True:  # a member of a set
             return False
-        self._change()
+        if not self._is_open:
+            self._change()
+        is_new = before is None
         if path:
-            count_items(path, before is None)
-        if type(before) is bytes and len(before) > self._db.encodings.hash_bytes:
-            self.root.was_large = True
-        has_expired = page.expiries and self._has_expired(page.expiries, field)
+            count_items(path, is_new)
+        if not is_new:
+            if type(before) is bytes and len(before) > self._db.encodings.hash_bytes:
+                root.was_large = True
+            is_new = bool(page.expiries) and self._has_expired(page.expiries, field)
         page.put(field, value)
-        return before is None or bool(has_expired)
+        return is_new
 
     def _has_expired(self, expiries: dict[bytes, int], field: bytes) -> bool:
         """Whether `field` has expired, although it is not removed yet."""
@@ -272,7 +298,8 @@ class Mapping(Collection):
         return self.scan(cursor, count, Meter()) if ordered is None else (0, ordered)
 
     def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
-        """All items, if Redis would return them from one scan in an order that differs from that of `scan`."""
+        """All items in Redis's order, if Redis would return them in one sorted SSCAN or ZSCAN reply (an intset or a
+        listpack); otherwise None."""
         return None
 
     def scan(self, cursor: int, count: int, meter: Meter | None = None) -> tuple[int, list[tuple[bytes, Any]]]:

@@ -43,7 +43,7 @@ class BadChecksum(Exception):
 
 
 def dump(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> bytes:
-    """Encodes a value as a DUMP payload. The arguments are those of `encode_value`."""
+    """Encodes a value as a DUMP payload. `expiries` holds the field expiries of a hash."""
     code, body = encode_value(value_type, content, expiries)
     return with_footer([bytes((code,)), body], _VERSIONS_OF_CODES.get(code, VERSION))
 
@@ -95,7 +95,7 @@ def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check
     Raises:
         BadChecksum: the footer is invalid.
         BadFormat: the value is malformed, or is an empty collection.
-        TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` packed elements.
+        TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` compactly encoded elements.
     """
     source = _without_footer(payload, value_bytes_max, items_max, check)
     value = decode_value(source.take(1)[0], source)

@@ -36,7 +36,7 @@ _ZIPLIST_INTEGERS: Final = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
 _LONG_ENTRY: Final = 254  # in a ziplist, a 32-bit length of the previous entry follows this byte
 _PADDED_LENGTHS: Final = frozenset((1 << bits) - 1 for bits in (14, 21, 28))
 UNPORTABLE_ITEM_BYTES: Final = frozenset(length - 5 for length in _PADDED_LENGTHS)
-"""The lengths of the strings whose listpack entries have two encodings."""
+"""The string lengths for which Redis 7.0 and Redis 8.8 encode the listpack back-length differently."""
 _ZIPMAP_MANY: Final = 254
 _ZIPMAP_LONG: Final = 254
 
@@ -45,15 +45,17 @@ Parse = Callable[[bytes, int], list[bytes]]
 
 
 def unpack(source: Reader, parse: Parse) -> list[bytes]:
-    """Reads a string that holds a compact encoding, and returns its elements."""
+    """Reads a string that holds a compact encoding, and returns its elements. `parse` is that encoding's parser, such
+    as `zipmap`."""
     return reserve(source, parse)()
 
 
 def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
-    """Reads a string that holds a compact encoding, charges its elements to `source.available_items`, and returns a
-    function that parses it.
+    """Reads a string that holds a compact encoding, deducts its element count from the budget `source.available_items`,
+    and returns a function that parses it.
 
-    Parsing is slow, so a value of many strings reserves all of them first. Raises `TooLarge`.
+    Parsing is slow, so a caller with many such strings reserves all of them before it parses any. Raises `TooLarge` if
+    the budget is exceeded.
     """
     data = source.string()
     count = _count_max(parse, data)

@@ -10,8 +10,8 @@
 | released        | since 8.8: count, ids that are pending in the group but have no consumer (XNACK)             |
 | producers       | since 8.6, after all groups: the state of XADD's idempotent producers                        |
 
-In the metadata and a group's header, an id is two lengths; elsewhere it is 16 bytes. Times are 64 bits, little endian.
-An unknown number has all 64 bits set.
+In the metadata and a group's header, an id is two integers in RDB's length encoding; elsewhere it is 16 bytes. Times
+are 64 bits, little endian. An unknown number has all 64 bits set.
 
 A listpack starts with a master entry: the number of entries, the number of deleted entries, the number of fields, the
 field names, and 0. Each entry then has flags (1: deleted, 2: same fields as the master entry), the differences of its
@@ -32,7 +32,7 @@ from respkv.keyspace.rdb.packed import listpack, pack_listpack, reserve
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 
 CODE: Final = 19
-"""The code that we write (Redis 7.0), unless the stream needs `CODE_WITH_RELEASED` (Redis 8.8)."""
+"""The RDB type code that we write (Redis 7.0), unless the stream needs `CODE_WITH_RELEASED` (Redis 8.8)."""
 CODE_WITH_RELEASED: Final = 27
 CODES: Final = {15: 1, 19: 2, 21: 3, 26: 4, CODE_WITH_RELEASED: 5}
 """The version of the stream encoding for each code that we read."""
@@ -48,7 +48,8 @@ _Rows = Sequence[Sequence[Any]]
 
 
 def encode_stream(content: Sequence[Any]) -> tuple[int, bytes]:
-    """Returns the type code and the encoded stream. `content` comes from `StreamValue.content`."""
+    """Returns the RDB type code and the encoded stream. `content` is `[metadata, entries, consumer group state]`, from
+    `StreamValue.content`."""
     (last_id, deleted_id, added, _), entries, rows = content
     members: defaultdict[bytes, list[tuple[bytes, Any]]] = defaultdict(list)  # by kind of row and group number
     for key, row in rows:
@@ -98,7 +99,8 @@ def _time(ms: int) -> bytes:
 
 
 def _node(entries: _Rows, *, padded: bool = True) -> bytes:
-    """Encodes one node: its first id and its listpack."""
+    """Encodes `entries` as one node: its first id and its listpack. `padded` selects Redis 7.0's encoding of listpack
+    back-lengths rather than that of Redis 8.8."""
     first_id, names = entries[0][0], entries[0][1][::2]
     ms, sequence = _halves(first_id)
     items = [len(entries), 0, len(names), *names, 0]
@@ -125,7 +127,8 @@ def _halves(entry_id: bytes) -> tuple[int, int]:
 
 
 def decode_stream(source: Reader, version: int) -> list[Any]:
-    """Decodes a stream to the form of `StreamValue.content`. Raises `BadFormat`."""
+    """Decodes a stream to `[metadata, entries, consumer group state]`, as in `StreamValue.content`. Raises
+    `BadFormat`."""
     nodes = [(source.string(), reserve(source, listpack)) for _ in range(source.length())]
     entries = [entry for first_id, elements in nodes for entry in _entries(source, first_id, iter(elements()))]
     count, last_id = source.length(), _id(source)
@@ -173,15 +176,16 @@ def _read_time(source: Reader) -> int:
 
 
 def _read_up_to(entry_id: bytes, ids: list[bytes], last_id: bytes) -> int | None:
-    """Derives a group's `entries_read`, which version 1 does not store. It is known only if the group's last id is at
-    most the first id or equals the last id of the stream."""
+    """Derives a group's `entries_read`, which stream encoding 1 (before Redis 7.0) does not store. It is known only if
+    the group's last id, `entry_id`, is at most the first of the entry `ids` or equals the stream's `last_id`."""
     if not ids or entry_id == last_id:
         return len(ids)
     return int(entry_id == ids[0]) if entry_id <= ids[0] else None
 
 
 def _group(source: Reader, number: int, version: int) -> list[tuple[bytes, list[Any]]]:
-    """Decodes one group to its rows (`respkv.keyspace.collections.streams`)."""
+    """Decodes one consumer group to respkv's storage form: a (sort key, list of attributes) pair for the group, for
+    each consumer and for each pending entry (`respkv.keyspace.collections.streams`)."""
     prefix = number.to_bytes(4, "big")
     name, last_id = source.string(), _id(source)
     read = source.length() if version > 1 else _UNKNOWN

@@ -33,7 +33,7 @@ UNLIMITED: Final = 1 << 62
 
 
 def never_suspend() -> None:
-    """The `Check` of a caller that cannot be suspended."""
+    """A no-op `check` callback, for a caller that cannot yield to the event loop."""
 
 
 class BadFormat(Exception):
@@ -87,7 +87,8 @@ class Reader:
     Attributes:
         version: the RDB version of the data.
         available_bytes: the remaining budget for decoded strings, so that a small compressed input cannot exhaust
-        memory. available_items: the remaining budget for the elements of listpacks and the other compact encodings.
+            memory.
+        available_items: the remaining budget for the elements of listpacks and the other compact encodings.
         check: called before each compact encoding is parsed, so that a slow command can be suspended.
     """
 
@@ -173,7 +174,7 @@ class Reader:
             self.skip(length)
 
     def spend(self, count: int) -> None:
-        """Charges `count` bytes of the decoded value to `available_bytes`."""
+        """Deducts `count` decoded bytes from `available_bytes`. Raises `TooLarge` if that budget is exceeded."""
         self.available_bytes -= count
         if self.available_bytes < 0:
             raise TooLarge

@@ -54,13 +54,13 @@ _STRINGS_OF_ITEMS: Final = {1: 1, 2: 1, 4: 2, 14: 1}
 _NODES_CODE: Final = 18
 _TEXT_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}  # special values of the length byte
 _PLAIN, _PACKED = 1, 2
-_VALKEY: Final = 80
+VALKEY_VERSION: Final = 80
 """The first RDB version that belongs to Valkey."""
 
 
 class Value(NamedTuple):
     """A decoded value. `content` is `bytes` for a string, a list for a list or set, a dict for a hash or sorted set,
-    and `StreamValue.content` for a stream."""
+    and `[metadata, entries, consumer group state]` (`StreamValue.content`) for a stream."""
 
     type: int  # see `respkv.keyspace.values`
     content: Any
@@ -68,8 +68,11 @@ class Value(NamedTuple):
 
 
 def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> tuple[int, bytes]:
-    """Returns the code and the data of a value. `content` is like `Value.content`, but may be any iterable, and has
-    pairs instead of a dict."""
+    """Returns a value's RDB type code and its RDB encoding.
+
+    `content` is a string's bytes, a stream, or an iterable of a collection's items. For a hash these are (field, value)
+    pairs, and for a sorted set (member, score) pairs.
+    """
     if value_type == STRING:
         return _CODES[STRING], encode_string(content)
     if value_type == STREAM:
@@ -95,7 +98,7 @@ def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | Non
 def decode_value(code: int, source: Reader) -> Value:
     """Decodes the value that follows `code`. The result may be an empty collection, which is not a valid key in Redis.
     Raises `BadFormat`, also for duplicate members."""
-    read_rows = _EXPIRING_HASHES[source.version >= _VALKEY].get(code)
+    read_rows = _EXPIRING_HASHES[source.version >= VALKEY_VERSION].get(code)
     if read_rows is not None:
         return _with_expiries(read_rows(source))
     if code not in _READERS:
@@ -224,7 +227,7 @@ def _nodes(source: Reader) -> list[bytes]:
 
 
 def _node(source: Reader) -> Callable[[], list[bytes]]:
-    """Reads one quicklist node and, like `reserve`, returns a function that parses it."""
+    """Reads one quicklist node and returns a function that parses it, so that size limits are checked first."""
     kind = source.length()
     if kind == _PACKED:
         return reserve(source, listpack)

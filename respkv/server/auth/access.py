@@ -19,9 +19,10 @@ import structlog
 
 from respkv import errors
 from respkv.acl.denials import AUTH, Denials, Entry
-from respkv.acl.selector import CHANNEL, COMMAND, KEY, Denial
+from respkv.acl.selector import CHANNEL, COMMAND, DATABASE, KEY, Denial
 from respkv.acl.user import DEFAULT, User, default_user
 from respkv.acl.users import Users, UsersError
+from respkv.address import is_loopback
 from respkv.commands.core.table import Spec
 from respkv.config import Config
 from respkv.config.live import Live
@@ -78,7 +79,7 @@ class Access:
         return Users.from_text(text, "line", self._local_default, every_channel=self.every_channel)
 
     def read_file(self, path: Path) -> Users:
-        """Parses an ACL file. Raises UsersError."""
+        """Parses an ACL file. Raises UsersError if it is unreadable or invalid."""
         try:
             text = path.read_bytes()
         except OSError as error:
@@ -102,12 +103,13 @@ class Access:
     def take(self, record: SystemRecord) -> bool:
         """Adopts a user record if it is newer than the current one, and returns whether it was.
 
-        Two records can have the same version after a lost write; all nodes then choose the same one. Raises UsersError
-        for a malformed record.
+        Two records can have the same version if a crash lost the first one's write; their contents then break the tie,
+        so that all nodes choose the same one. Raises UsersError for a malformed record.
         """
         if record <= self.record:
             return False
-        users = Users.from_text(record.content, "users", self._local_default, lenient=True)
+        known = self.users.without_user(self._local_default).values()
+        users = Users.from_record(record.content, self._local_default, known)
         self.record = record
         log.info("users_changed", version=record.version, users=len(users))
         self._apply_users(users)
@@ -115,10 +117,10 @@ class Access:
 
     def record_of(self, users: Users) -> bytes:
         """Serializes `users` for the replicated record, omitting `default` if no ACL command has changed it."""
-        return users.without_user(self._local_default).to_text()
+        return users.without_user(self._local_default).to_record()
 
     def mark_known(self) -> None:
-        """Starts to authenticate clients, now that the record has arrived or is known not to exist."""
+        """Starts to authenticate clients, now that the user record has arrived or is known not to exist."""
         if not self.known:
             self.known = True
             self._apply_users(self.users)
@@ -155,9 +157,9 @@ class Access:
 
     def disconnect_users(self, names: Iterable[bytes]) -> None:
         """Closes the connections of these users."""
-        wanted = frozenset(names)
+        user_names = frozenset(names)
         for connection in list(self._clients.values()):
-            if connection.session.user.name in wanted:
+            if connection.session.user.name in user_names:
                 connection.revoke()
 
     # -- connections
@@ -185,7 +187,7 @@ class Access:
     def warning(self) -> str | None:
         """Returns a warning for the operator if the node listens on a non-loopback address without a password."""
         config = self._live.config
-        if not self.open or all(_is_loopback(address) for address in config.bind_addresses):
+        if not self.open or all(is_loopback(address.removeprefix("-")) for address in config.bind_addresses):
             return None
         if config.protected_mode:
             return "without a password only local clients are served: set requirepass, or protected-mode no"
@@ -198,7 +200,10 @@ class Access:
         return errors.hello_no_auth() if hello else errors.no_auth()
 
     def log_in(self, connection: Connection, name: bytes, password: bytes, command: bytes) -> None:
-        """Authenticates the connection. Raises RespError: WRONGPASS, or LOADING until the users are known."""
+        """Authenticates the connection as user `name`, for `command` (AUTH or HELLO).
+
+        Raises RespError: WRONGPASS, or LOADING until the users are known.
+        """
         if not self.known:
             raise errors.users_unknown()
         user = self.users.get(name)
@@ -212,24 +217,25 @@ class Access:
 
         `context` is `MULTI` for a command that is being queued. The arity of `args` must already be checked.
         """
-        user = connection.session.user
-        denial = user.check(spec, args)
+        session = connection.session
+        user, transaction = session.user, session.transaction
+        denial = user.check(spec, args, session.database if transaction is None else transaction.database)
         if denial is not None:
             self._log_denial(connection, denial, context, spec.name, _denied_object(denial, spec, args), user.name)
             raise _denial_error(denial, spec)
 
-    def check_queued(self, connection: Connection, spec: Spec, args: Sequence[bytes]) -> None:
+    def check_queued(self, connection: Connection, spec: Spec, args: Sequence[bytes], database: int) -> None:
         """Checks a queued command again at EXEC, because permissions may have changed. Logs and raises a denial."""
         user = connection.session.user
-        denial = None if user.everything else user.check(spec, args)
+        denial = None if user.everything else user.check(spec, args, database)
         if denial is not None:
             self._log_denial(connection, denial, MULTI, spec.name, _denied_object(denial, spec, args), user.name)
             raise errors.permission_revoked(_REASONS[denial.reason])
 
-    def denial_in_script(self, name: bytes, spec: Spec, args: Sequence[bytes]) -> RespError | None:
+    def denial_in_script(self, name: bytes, spec: Spec, args: Sequence[bytes], database: int) -> RespError | None:
         """Logs a denial and returns its error if a script of user `name` may not run this command."""
         user = self.users.get(name)
-        denial = Denial(COMMAND, 0) if user is None else user.check(spec, args)
+        denial = Denial(COMMAND, 0) if user is None else user.check(spec, args, database)
         if denial is None:
             return None
         what = _denied_object(denial, spec, args)
@@ -245,12 +251,14 @@ class Access:
 
 
 _REASONS: Final = {
+    DATABASE: "no permission to access the database",
     COMMAND: "no permission to execute the command or subcommand",
     KEY: "no permission to touch the specified keys",
     CHANNEL: "no permission to access one of the channels used as arguments",
 }
 
 _SCRIPT_REASONS: Final = {
+    DATABASE: "can't access the database",
     COMMAND: "can't run this command or subcommand",
     KEY: "can't access at least one of the keys mentioned in the command arguments",
     CHANNEL: "can't publish to the channel mentioned in the command",
@@ -260,12 +268,10 @@ _SCRIPT_REASONS: Final = {
 def _denial_error(denial: Denial, spec: Spec) -> RespError:
     if denial.reason == COMMAND:
         return errors.no_permission(spec.name)
+    if denial.reason == DATABASE:
+        return errors.no_permission_database()
     return errors.no_permission_key() if denial.reason == KEY else errors.no_permission_channel()
 
 
 def _denied_object(denial: Denial, spec: Spec, args: Sequence[bytes]) -> bytes:
-    return spec.name.encode() if denial.reason == COMMAND else args[denial.position]
-
-
-def _is_loopback(address: str) -> bool:
-    return address.removeprefix("-").startswith(("127.", "::1", "localhost"))
+    return args[denial.position] if denial.position else spec.name.encode()

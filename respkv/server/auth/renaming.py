@@ -17,11 +17,18 @@ from respkv.config import ConfigError
 from respkv.config.typed import unquote
 
 Renamed = Mapping[bytes, bytes]
-"""Maps a lower-case name to the original command name, or to an empty name if it cannot be called."""
+"""Maps a lower-case name that a client sends to the original command name, or to an empty name if it is disabled."""
 
 PLAIN = (b"get", b"set")
 _OPTION: Final = "rename-command"
 _QUOTE: Final = re.compile("[\"'`\u00ab\u00b4\u00bb\u2018-\u201f\u2039\u203a]")
+
+
+class RenamedCommands(dict[bytes, bytes]):
+    """Maps lower-case names to original command names, or to an empty name if the command is disabled.
+
+    It holds the result of `rename-command`, plus the commands that other options disable.
+    """
 
 
 def renamed(lines: Iterable[str]) -> dict[bytes, bytes]:
@@ -44,7 +51,7 @@ def renamed(lines: Iterable[str]) -> dict[bytes, bytes]:
 
 
 def without(group: str) -> dict[bytes, bytes]:
-    """Returns a renaming that disables every command in `group`."""
+    """Returns a renaming that disables every command of a Redis command group, such as `scripting`."""
     return {name: b"" for name, spec in COMMANDS.items() if spec.group == group and name.islower()}
 
 
@@ -65,6 +72,6 @@ def named(names: Renamed, name: bytes) -> Spec | None:
 
 
 def callable_specs(names: Renamed) -> list[Spec]:
-    """Returns the specs of all commands that are not disabled."""
+    """Returns the command table entries of all commands that are not disabled."""
     called = set(names.values())
     return [spec for spec in all_specs() if spec.name.encode() not in names or spec.name.upper().encode() in called]

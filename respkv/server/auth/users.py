@@ -1,10 +1,10 @@
 """Replicates ACL users across the cluster.
 
-All users are stored as versioned text in a system record of shard 0 (`respkv.keyspace.system`). ACL SETUSER, DELUSER
-and LOAD compute the new text from the latest version known here and propose it as a compare-and-swap; on a conflict
-they retry from the winning version. Changes are therefore linearizable among themselves, and as durable as any write.
-With `appendfsync everysec` or `no`, shard 0 can lose a version that a node still has. The next change then replaces
-shard 0's record with a version higher than both.
+All users are stored as versioned text in a system record of shard 0: an internal key that Raft replicates like any
+other (`respkv.keyspace.system`). ACL SETUSER, DELUSER and LOAD compute the new text from the latest version known here
+and propose it as a compare-and-swap; on a conflict they retry from the winning version. Changes are therefore
+linearizable among themselves, and as durable as any write. With `appendfsync everysec` or `no`, shard 0 can lose a
+version that a node still has. The next change then replaces shard 0's record with a version higher than both.
 
 Nodes exchange `UsersRecord` and `UsersAck` messages. Both confirm the version that the sender enforces.
 
@@ -14,7 +14,8 @@ starting node waits briefly for its peers' versions before it accepts clients.
 
 At startup, a node with a replica of shard 0 reads the record from it. Other nodes keep a copy in the file `users`
 (`version u64 | content | crc32 of the preceding bytes`), and confirm a version only after writing it there. A node with
-neither authenticates no clients until a peer has sent it the record.
+neither authenticates no clients until a peer has sent it the record. After the first membership change every node keeps
+the file, because its replica of shard 0 may be incomplete or may be removed.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ _CRC_BYTES: Final = 4
 _HEADER_BYTES: Final = 8
 
 Edit = Callable[[Users], tuple[Users, Reply]]
-"""Returns the new users and the reply, or raises RespError. Returns the same `Users` object if nothing changes."""
+"""An ACL command as a function: takes the current users, and returns the new users and the command's reply.
+
+It returns the same `Users` object if nothing changes, and may raise RespError.
+"""
 
 
 class UsersRecord(Message, tag=USERS_RECORD):
@@ -96,21 +100,37 @@ class SharedUsers:
         self._tasks: set[asyncio.Task[None]] = set()
         self._persisted = NONE  # the record in the local file
         self._persisting = False
+        self._needs_file = replica is None
 
     # -- start and stop
 
     def start(self) -> None:
-        """Loads the locally stored record. If that is not conclusive, authentication waits for a peer's record."""
-        if self._replica is None:
-            self._access.known = False
+        """Loads the locally stored record. If the node may be missing one, authentication waits for a peer's record."""
+        self._access.known = False
+        if self._needs_file:
             self._read_file()
-        else:
-            self._replica.on_system_record(USERS, self._on_record)
-            if not self._replica_is_authoritative():
-                self._access.known = False
+        self.use_replica(self._replica)
+        if self._replica_is_authoritative():
+            self._access.known = True
+
+    def use_replica(self, replica: Replica | None) -> None:
+        """Reads the record from `replica` from now on. Call it when the node gains or loses its replica of shard 0."""
+        self._replica = replica
+        if replica is not None:
+            replica.on_system_record(USERS, self._on_record)
+
+    def keep_file(self) -> None:
+        """Keeps the record in the local file from now on, even with a replica. It may be called before `start`."""
+        self._needs_file = True
+        self._start_persisting()
+
+    @property
+    def is_persisting(self) -> bool:
+        """Whether the `users` file is being written. Meanwhile the replica may hold the node's only copy."""
+        return self._persisting
 
     async def wait_for_peers(self, others: int, longest_s: float) -> None:
-        """Waits up to `longest_s` for `others` peers to report their versions.
+        """Waits up to `longest_s` until the number of peers that have reported their version reaches `others`.
 
         A node should learn of changes made while it was down before it accepts clients.
         """
@@ -126,11 +146,15 @@ class SharedUsers:
             self._mark_known()
 
     def _replica_is_authoritative(self) -> bool:
-        """Returns whether the local replica would have the record if one exists. A new or wiped replica may not."""
+        """Returns whether the local replica would have the record if one exists.
+
+        A replica that is new or has lost its data may not.
+        """
         replica = self._replica
-        return replica is not None and (
-            self._access.record.version > 0 or replica.voter_recovery.voter_status is VoterStatus.VOTER
-        )
+        if replica is None:
+            return False
+        is_voter = replica.voter_recovery.voter_status is VoterStatus.VOTER and self._handle.leadership.follows_log
+        return self._access.record.version > 0 or is_voter
 
     def _mark_known(self) -> None:
         if not self._access.known:
@@ -207,10 +231,12 @@ class SharedUsers:
         adopted = self._adopt(record)
         if adopted and record.version == before:
             self._peer_versions.clear()  # peers may have confirmed the other record with this version
-        if self._is_durable:
-            if adopted:
-                self._announce_to_all()
-        elif not self._persisting:
+        if adopted and self._is_durable:
+            self._announce_to_all()
+        self._start_persisting()
+
+    def _start_persisting(self) -> None:
+        if not self._is_durable and not self._persisting:
             self._persisting = True
             self._spawn(self._persist())
 
@@ -224,7 +250,7 @@ class SharedUsers:
     @property
     def _is_durable(self) -> bool:
         """Whether the enforced record would survive a restart. It is not announced to peers until then."""
-        return self._replica is not None or self._persisted == self._access.record
+        return not self._needs_file or self._persisted == self._access.record
 
     # -- other nodes
 

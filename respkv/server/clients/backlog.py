@@ -1,4 +1,4 @@
-"""Tells the shards how many bytes of replies the node holds for a connection or for another node."""
+"""Tells the shards how many bytes of undelivered replies the node holds for a connection or for another node."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from respkv.shard.pipeline.backlog import Backlog
 
 
 class NodeBacklog(Backlog):
-    """Reports undelivered replies to all shards of a node. A client is a connection or the name of a peer."""
+    """Tells a node's shards the size of a client's undelivered replies. A client is a connection or a peer's name."""
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
@@ -18,6 +18,9 @@ class NodeBacklog(Backlog):
         if not isinstance(client, str):
             return client.undelivered_bytes
         return self._peers.waiting_bytes(client) + sum(map(size_of, self._peers.queued(client)))
+
+    def make_room(self, client: Connection | str, size: int, reserved_bytes: int) -> bool:
+        return isinstance(client, str) or client.writer.memory.make_room(client, size, reserved_bytes)
 
     def is_congested(self, client: Connection | str) -> bool:
         return not isinstance(client, str) and client.is_write_blocked

@@ -1,7 +1,7 @@
 """Batches of commands that wait for replies from shards.
 
 A shard delivers each reply with `put(token, reply)`, where the token is the command's index in the batch. A plain SET
-gets a provisional OK when it is submitted, which `fail` replaces if the write fails.
+(one without options) gets a provisional OK when it is submitted, which `fail` replaces if the write fails.
 """
 
 from __future__ import annotations
@@ -52,9 +52,12 @@ class PipelineBatch(QueuedReplies):
         return sum(reply.value_bytes if type(reply) is LargeBulk else len(reply) for reply in replies)
 
     def put(self, token: int, value: Reply) -> None:
-        size = 0 if type(value) in SCALARS else size_of(value)
-        large = size and is_large(size)
-        if large and self._is_read(token) and overflows(self.connection.undelivered_bytes, size):
+        if type(value) in SCALARS:
+            self.replies[token] = encode(value, self.protocol)
+            return
+        size = size_of(value)
+        large = is_large(size)
+        if large and not self._admit(token, size):
             value = backlog_full()
         if type(value) is RespError:
             self.connection.executor.count_error(self.commands[token], value)
@@ -63,12 +66,19 @@ class PipelineBatch(QueuedReplies):
         if large:
             self._write_ready()
 
-    def _is_read(self, token: int) -> bool:
+    def _admit(self, token: int, size: int) -> bool:
+        """Returns whether a large reply is within the client's and the node's limits on undelivered replies.
+
+        Only the reply to a read can be refused.
+        """
         spec = COMMANDS.get(self.commands[token][0].upper())
-        return spec is not None and spec.is_readonly
+        is_read = spec is not None and spec.is_readonly
+        if is_read and overflows(self.connection.undelivered_bytes, size):
+            return False
+        return self.connection.admit_reply(size, is_read=is_read)
 
     def _write_ready(self) -> None:
-        """Writes the leading replies that are final, so that large ones do not pile up until the last has arrived.
+        """Sends the batch's leading replies that are ready, so that large ones are not held until it completes.
 
         An OK may be the provisional reply of a plain SET, so nothing is written past it.
         """
@@ -107,8 +117,8 @@ class PipelineBatch(QueuedReplies):
 class CrossClientBatch(QueuedReplies):
     """One write from each of several unpipelined clients, all for the same shard.
 
-    The batch is in the reply queue of each client. Its `size` covers all of them, so it counts against no client's
-    in-flight limit.
+    The batch is in the reply queue of each client. Its `size` is the bytes of all their commands, so it does not count
+    against any one client's limit on bytes in flight.
     """
 
     __slots__ = ("_protocols", "commands", "connections", "replies")
@@ -131,9 +141,16 @@ class CrossClientBatch(QueuedReplies):
     def client_of(self, token: int) -> Connection:
         return self.connections[token]
 
+    def reply_bytes_for(self, connection: object) -> int:
+        index = self.connections.index(cast("Connection", connection))
+        replies: list[Any] = self.replies[index : index + 1]  # empty until the batch is submitted
+        return sum(reply.value_bytes if type(reply) is LargeBulk else len(reply) for reply in replies)
+
     def put(self, token: int, value: Reply) -> None:
         if type(value) is RespError:
             self.connections[token].executor.count_error(self.commands[token], value)
+        elif type(value) not in SCALARS and is_large(size := size_of(value)):
+            self.connections[token].admit_reply(size, is_read=False)
         self.replies[token] = (
             cast("bytes", value) if type(value) is LargeBulk else encode(value, self._protocols[token])
         )
@@ -179,7 +196,7 @@ class InternalBatch(Caller):
         self.replies[token] = value
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing, because `put` has received the error."""
+        """Does nothing: this batch has no provisional replies, and `put` receives every error."""
 
     def done(self) -> None:
         if not self.completed.done():  # the waiter may have cancelled it

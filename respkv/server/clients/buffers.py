@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from itertools import chain
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from respkv.server.clients.connection import Connection
+
+_REPLY_BYTES: Final = attrgetter("reply_bytes")
 
 
 class Buffers(NamedTuple):
@@ -32,16 +36,11 @@ class Buffers(NamedTuple):
 
 
 def measure(connection: Connection, reply_bytes: int) -> Buffers:
-    """Returns a client's buffer sizes. `reply_bytes` is the size of its output in this loop iteration."""
+    """Returns a client's buffer sizes. `reply_bytes` is the output to be written to it in this loop iteration."""
     parser, queue, transaction = connection.parser, connection.reply_queue, connection.session.transaction
-    parsed = parser.argument_bytes if parser.pending_bytes else 0
-    backlog = sum(sum(map(len, args)) for args in connection.flow.backlog)
-    parts = [connection.unsent_bytes, *(entry.reply_bytes for entry in queue)]
-    return Buffers(
-        query=parser.pending_bytes - parsed + backlog,
-        arguments=parsed + queue.command_bytes,
-        queued=0 if transaction is None else transaction.bytes,
-        replies=reply_bytes,
-        parts=sum(map(bool, parts)),
-        output=sum(parts),
-    )
+    pending, backlog = parser.pending_bytes, connection.flow.backlog
+    parsed = parser.argument_bytes if pending else 0
+    query = pending - parsed + (sum(map(len, chain.from_iterable(backlog))) if backlog else 0)
+    queued = 0 if transaction is None else transaction.bytes
+    parts = [connection.unsent_bytes, *map(_REPLY_BYTES, queue)]
+    return Buffers(query, parsed + queue.command_bytes, queued, reply_bytes, len(parts) - parts.count(0), sum(parts))

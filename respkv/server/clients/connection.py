@@ -1,8 +1,12 @@
 """One client connection: parses the input, has the commands executed in order, and writes the replies in order.
 
-A small read waits for the loop iteration, so that the commands of many clients are executed together. Replies that are
-not available immediately wait in the connection's `ReplyQueue`. `FlowControl` stops reading while the client does not
-consume its replies or has too much in flight.
+A small chunk of input waits until all ready sockets have been read, so that the commands of many clients are executed
+together. Replies that are not available immediately wait in the connection's `ReplyQueue`, in *batches* that each cover
+consecutive commands. `FlowControl` stops reading while the client does not consume its replies or has too much in
+flight. Commands that were parsed but must wait form the connection's *backlog*.
+
+Simple key commands are executed in bulk (the *batched route*). While a client has a *slow-path reason*, such as an open
+MULTI or ACL restrictions, its commands are checked and executed one at a time (the *general route*).
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDE
 from respkv.server.clients.reply_queue import COMMAND_BYTES_MAX, ENTRIES_MAX, QueuedReplies, ReplyQueue
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.slow_path import SESSION_REASONS, session_reasons
-from respkv.server.clients.sockets import address_of, hang_up
+from respkv.server.clients.sockets import address_of, is_loopback_client, shutdown_socket
 from respkv.server.session.session import REPLY_ON, Session
 from respkv.system import platform
 
@@ -35,12 +39,12 @@ SMALL_READ_BYTES: Final = 4096  # a larger read is executed immediately
 
 
 class Executor(Protocol):
-    """Executes the commands of connections. `arrived` lists the connections whose `chunk` is waiting."""
+    """Executes the commands of connections. `arrived` lists those with unparsed input in `Connection.chunk`."""
 
     arrived: list[Connection]
 
     def run_arrived(self) -> None:
-        """Parses and executes the waiting chunks."""
+        """Parses and executes the input of every connection in `arrived`."""
 
     def execute(self, connection: Connection, commands: list[list[bytes]], size: int) -> list[list[bytes]]:
         """Executes commands that took `size` bytes on the wire. Returns those that have to wait."""
@@ -56,7 +60,7 @@ class Executor(Protocol):
 
 
 class Registry(Protocol):
-    """Keeps track of open connections. `slow_path_reasons` holds the reasons that apply to every client."""
+    """Keeps track of open connections. `slow_path_reasons` has the slow-path reasons common to all clients."""
 
     slow_path_reasons: int
 
@@ -181,6 +185,7 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.flow.pause(WRITE_BLOCKED)
+        self.writer.memory.track(self)
 
     def resume_writing(self) -> None:
         self.resume(WRITE_BLOCKED)
@@ -198,7 +203,7 @@ class Connection(asyncio.Protocol):
             return error.commands
 
     def submit(self, commands: list[list[bytes]], size: int) -> None:
-        """Executes the commands of one read of `size` bytes, or adds them to the backlog during a pause."""
+        """Executes the commands from one socket read of `size` bytes, or adds them to the backlog while paused."""
         flow = self.flow
         if flow.reasons:
             flow.defer(commands)
@@ -213,7 +218,10 @@ class Connection(asyncio.Protocol):
             self._close_with_protocol_error()
 
     def resume(self, reason: int = 0) -> None:
-        """Clears a pause reason, executes the backlog if possible, and reads again once little is in flight."""
+        """Clears a `FlowControl` pause reason and executes the backlog if possible.
+
+        Reading from the socket resumes once the backlog is empty and the reply queue is below its limits.
+        """
         flow, queue = self.flow, self.reply_queue
         flow.clear(reason)
         if self._executing or flow.reasons & (HELD | YIELDED | WRITE_BLOCKED):
@@ -255,6 +263,16 @@ class Connection(asyncio.Protocol):
         self.batchable = not self.slow_path_reasons and not self.closing
 
     # -- replies
+
+    def admit_reply(self, size: int, *, is_read: bool) -> bool:
+        """Counts a large reply of `size` bytes against the node's limit on undelivered replies.
+
+        Returns False if the reply must be replaced by an error. The reply to a write is always admitted.
+        """
+        if is_read:
+            return self.writer.memory.admit(self, size)
+        self.writer.memory.add(self, size)
+        return True
 
     def enqueue(self, batch: QueuedReplies) -> None:
         """Writes the replies of a batch if it is complete and next in order. Otherwise the batch joins the queue."""
@@ -310,7 +328,7 @@ class Connection(asyncio.Protocol):
             self.abort()
 
     def push(self, data: bytes) -> None:
-        """Writes an out-of-band message after the replies that are in flight."""
+        """Writes a push message, such as a Pub/Sub message, after the replies that are in flight."""
         if self.reply_queue:
             self.reply_queue.add_message(data)
         else:
@@ -366,7 +384,7 @@ class Connection(asyncio.Protocol):
         self.flush()
 
     def _close(self) -> None:
-        """Sends the last replies together with the FIN.
+        """Closes the connection, sending the last replies together with the TCP FIN.
 
         A client that returns the connection to a pool after the reply to QUIT then sees that it is closed.
         """
@@ -377,7 +395,7 @@ class Connection(asyncio.Protocol):
         self.writer.send_queued()
         if transport is not None:
             if can_half_close and not transport.get_write_buffer_size():
-                hang_up(self.socket, socket.SHUT_WR)  # the transport would do this one loop iteration later
+                shutdown_socket(self.socket, socket.SHUT_WR)  # the transport would do this one loop iteration later
             transport.close()
 
     # -- authentication
@@ -415,8 +433,7 @@ class Connection(asyncio.Protocol):
     @property
     def is_local(self) -> bool:
         """Whether the client connected through the Unix socket or from a loopback address."""
-        host = self.session.address.rpartition(":")[0].strip("[]")
-        return self.session.is_unix or host == "::1" or host.startswith(("127.", "::ffff:127."))
+        return self.session.is_unix or is_loopback_client(self.session.address)
 
     @property
     def is_held(self) -> bool:
@@ -435,10 +452,10 @@ class Connection(asyncio.Protocol):
 
     @property
     def output_bytes(self) -> int:
-        """The size of the write buffer and of the queued out-of-band messages, which the output limits apply to."""
+        """The size of the write buffer and of the queued push messages, for `client-output-buffer-limit`."""
         return self.unsent_bytes + self.reply_queue.message_bytes
 
     @property
     def undelivered_bytes(self) -> int:
         """The size of the write buffer and of everything in the reply queue."""
-        return self.unsent_bytes + self.reply_queue.reply_bytes
+        return self.unsent_bytes + self.reply_queue.reply_bytes_for(self)

@@ -1,4 +1,7 @@
-"""Back-pressure for one connection: the reasons why it is paused, and the commands that wait meanwhile."""
+"""Back-pressure for one connection: the reasons why it is paused, and the commands that wait meanwhile.
+
+Every pause also sets the reason `BUSY`, which is cleared last, when reading resumes.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,11 @@ from typing import Final
 HELD: Final = 1 << 0
 """The next command must wait for a command in flight, or for the end of CLIENT PAUSE."""
 YIELDED: Final = 1 << 1
-"""The client has used up its time slice and continues in a later loop iteration."""
+"""The client has used up its time slice on the event loop and continues in a later loop iteration."""
 WRITE_BLOCKED: Final = 1 << 2
 """The transport's write buffer is above its high-water mark."""
 BUSY: Final = 1 << 3
-"""The client has a backlog or too much in flight. Every pause sets this bit, and it is the last one to be cleared."""
+"""The client has commands waiting or too much in flight. Every pause sets this bit, and it is cleared last."""
 
 READ_AHEAD_COMMANDS: Final = 512
 
@@ -24,7 +27,7 @@ class FlowControl:
     Attributes:
         reasons: the set of pause reasons; 0 while the connection reads and executes normally.
         backlog: commands that were parsed but cannot be executed yet.
-        read_ahead_bytes: the size of the input that has arrived behind the blocked command, if there is one.
+        read_ahead_bytes: the size of the input that has arrived after a blocking command that is still waiting.
     """
 
     __slots__ = ("_reads_ahead", "backlog", "read_ahead_bytes", "reasons", "transport")
@@ -45,7 +48,8 @@ class FlowControl:
     def clear(self, reason: int) -> None:
         """Removes a pause reason without executing anything.
 
-        The connection stays `BUSY` until `Connection.resume` runs, which happens when its next batch completes.
+        The connection stays `BUSY` until its `resume` method executes the backlog, which happens when its commands in
+        flight complete.
         """
         self.reasons &= ~reason
         if reason & HELD and self._reads_ahead:
@@ -60,7 +64,7 @@ class FlowControl:
             self.transport.resume_reading()
 
     def read_ahead(self) -> None:
-        """Reads a bounded number of commands into the backlog while `HELD`, so that a disconnect is noticed."""
+        """Keeps reading during a blocking command, up to `READ_AHEAD_COMMANDS`, so that a disconnect is noticed."""
         self._reads_ahead = True
         if self.transport is not None:
             self.transport.resume_reading()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, ValuesView
 from typing import Protocol
 
 import structlog
@@ -28,7 +28,8 @@ class ClientRegistry(Mapping[int, Connection]):
     """Maps client IDs to open connections. `message_bytes` returns the size of a client's unsent push messages.
 
     Attributes:
-        slow_path_reasons: the reasons for the general route that apply to every client, including future ones.
+        slow_path_reasons: a bit mask of node-wide conditions, such as MONITOR or CLIENT PAUSE, that make every
+            client, including future ones, execute its commands one at a time instead of in bulk.
         on_unsubscribe: callbacks that end a client's subscriptions, tracking and monitoring.
         on_remove: callbacks that release the other resources of a client that has disconnected.
     """
@@ -43,6 +44,7 @@ class ClientRegistry(Mapping[int, Connection]):
         self._config = config
         self._stats = stats
         self._writer = writer
+        self.reply_memory = writer.memory
         self._message_bytes = message_bytes
 
     def __getitem__(self, client_id: int) -> Connection:
@@ -60,7 +62,8 @@ class ClientRegistry(Mapping[int, Connection]):
     def admit(self, connection: Connection, *, protected: bool) -> RespError | None:
         """Registers a new client, or returns the error to reject it with.
 
-        A client is rejected if `maxclients` is reached, or if the node is `protected` and the client is not local.
+        A client is rejected if `maxclients` is reached, or if `protected-mode` applies (`protected`) and the client is
+        not local.
         """
         config = self._config.config
         is_full = len(self._connections) >= config.maxclients
@@ -73,7 +76,7 @@ class ClientRegistry(Mapping[int, Connection]):
         return None
 
     def unsubscribe(self, connection: Connection) -> None:
-        """Stops all messages to a client that has disconnected, was revoked or has sent RESET."""
+        """Stops all push messages to a client that has disconnected, has lost its permissions or has sent RESET."""
         for callback in self.on_unsubscribe:
             callback(connection)
 
@@ -85,7 +88,7 @@ class ClientRegistry(Mapping[int, Connection]):
             callback(connection)
 
     def set_slow_path(self, reason: int, on: bool) -> None:
-        """Sets or clears a slow-path reason for all clients."""
+        """Sets or clears the bit `reason` of `slow_path_reasons`, here and in every connection."""
         reasons = self.slow_path_reasons | reason if on else self.slow_path_reasons & ~reason
         if reasons != self.slow_path_reasons:
             self.slow_path_reasons = reasons
@@ -109,25 +112,25 @@ class ClientRegistry(Mapping[int, Connection]):
         """Returns the memory that is buffered for a client, excluding replies that are about to be written."""
         return measure(connection, self._message_bytes(connection)).total
 
-    def close_idle(self) -> None:
-        """Closes the connections that have been idle for longer than `timeout`."""
+    def close_idle(self, exempt: Container[int]) -> None:
+        """Closes the connections that have been idle for longer than `timeout`, unless their ID is in `exempt`."""
         limit = self._config.config.timeout_s
         if not limit:
             return
         oldest = Clock.now() - limit
         for connection in list(self.values()):
             session = connection.session
-            is_waiting = connection.reply_queue or connection.is_held
+            is_waiting = connection.reply_queue or connection.is_held or session.id in exempt
             if session.last_at < oldest and not (is_waiting or session.subscriptions is not None or session.monitors):
                 connection.abort()
 
     def close_surplus(self) -> None:
         """Closes the longest-idle connections until no more than `maxclients` remain."""
-        staying = [connection for connection in self.values() if not connection.closing]
-        surplus = len(staying) - self._config.config.maxclients
+        open_connections = [connection for connection in self.values() if not connection.closing]
+        surplus = len(open_connections) - self._config.config.maxclients
         if surplus > 0:
             log.warning("clients_closed", count=surplus, reason="data files need the file descriptors")
-            for connection in sorted(staying, key=lambda each: each.session.last_at)[:surplus]:
+            for connection in sorted(open_connections, key=lambda each: each.session.last_at)[:surplus]:
                 connection.abort()
 
     def close_blocked(self) -> None:

@@ -12,19 +12,27 @@ COMMAND_BYTES_MAX: Final = 1 << 20
 
 
 class QueuedReplies(Caller):
-    """An entry of a reply queue. It is complete when its `pending` count is zero."""
+    """An entry of a reply queue: the replies to a batch of commands, or push messages.
+
+    It is complete when `pending`, the number of results that it still waits for, is zero. A batch with the commands of
+    several clients is in the queue of each.
+    """
 
     __slots__ = ()
 
     @property
     def command_bytes(self) -> int:
-        """The size of the commands, as counted against the connection's in-flight limit."""
+        """The bytes of the entry's commands that count against the connection's limit, `COMMAND_BYTES_MAX`."""
         return 0
 
     @property
     def reply_bytes(self) -> int:
-        """The size of the replies or messages that the entry holds for one connection."""
+        """The size of the replies or messages that the entry holds, if it belongs to a single connection."""
         return 0
+
+    def reply_bytes_for(self, connection: object) -> int:
+        """Returns the size of the replies or messages that the entry holds for `connection`."""
+        return self.reply_bytes
 
     def encoded_for(self, connection: object) -> bytes | list[bytes]:
         """Returns the bytes to write to `connection`, as a list of chunks if they contain a large value."""
@@ -32,7 +40,7 @@ class QueuedReplies(Caller):
 
 
 class PushedMessages(QueuedReplies):
-    """Out-of-band messages that wait for the replies before them."""
+    """Push messages, such as Pub/Sub messages and invalidations, that wait for the replies before them."""
 
     __slots__ = ("_bytes", "_messages")
 
@@ -73,7 +81,7 @@ class ReplyQueue(deque[QueuedReplies]):
         return len(self) >= ENTRIES_MAX or self.command_bytes > COMMAND_BYTES_MAX
 
     def add_message(self, data: bytes) -> None:
-        """Appends an out-of-band message to a queue that is not empty."""
+        """Appends a push message to a queue that is not empty."""
         last = self[-1]
         if not isinstance(last, PushedMessages):
             self.append(last := PushedMessages())
@@ -96,12 +104,11 @@ class ReplyQueue(deque[QueuedReplies]):
             return None
         return chunks if has_large_value else b"".join(chunks)
 
-    @property
-    def reply_bytes(self) -> int:
-        """The size of all replies and messages in the queue."""
-        return sum(entry.reply_bytes for entry in self)
+    def reply_bytes_for(self, connection: object) -> int:
+        """Returns the size of all replies and messages in the queue, which belongs to `connection`."""
+        return sum(entry.reply_bytes_for(connection) for entry in self)
 
     @property
     def message_bytes(self) -> int:
-        """The size of the out-of-band messages in the queue."""
+        """The size of the push messages in the queue."""
         return sum(entry.reply_bytes for entry in self if isinstance(entry, PushedMessages))

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 from os import write
 from typing import Final, Protocol
 
+from respkv.server.clients.reply_memory import ReplyMemory
+
 DIRECT_BYTES: Final = 64 << 10  # a larger write may be partial, and its remainder would have to be copied
 
 
@@ -37,11 +39,13 @@ class ReplyWriter:
     Attributes:
         queued: the data to write, in order. Whoever appends to it directly must ensure that an iteration follows.
         output_bytes_max: the hard limit of `client-output-buffer-limit normal`; 0 means no limit.
+        memory: the limit on the undelivered replies of all clients.
     """
 
     def __init__(self, stats: WriteCounter, wake: Callable[[], None]) -> None:
         self.queued: list[tuple[Recipient, bytes]] = []
         self.output_bytes_max = 0
+        self.memory = ReplyMemory()
         self.wake = wake
         self._stats = stats
         self._to_flush: list[Recipient] = []
@@ -53,7 +57,7 @@ class ReplyWriter:
         self.queued.append((connection, data))
 
     def queued_bytes(self) -> Counter[Recipient]:
-        """Returns the number of bytes that are posted for each connection."""
+        """Returns the number of bytes in `queued` for each connection."""
         found: Counter[Recipient] = Counter()
         for connection, data in self.queued:
             found[connection] += len(data)
@@ -67,20 +71,21 @@ class ReplyWriter:
             self.wake()
 
     def flush_scheduled(self) -> None:
-        """Flushes the reply queues that `schedule_flush` was called for."""
+        """Flushes the reply queues that `schedule_flush` was called for. Call it once per loop iteration."""
         connections, self._to_flush = self._to_flush, []
         for connection in connections:
             connection.flush()
+        self.memory.end_iteration()
 
     def prioritize(self, first: Iterable[Recipient]) -> None:
-        """Merges the posted data into one write per connection and moves the connections in `first` to the front."""
+        """Merges `queued` into one write per connection and moves the connections in `first` to the front."""
         parts: dict[Recipient, list[bytes]] = {connection: [] for connection in first}
         for connection, data in self.queued:
             parts.setdefault(connection, []).append(data)
         self.queued = [(connection, b"".join(chunks)) for connection, chunks in parts.items() if chunks]
 
     def send_queued(self) -> None:
-        """Writes all posted data."""
+        """Writes everything in `queued` to the clients' sockets."""
         queued, self.queued = self.queued, []
         self._stats.writes += len(queued)
         for connection, data in queued:
@@ -101,7 +106,7 @@ class ReplyWriter:
                 connection.send(data[sent:])
 
     def send_chunks(self, connection: Recipient, chunks: list[bytes]) -> None:
-        """Writes a large reply immediately, after everything that is posted."""
+        """Writes a large reply immediately, after everything in `queued`."""
         self.send_queued()
         self._stats.writes += len(chunks)
         for chunk in chunks:

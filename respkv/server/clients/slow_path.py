@@ -1,4 +1,8 @@
-"""The reasons, as bits, for which all commands of a client take the general route instead of the batched one."""
+"""The reasons, as bits, that put a client on the slow path.
+
+Simple key commands are normally executed in bulk (the batched route). On the slow path, each command is checked and
+executed individually (the general route).
+"""
 
 from __future__ import annotations
 

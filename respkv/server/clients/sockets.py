@@ -5,19 +5,26 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+from functools import lru_cache
 from typing import Any, Final
 
+from respkv.address import HostPort, is_loopback
 from respkv.system import platform
 
 _KEEPIDLE_S_MAX: Final = 32_767  # the kernel rejects larger values
+_is_loopback_cached: Final = lru_cache(256)(is_loopback)  # parsing is a tenth of the cost of a connection
 
 
 def address_of(name: Any) -> str:
     """Formats a socket address as CLIENT LIST shows it."""
     if isinstance(name, tuple):
-        host, port = name[:2]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        return str(HostPort(*name[:2]))
     return f"{os.fsdecode(name or '?')}:0"
+
+
+def is_loopback_client(address: str) -> bool:
+    """Returns whether a TCP address in the format of `address_of` is a loopback address."""
+    return _is_loopback_cached(address.rpartition(":")[0].strip("[]"))
 
 
 def keep_alive(sock: Any, seconds: int) -> None:
@@ -29,7 +36,7 @@ def keep_alive(sock: Any, seconds: int) -> None:
         platform.set_keepalive(sock, seconds, interval_s=max(1, seconds // 3), probes=3)
 
 
-def hang_up(sock: Any, how: int = socket.SHUT_RDWR) -> None:
+def shutdown_socket(sock: Any, how: int = socket.SHUT_RDWR) -> None:
     """Shuts down one or both directions of a socket that an asyncio transport owns."""
     with contextlib.suppress(OSError), socket.fromfd(sock.fileno(), sock.family, sock.type) as own:
         own.shutdown(how)

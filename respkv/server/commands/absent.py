@@ -13,9 +13,10 @@ from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
+from respkv.server.routing import SlotRouter
 from respkv.version import REDIS_VERSION
 
-_RAFT = "respkv replicates each shard with Raft to the configured nodes (cluster.replicas)"
+_RAFT = "respkv replicates each shard with Raft (`respkv shard replicas N` sets the number of replicas)"
 _IMPORT = "`respkv import redis://HOST:PORT` copies another server's data and follows its changes"
 _EXPORT = "`respkv export FILE` writes an RDB file"
 
@@ -232,9 +233,9 @@ _SHADES = "░▒▓█"
     complexity="",
     syntax="[VERSION version:integer]",
 )
-def lolwut(call: Call) -> Reply:
+def lolwut(call: Call, router: SlotRouter) -> Reply:
     """Draws the 16384 slots from left to right and top to bottom, shaded by shard."""
-    slots = call.server.router.topology.slots
+    slots = router.topology.slots
     step = len(slots) // (_COLUMNS * 16)
     shades = [_SHADES[shard % len(_SHADES)] for shard in slots[::step]]
     rows = ["".join(shades[at : at + _COLUMNS]) for at in range(0, len(shades), _COLUMNS)]

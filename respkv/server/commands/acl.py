@@ -15,14 +15,17 @@ import structlog
 
 from respkv import errors
 from respkv.acl.catalog import known_specs
-from respkv.acl.selector import COMMAND, KEY, Selector
+from respkv.acl.selector import COMMAND, DATABASE, KEY, Selector
 from respkv.acl.user import DEFAULT
 from respkv.acl.users import Users, UsersError
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import CATEGORIES, command, resolve
+from respkv.config.live import Live
 from respkv.fileio.disk import replace_file
 from respkv.reply import OK, OrderedSet, Reply, RespError
-from respkv.server.auth.renaming import original
+from respkv.server.auth.access import Access
+from respkv.server.auth.renaming import RenamedCommands, original
+from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later
 
@@ -106,8 +109,8 @@ def acl_genpass(call: Call) -> Reply:
     summary="List the names of the users",
     complexity="O(N) for N users",
 )
-def acl_users(call: Call) -> Reply:
-    return list(call.server.access.users)
+def acl_users(call: Call, access: Access) -> Reply:
+    return list(access.users)
 
 
 @command(
@@ -120,8 +123,8 @@ def acl_users(call: Call) -> Reply:
     summary="Show all users as lines of an ACL file",
     complexity="O(N) for N users",
 )
-def acl_list(call: Call) -> Reply:
-    return list(call.server.access.users.lines())
+def acl_list(call: Call, access: Access) -> Reply:
+    return list(access.users.lines())
 
 
 @command(
@@ -136,8 +139,8 @@ def acl_list(call: Call) -> Reply:
     syntax="username",
     history=("6.2.0 Returns channel patterns", "7.0.0 Returns selectors, and patterns in the form of rules"),
 )
-def acl_getuser(call: Call) -> Reply:
-    user = call.server.access.users.get(call.args[2])
+def acl_getuser(call: Call, access: Access) -> Reply:
+    user = access.users.get(call.args[2])
     if user is None:
         return None
     own, *others = user.selectors
@@ -146,11 +149,14 @@ def acl_getuser(call: Call) -> Reply:
 
 
 def _describe_selector(selector: Selector) -> dict[bytes, Reply]:
-    return {
+    found: dict[bytes, Reply] = {
         b"commands": selector.describe_commands(),
         b"keys": selector.describe_keys(),
         b"channels": selector.describe_channels(),
     }
+    if selector.databases is not None:  # otherwise the reply has exactly Redis's fields
+        found[b"databases"] = selector.describe_databases()
+    return found
 
 
 @command(
@@ -163,22 +169,24 @@ def _describe_selector(selector: Selector) -> dict[bytes, Reply]:
     summary="Check whether a user may run a command",
     syntax="username command [arg...]",
 )
-def acl_dryrun(call: Call) -> Reply:
+def acl_dryrun(call: Call, access: Access, renamed: RenamedCommands) -> Reply:
     name, args = call.args[2], call.args[3:]
-    user = call.server.access.users.get(name)
+    user = access.users.get(name)
     if user is None:
         raise errors.generic(f"User '{errors.quoted(name, len(name))}' not found")
     try:
-        spec = resolve(original(call.server.renamed, args))
+        spec = resolve(original(renamed, args))
     except RespError as error:
         if "unknown" not in error.text:
             raise
         raise errors.generic(f"Command '{errors.quoted(args[0], len(args[0]))}' not found") from None
-    denial = user.check(spec, args)
+    denial = user.check(spec, args, call.session.database)
     if denial is None:
         return OK
     if denial.reason == COMMAND:
         return f"This user has no permissions to run the '{spec.name}' command".encode()
+    if denial.reason == DATABASE:
+        return b"This user has no permissions to access a database that the command uses"
     kind = b"key" if denial.reason == KEY else b"channel"
     return b"This user has no permissions to access the '%b' %b" % (args[denial.position], kind)
 
@@ -198,14 +206,14 @@ def acl_dryrun(call: Call) -> Reply:
     syntax="username [rule...]",
     history=("6.2.0 Takes channel patterns", "7.0.0 Takes selectors, and read-only or write-only key patterns"),
 )
-def acl_setuser(call: Call) -> Later:
+def acl_setuser(call: Call, access: Access, shared_users: SharedUsers) -> Later:
     name, rules = call.args[2], call.args[3:]
-    every_channel = call.server.access.every_channel
+    every_channel = access.every_channel
 
     def edit(users: Users) -> tuple[Users, Reply]:
         return users.with_rules(name, rules, every_channel), OK
 
-    call.server.shared_users.change(edit, call.later_exclusive())
+    shared_users.change(edit, call.later_exclusive())
     return LATER
 
 
@@ -220,19 +228,19 @@ def acl_setuser(call: Call) -> Later:
     complexity="O(1) for each user",
     syntax="username...",
 )
-def acl_deluser(call: Call) -> Later:
+def acl_deluser(call: Call, shared_users: SharedUsers) -> Later:
     names = call.args[2:]
 
     def edit(users: Users) -> tuple[Users, Reply]:
         remaining = users.without(names)
         return (remaining, len(users) - len(remaining)) if len(remaining) < len(users) else (users, 0)
 
-    call.server.shared_users.change(edit, call.later_exclusive())
+    shared_users.change(edit, call.later_exclusive())
     return LATER
 
 
-def _file(call: Call) -> Path:
-    file = call.server.config.config.aclfile
+def _file(live: Live) -> Path:
+    file = live.config.aclfile
     if file is None:
         raise errors.generic(
             "This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL "
@@ -252,11 +260,10 @@ def _file(call: Call) -> Path:
     summary="Replace the users with those in the ACL file",
     complexity="O(N) for N users",
 )
-def acl_load(call: Call) -> Later:
+def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) -> Later:
     """Replaces all users from the ACL file. As in Redis, clients of all previous users except `default` are closed."""
-    access = call.server.access
     try:
-        loaded = access.read_file(_file(call))
+        loaded = access.read_file(_file(live))
     except UsersError as error:
         raise errors.generic(str(error)) from None
     answer, before = call.later_exclusive(), access.users
@@ -266,7 +273,7 @@ def acl_load(call: Call) -> Later:
             access.disconnect_users(name for name in before if name != DEFAULT)
         answer(reply)
 
-    call.server.shared_users.change(lambda _users: (loaded, OK), loaded_everywhere)
+    shared_users.change(lambda _users: (loaded, OK), loaded_everywhere)
     return LATER
 
 
@@ -280,10 +287,10 @@ def acl_load(call: Call) -> Later:
     summary="Write the users to the ACL file",
     complexity="O(N) for N users",
 )
-def acl_save(call: Call) -> Reply:
-    file = _file(call)
+def acl_save(call: Call, live: Live, access: Access) -> Reply:
+    file = _file(live)
     try:
-        replace_file(file, call.server.access.users.to_text())
+        replace_file(file, access.users.to_text())
     except OSError as error:
         log.warning("acl_file_not_saved", file=str(file), error=str(error))
         raise errors.generic(
@@ -306,9 +313,9 @@ def acl_save(call: Call) -> Reply:
     complexity="O(N) for N entries",
     syntax="[operation: count:integer | RESET]",
 )
-def acl_log(call: Call) -> Reply:
+def acl_log(call: Call, access: Access) -> Reply:
     at_most(call, 3)
-    denials, count = call.server.access.denials, _DEFAULT_LOG_COUNT
+    denials, count = access.denials, _DEFAULT_LOG_COUNT
     if len(call.args) == 3:
         if call.args[2].lower() == b"reset":
             denials.clear()

@@ -1,8 +1,8 @@
 """TIME, ROLE, FAILOVER and SHUTDOWN; SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE.
 
 With `appendfsync always` there is nothing to save: every acknowledged write is on disk on a majority of replicas.
-Otherwise SAVE syncs this node's journal before it replies, and BGSAVE starts a sync. BGREWRITEAOF merges data files,
-including those with too little garbage for an automatic merge.
+Otherwise SAVE syncs this node's journal (the write-ahead log that holds its Raft logs) before it replies, and BGSAVE
+starts a sync. BGREWRITEAOF merges data files, including those with too little garbage for an automatic merge.
 """
 
 from __future__ import annotations
@@ -12,11 +12,16 @@ import time
 from collections.abc import Callable
 
 from respkv import errors
+from respkv.cluster.peers import Peers
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
+from respkv.config.live import Live
 from respkv.raft.journal import Journal
 from respkv.reply import OK, Reply, Simple
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.host.process import NodeControl
+from respkv.server.host.replicas import LocalReplicas
+from respkv.server.routing import SlotRouter
 
 _POLL_S = 0.005
 
@@ -49,9 +54,9 @@ def time_(call: Call) -> Reply:
     categories="admin dangerous",
     summary="Return `master`, as every node serves all keys",
 )
-def role(call: Call) -> Reply:
+def role(call: Call, replicas: LocalReplicas) -> Reply:
     """Always reports a master without replicas. INFO raft shows the node's role in each shard."""
-    return [b"master", sum(replica.group.applied for replica in call.server.replicas), []]
+    return [b"master", sum(replica.group.applied for replica in replicas), []]
 
 
 @command(
@@ -64,13 +69,13 @@ def role(call: Call) -> Reply:
     summary="Transfer leadership of this node's shards to other nodes",
     syntax="[TO (target: host port:integer [FORCE])] [ABORT] [TIMEOUT milliseconds:integer]",
 )
-def failover(call: Call) -> Reply:
-    """Transfers leadership of this node's shards, as a shutdown does, except that the node may lead again later.
+def failover(call: Call, router: SlotRouter, replicas: LocalReplicas, peers: Peers) -> Reply:
+    """Transfers leadership of the shards that this node leads. Unlike after a shutdown, it may be elected again.
 
     Commands wait during the brief transfer. If the other node does not take over, this one remains leader, so there is
     never anything to ABORT and TIMEOUT has no effect.
     """
-    words, server = iter(call.args[1:]), call.server
+    words = iter(call.args[1:])
     target, options = None, set[bytes]()
     for word in words:
         option = word.upper()
@@ -87,7 +92,7 @@ def failover(call: Call) -> Reply:
         options.add(option)
     if b"ABORT" in options:
         raise errors.syntax() if len(options) > 1 else errors.generic("No failover in progress.")
-    nodes = [node for node in server.router.topology.nodes if node.id != server.node and node.id in server.peers.links]
+    nodes = [node for node in router.topology.nodes if node.id != router.node and node.id in peers.links]
     if not nodes:
         raise errors.generic("FAILOVER requires connected replicas.")
     if b"FORCE" in options and not {b"TO", b"TIMEOUT"} <= options:
@@ -98,9 +103,9 @@ def failover(call: Call) -> Reply:
         chosen = addresses.get(target)
         if chosen is None:
             raise errors.generic("FAILOVER target HOST and PORT is not a replica.")
-    for replica in server.replicas:
+    for replica in replicas:
         if replica.group.leader:
-            replica.transfer_leadership(chosen)
+            replica.transfers.start(chosen)
     return OK
 
 
@@ -116,7 +121,7 @@ def failover(call: Call) -> Reply:
     syntax="[nosave_save: NOSAVE | SAVE] [NOW@7.0.0] [FORCE@7.0.0] [ABORT@7.0.0]",
     history=("7.0.0 Takes `ABORT`, `FORCE` and `NOW`",),
 )
-def shutdown(call: Call) -> Reply | Later:
+def shutdown(call: Call, control: NodeControl) -> Reply | Later:
     """Stops the node gracefully. No data is ever unsaved, so the options have no effect and there is nothing to abort.
 
     As in Redis there is no reply: the connection closes when the node has stopped.
@@ -128,7 +133,7 @@ def shutdown(call: Call) -> Reply | Later:
         if len(options) > 1:
             raise errors.syntax()
         raise errors.generic("No shutdown in progress.")
-    call.server.stop()
+    control.stop()
     return LATER
 
 
@@ -145,18 +150,17 @@ def shutdown(call: Call) -> Reply | Later:
     summary="Sync this node's journal to disk",
     complexity="O(N) for N bytes not yet synced",
 )
-def save(call: Call) -> Reply | Later:
-    journal = call.server.journal
-    call.server.sync_journal()
-    if call.server.config.config.appendfsync == "always" or journal.synced >= journal.sequence:
+def save(call: Call, live: Live, journal: Journal, control: NodeControl) -> Reply | Later:
+    control.sync_journal()
+    if live.config.appendfsync == "always" or journal.synced >= journal.sequence:
         return OK
-    task = asyncio.get_running_loop().create_task(_answer_when_synced(journal, journal.sequence, call.later()))
+    task = asyncio.get_running_loop().create_task(_reply_when_synced(journal, journal.sequence, call.later()))
     _tasks.add(task)
     task.add_done_callback(_tasks.discard)
     return LATER
 
 
-async def _answer_when_synced(journal: Journal, sequence: int, answer: Callable[[Reply], None]) -> None:
+async def _reply_when_synced(journal: Journal, sequence: int, answer: Callable[[Reply], None]) -> None:
     try:
         while journal.synced < sequence:  # noqa: ASYNC110 - the journal notifies only its shards
             await asyncio.sleep(_POLL_S)
@@ -177,10 +181,10 @@ async def _answer_when_synced(journal: Journal, sequence: int, answer: Callable[
     syntax="[SCHEDULE@3.2.2]",
     history=("3.2.2 Takes `SCHEDULE`",),
 )
-def bgsave(call: Call) -> Reply:
+def bgsave(call: Call, control: NodeControl) -> Reply:
     if len(call.args) > 2 or (len(call.args) == 2 and call.args[1].upper() != b"SCHEDULE"):
         raise errors.syntax()
-    call.server.sync_journal()
+    control.sync_journal()
     return Simple(b"Background saving started")
 
 
@@ -193,8 +197,8 @@ def bgsave(call: Call) -> Reply:
     since="1.0.0",
     summary="Start merging this node's data files to reclaim disk space",
 )
-def bgrewriteaof(call: Call) -> Reply:
-    for replica in call.server.replicas:
+def bgrewriteaof(call: Call, replicas: LocalReplicas) -> Reply:
+    for replica in replicas:
         replica.machine.engine.reclaim(wholly=True)
     return Simple(b"Background append only file rewriting started")
 
@@ -210,5 +214,5 @@ def bgrewriteaof(call: Call) -> Reply:
     summary="Return the time up to which all writes are on this node's disk",
     tips="nondeterministic_output",
 )
-def lastsave(call: Call) -> Reply:
-    return int(call.server.journal.saved_at())
+def lastsave(call: Call, journal: Journal) -> Reply:
+    return int(journal.saved_at())

@@ -1,7 +1,10 @@
-"""BACKUP: reads a point-in-time snapshot of one shard's data files, for `respkv export`.
+"""BACKUP: reads point-in-time snapshots of the shards' data files, for `respkv export`.
 
-A snapshot belongs to the connection that began it, and is released when that closes. Writes and merges continue
-meanwhile. Only the shard's leader takes a snapshot, which holds every write acknowledged before BACKUP BEGIN. The user
+BACKUP BEGIN takes a snapshot of one shard on its leader. BACKUP CUT takes a *cut*: snapshots of all shards at one point
+in time, which stay on the leaders until BACKUP CLAIM asks for them. A snapshot holds every write that was acknowledged
+before the command that took it.
+
+A connection has at most one snapshot, which is released when it closes. Writes and merges continue meanwhile. The user
 needs read access to all keys (`respkv.acl.selector`).
 """
 
@@ -14,13 +17,34 @@ from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, RespError
 from respkv.server.clients.batches import InternalBatch
+from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
+from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.shards import has_writes_in_flight
+from respkv.server.host.replicas import LocalReplicas
+from respkv.shard.cross_shard.cuts import Cuts
+from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
 from respkv.shard.replica.replica import Replica
+from respkv.storage.engine import Snapshot
 from respkv.system import platform
 
 PIECE_BYTES = 256 << 10
 AHEAD_BYTES = 2 << 20  # prefetched, so that reading the next chunks does not block the event loop
+
+
+class BackupSnapshots(dict[int, Snapshot]):
+    """The open snapshots of a node, by client ID."""
+
+    def assign(self, client: int, snapshot: Snapshot) -> Reply:
+        """Replaces the client's snapshot, and returns the names and lengths of its files."""
+        self.release(client)
+        self[client] = snapshot
+        return [[file.name.encode(), file.length] for file in snapshot.files]
+
+    def release(self, client: int) -> None:
+        """Closes the client's snapshot, if it has one."""
+        if client in self:
+            self.pop(client).close()
 
 
 @command(
@@ -46,8 +70,10 @@ def backup(call: Call) -> Reply:
     summary="Take a snapshot of a shard and list its files with their lengths",
     syntax="shard:integer",
 )
-def backup_begin(call: Call) -> Reply | Later:
-    replica = call.server.replica(integer(call.args[2]))
+def backup_begin(
+    call: Call, replicas: LocalReplicas, clients: ClientRegistry, snapshots: BackupSnapshots
+) -> Reply | Later:
+    replica = replicas.of(integer(call.args[2]))
     if not replica.group.leader:
         raise _not_leader(replica)
     term, handle, barrier = replica.group.term, replica.handle, InternalBatch()
@@ -60,7 +86,7 @@ def backup_begin(call: Call) -> Reply | Later:
             elif not replica.group.leader or replica.group.term != term:  # another leader has answered the read
                 answer(_not_leader(replica))
             else:
-                answer(_take_snapshot(call, replica))
+                answer(_take_snapshot(call, clients, snapshots, replica))
         except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
             answer(internal_error(call.connection, call.args, fault))
 
@@ -75,18 +101,56 @@ def _not_leader(replica: Replica) -> RespError:
     return RespError(f"TRYAGAIN this node does not lead shard {replica.shard.id}; send BACKUP BEGIN to its leader")
 
 
-def _take_snapshot(call: Call, replica: Replica) -> Reply:
+def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapshots, replica: Replica) -> Reply:
     """Replaces the connection's snapshot, and returns the names and lengths of its files."""
-    snapshots, client = call.server.snapshots, call.session.id
-    if client not in call.server.clients:  # it has disconnected, so nothing would close the files
+    client = call.session.id
+    if client not in clients:  # it has disconnected, so nothing would close the files
         return None
-    if client in snapshots:
-        snapshots.pop(client).close()
     try:
-        snapshots[client] = replica.engine.snapshot()
+        return snapshots.assign(client, replica.engine.snapshot())
     except OSError as error:
         return errors.generic(f"the files cannot be opened: {error.strerror}")
-    return [[file.name.encode(), file.length] for file in snapshots[client].files]
+
+
+@command(
+    "BACKUP|CUT",
+    kind="server",
+    arity=2,
+    flags="admin noscript no_multi",
+    group="server",
+    since="7.4.0",
+    summary="Take snapshots of all shards at one point in time and list the node and token of each",
+)
+def backup_cut(call: Call, route: CrossShardRoute) -> Later:
+    if route.router.only_handle is not None:
+        raise errors.generic("the cluster has only one shard; use BACKUP BEGIN 0")
+    if not route.router.has_transactions():
+        raise errors.generic("BACKUP CUT needs cluster version 2; run `respkv change upgrade`")
+    answer = call.later_exclusive()
+
+    def done(result: Reply) -> None:
+        answer(result[0] if type(result) is list else result)
+
+    route.submit(call.connection, [step_args(TakeSnapshot())], (), done)
+    return LATER
+
+
+@command(
+    "BACKUP|CLAIM",
+    kind="server",
+    arity=4,
+    flags="admin noscript no_multi",
+    group="server",
+    since="7.4.0",
+    summary="Claim a snapshot that BACKUP CUT has taken and list its files with their lengths",
+    syntax="shard:integer token:integer",
+)
+def backup_claim(call: Call, cuts: Cuts, snapshots: BackupSnapshots) -> Reply:
+    shard = integer(call.args[2])
+    snapshot = cuts.claim(shard, integer(call.args[3]))
+    if snapshot is None:
+        raise RespError(f"TRYAGAIN this node has no snapshot of shard {shard} with that token; send BACKUP CUT again")
+    return snapshots.assign(call.session.id, snapshot)
 
 
 @command(
@@ -99,8 +163,8 @@ def _take_snapshot(call: Call, replica: Replica) -> Reply:
     summary="Read a chunk of a snapshot file",
     syntax="file:integer offset:integer",
 )
-def backup_read(call: Call) -> Reply:
-    snapshot, number, offset = call.server.snapshots.get(call.session.id), integer(call.args[2]), integer(call.args[3])
+def backup_read(call: Call, snapshots: BackupSnapshots) -> Reply:
+    snapshot, number, offset = snapshots.get(call.session.id), integer(call.args[2]), integer(call.args[3])
     if snapshot is None:
         raise errors.generic("no backup is in progress; send BACKUP BEGIN first")
     if not (0 <= number < len(snapshot.files) and offset >= 0):
@@ -122,8 +186,6 @@ def backup_read(call: Call) -> Reply:
     since="7.4.0",
     summary="Release the snapshot",
 )
-def backup_end(call: Call) -> Reply:
-    snapshot = call.server.snapshots.pop(call.session.id, None)
-    if snapshot is not None:
-        snapshot.close()
+def backup_end(call: Call, snapshots: BackupSnapshots) -> Reply:
+    snapshots.release(call.session.id)
     return OK

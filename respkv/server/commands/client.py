@@ -1,4 +1,8 @@
-"""CLIENT, which inspects, names, pauses and closes connections, and MONITOR."""
+"""CLIENT, which inspects, names, pauses and closes connections, and MONITOR.
+
+A node has two client ports: the standalone view (`port`) acts as a single Redis server, and the cluster view
+(`cluster-port`) as a Redis Cluster node.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +10,25 @@ from collections.abc import Iterable
 from functools import partial
 
 from respkv import errors
-from respkv.commands.core.args import INT_MAX, at_least, integer, integer_else
+from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
 from respkv.commands.core.table import command
 from respkv.raft.group import Clock
 from respkv.reply import OK, Reply, Verbatim
+from respkv.server.auth.access import Access
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.buffers import Buffers
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.client_filters import SYNTAX as FILTERS
 from respkv.server.commands.client_filters import choice, chosen
 from respkv.server.commands.client_lines import line_of
 from respkv.server.commands.connection import is_printable, set_name
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.events.monitor import Monitors
+from respkv.server.events.pubsub import Messaging
+from respkv.server.limits.pause import Pause
+from respkv.server.routing import SlotRouter
 from respkv.server.session.session import REPLY_OFF, REPLY_ON, REPLY_SKIP, command_name
 
 _ADMIN = "admin loading stale noscript"
@@ -82,7 +92,7 @@ def client_setname(call: Call) -> Reply:
     syntax="(attr: LIB-NAME libname | LIB-VER libver)",
 )
 def client_setinfo(call: Call) -> Reply:
-    """Implements the Redis 7.2 command, which client libraries send when they connect."""
+    """Records the library name or version that a client sends when it connects (Redis 7.2)."""
     _, _, option, value = call.args
     attribute = {b"LIB-NAME": "lib_name", b"LIB-VER": "lib_version"}.get(option.upper())
     if attribute is None:
@@ -134,8 +144,8 @@ def client_no_evict(call: Call) -> Reply:
     summary="Describe this connection",
     tips="nondeterministic_output",
 )
-def client_info(call: Call) -> Reply:
-    return _listing(call, [call.connection])
+def client_info(call: Call, router: SlotRouter, clients: ClientRegistry) -> Reply:
+    return _listing(call, router, clients, [call.connection])
 
 
 @command(
@@ -162,24 +172,26 @@ def client_info(call: Call) -> Reply:
         _MORE_FILTERS,
     ),
 )
-def client_list(call: Call) -> Reply:
-    id_of = partial(integer_else, error_text="Invalid client ID")
-    return _listing(call, chosen(call, call.args[2:], skip_me=False, id_of=id_of))
+def client_list(call: Call, router: SlotRouter, clients: ClientRegistry, access: Access) -> Reply:
+    id_of = partial(integer_or_error, error_text="Invalid client ID")
+    return _listing(
+        call, router, clients, chosen(call, router, clients, access, call.args[2:], skip_me=False, id_of=id_of)
+    )
 
 
-def _listing(call: Call, connections: Iterable[Connection]) -> Verbatim:
+def _listing(call: Call, router: SlotRouter, clients: ClientRegistry, connections: Iterable[Connection]) -> Verbatim:
     now, listed = Clock.now(), list(connections)
     lines = [
-        line_of(call.server.router, c, now, command_name(call.args), _with_current_command(call, held))
+        line_of(router, c, now, command_name(call.args), _with_current_command(call, held))
         if c is call.connection
-        else line_of(call.server.router, c, now, c.session.last_command, held)
-        for c, held in zip(listed, call.server.clients.buffers(listed), strict=True)
+        else line_of(router, c, now, c.session.last_command, held)
+        for c, held in zip(listed, clients.buffers(listed), strict=True)
     ]
     return Verbatim(b"".join(line + b"\n" for line in lines))
 
 
 def _with_current_command(call: Call, held: Buffers) -> Buffers:
-    """Adds the executing command, its pipeline and the earlier replies of that pipeline to the buffer sizes.
+    """Returns the caller's buffer sizes `held`, plus the executing command, its pipeline and the replies so far.
 
     Redis reports these too, because they stay in its buffers until the command ends.
     """
@@ -214,15 +226,15 @@ def _with_current_command(call: Call, held: Buffers) -> Buffers:
         _MORE_FILTERS,
     ),
 )
-def client_kill(call: Call) -> Reply:
+def client_kill(call: Call, router: SlotRouter, clients: ClientRegistry, access: Access) -> Reply:
     if len(call.args) == 3:
-        for connection in list(call.server.clients.values()):
+        for connection in list(clients.values()):
             if connection.session.address.encode() == call.args[2]:
                 _kill(call, connection)
                 return OK
         raise errors.no_such_client()
     id_of = partial(at_least, 1, error_text="client-id should be greater than 0")
-    connections = chosen(call, call.args[2:], skip_me=True, id_of=id_of)
+    connections = chosen(call, router, clients, access, call.args[2:], skip_me=True, id_of=id_of)
     for connection in connections:
         _kill(call, connection)
     return len(connections)
@@ -247,19 +259,19 @@ def _kill(call: Call, connection: Connection) -> None:
     syntax="timeout:integer [mode: WRITE | ALL]@6.2.0",
     history=("6.2.0 Takes `WRITE` and `ALL`",),
 )
-def client_pause(call: Call) -> Reply | Later:
+def client_pause(call: Call, messaging: Messaging, pause: Pause) -> Reply | Later:
     """Pauses all nodes in the standalone view, which presents one server, and only this node in the cluster view."""
-    args, pause = call.args, call.server.pause
+    args = call.args
     at_most(call, 4)
     mode = args[3].upper() if len(args) == 4 else b"ALL"
     if mode not in (b"WRITE", b"ALL"):
         raise errors.generic("CLIENT PAUSE mode must be WRITE or ALL")
-    milliseconds = integer_else(args[2], "timeout is not an integer or out of range")
+    milliseconds = integer_or_error(args[2], "timeout is not an integer or out of range")
     if milliseconds < 0:
         raise errors.generic("timeout is negative")
     milliseconds = min(milliseconds, INT_MAX >> 2)
     pause.begin(milliseconds / 1000, everything=mode == b"ALL")
-    return _pause_peers(call, milliseconds or 1, everything=mode == b"ALL")
+    return _pause_peers(call, messaging, pause, milliseconds or 1, everything=mode == b"ALL")
 
 
 @command(
@@ -272,16 +284,18 @@ def client_pause(call: Call) -> Reply | Later:
     summary="End CLIENT PAUSE",
     complexity="O(N) for N paused clients",
 )
-def client_unpause(call: Call) -> Reply | Later:
-    call.server.pause.end()
-    return _pause_peers(call, 0, everything=False)
+def client_unpause(call: Call, messaging: Messaging, pause: Pause) -> Reply | Later:
+    pause.end()
+    return _pause_peers(call, messaging, pause, 0, everything=False)
 
 
-def _pause_peers(call: Call, milliseconds: int, *, everything: bool) -> Reply | Later:
-    if call.session.cluster_view or call.server.messaging.has_no_peers:
+def _pause_peers(
+    call: Call, messaging: Messaging, pause: Pause, milliseconds: int, *, everything: bool
+) -> Reply | Later:
+    if call.session.cluster_view or messaging.has_no_peers:
         return OK
     answer = call.later()
-    call.server.pause.broadcast(milliseconds, everything=everything, done=lambda _: answer(OK))
+    pause.broadcast(milliseconds, everything=everything, done=lambda _: answer(OK))
     return LATER
 
 
@@ -320,13 +334,13 @@ def client_reply(call: Call) -> Reply | Later:
     complexity="O(log N) for N connections",
     syntax="client-id:integer [timeout_error: TIMEOUT | ERROR]",
 )
-def client_unblock(call: Call) -> Reply:
+def client_unblock(call: Call, clients: ClientRegistry) -> Reply:
     args = call.args
     at_most(call, 4)
     reason = args[3].upper() if len(args) == 4 else b"TIMEOUT"
     if reason not in (b"TIMEOUT", b"ERROR"):
         raise errors.generic("CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-    client = call.server.clients.get(integer(args[2]))
+    client = clients.get(integer(args[2]))
     if client is None or not client.session.blocked:
         return 0
     client.session.blocked[0](reason == b"ERROR")
@@ -344,7 +358,10 @@ def client_unblock(call: Call) -> Reply:
     syntax="(enabled: ON | OFF)",
 )
 def client_no_touch(call: Call) -> Reply:
-    """Sets the Redis 7.2 flag. It has no effect, because reads do not change a key's idle time."""
+    """Sets the no-touch flag of Redis 7.2, which only CLIENT LIST shows.
+
+    The client's reads still count as accesses under an LRU or LFU eviction policy.
+    """
     call.session.no_touch = choice(call.args[2], b"ON", b"OFF")
     return OK
 
@@ -359,13 +376,13 @@ def client_no_touch(call: Call) -> Reply:
     summary="Show the commands of this node's clients as they run",
     complexity="",
 )
-def monitor(call: Call) -> Reply | Later:
+def monitor(call: Call, monitors: Monitors) -> Reply | Later:
     """Streams the commands of this node's clients, in both views. As in Redis, a repeated MONITOR gets no reply."""
     if call.in_transaction:
         raise errors.generic("MONITOR isn't allowed for DENY BLOCKING client")
     if call.session.monitors:
         return LATER
-    call.server.monitors.add(call.connection)
+    monitors.add(call.connection)
     return OK
 
 

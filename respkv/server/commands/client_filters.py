@@ -5,15 +5,18 @@ As in Valkey, each filter is a keyword and a value, and the prefix `NOT-` negate
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from respkv import errors
-from respkv.commands.core.args import integer_else
+from respkv.commands.core.args import integer_or_error
 from respkv.raft.group import Clock
+from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.client_lines import flags_of
 from respkv.server.dispatch.call import Call
+from respkv.server.routing import SlotRouter
 
 Predicate = Callable[[Connection], bool]
 
@@ -39,12 +42,22 @@ SYNTAX: Final = (
 """The syntax of the filters that CLIENT LIST and CLIENT KILL both gained in Valkey 9.0."""
 
 
-def chosen(call: Call, words: Sequence[bytes], *, skip_me: bool, id_of: Callable[[bytes], int]) -> list[Connection]:
+def chosen(
+    call: Call,
+    router: SlotRouter,
+    clients: ClientRegistry,
+    access: Access,
+    words: Sequence[bytes],
+    *,
+    skip_me: bool,
+    id_of: Callable[[bytes], int],
+) -> list[Connection]:
     """Returns this node's connections that match all filters in `words`. Of a repeated filter, the last one applies.
 
     `skip_me` is the default for SKIPME, and `id_of` parses a client id. Raises RespError for an invalid filter.
     """
     predicates: dict[bytes, Predicate] = {}
+    candidates: Iterable[Connection] = clients.values()
     at = 0
     while at < len(words):
         option = words[at].upper()
@@ -55,14 +68,17 @@ def chosen(call: Call, words: Sequence[bytes], *, skip_me: bool, id_of: Callable
             skip_me = choice(values[0], b"YES", b"NO")
         elif option in (b"ID", b"NOT-ID"):
             values = _ids(words[at + 1 :])
-            predicates[option] = _by_id(set(map(id_of, values)))
+            ids = set(map(id_of, values))
+            predicates[option] = _by_id(ids)
+            if option == b"ID":
+                candidates = [clients[client_id] for client_id in sorted(ids) if client_id in clients]
         else:
             kind = option.removeprefix(b"NOT-")
             if kind in (b"MAXAGE", b"IDLE") and kind != option:
                 raise errors.syntax()
-            predicates[option] = _predicate(call, kind, values[0])
+            predicates[option] = _predicate(router, access, kind, values[0])
         at += 1 + len(values)
-    found = [connection for connection in call.server.clients.values() if _matches(predicates, connection)]
+    found = [connection for connection in candidates if _matches(predicates, connection)]
     return [connection for connection in found if not (skip_me and connection is call.connection)]
 
 
@@ -76,27 +92,27 @@ def _ids(words: Sequence[bytes]) -> Sequence[bytes]:
     return words[:end]
 
 
-def _by_id(wanted: set[int]) -> Predicate:
-    return lambda connection: connection.session.id in wanted
+def _by_id(requested: set[int]) -> Predicate:
+    return lambda connection: connection.session.id in requested
 
 
-def _predicate(call: Call, option: bytes, value: bytes) -> Predicate:
+def _predicate(router: SlotRouter, access: Access, option: bytes, value: bytes) -> Predicate:
     """Returns the predicate for one filter. Raises RespError for an unknown filter or an invalid value."""
     if option in _STRING_FIELDS:
-        if option == b"USER" and value not in call.server.access.users:
+        if option == b"USER" and value not in access.users:
             raise errors.generic(f"No such user '{errors.quoted(value)}'")
         text_of = _STRING_FIELDS[option]
         return lambda connection: text_of(connection) == value
     if option == b"TYPE":
         return _by_type(value)
     if option == b"DB":
-        database = integer_else(value, "DB is not an integer or out of range")
+        database = integer_or_error(value, "DB is not an integer or out of range")
         return lambda connection: connection.session.database == database
     if option == b"FLAGS":
         flags = set(value.decode("latin-1"))
         if not flags <= _FLAGS:
             raise errors.generic(f"Unknown flags found in the provided filter: {errors.quoted(value)}")
-        return lambda connection: flags <= set(flags_of(call.server.router, connection) or "N")
+        return lambda connection: flags <= set(flags_of(router, connection) or "N")
     if option in (b"MAXAGE", b"IDLE"):
         return _by_time(option.decode().lower(), value)
     raise errors.syntax()
@@ -106,13 +122,13 @@ def _by_type(name: bytes) -> Predicate:
     """Returns the predicate for TYPE. Subscribers have the type `pubsub`, and all other clients `normal`."""
     if name.lower() not in _TYPES:
         raise errors.generic(f"Unknown client type '{errors.quoted(name)}'")
-    wanted = _TYPES[name.lower()]
-    return lambda connection: wanted == ("normal" if connection.session.subscriptions is None else "pubsub")
+    requested = _TYPES[name.lower()]
+    return lambda connection: requested == ("normal" if connection.session.subscriptions is None else "pubsub")
 
 
 def _by_time(name: str, text: bytes) -> Predicate:
     """Returns the predicate for MAXAGE or IDLE: connected, or idle, for at least the given number of seconds."""
-    seconds = integer_else(text, f"{name} is not an integer or out of range")
+    seconds = integer_or_error(text, f"{name} is not an integer or out of range")
     if seconds < 1:
         raise errors.generic(f"{name} should be greater than 0")
     latest = Clock.now() - seconds

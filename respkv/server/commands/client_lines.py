@@ -20,8 +20,8 @@ def client_line(clients: ClientRegistry, router: SlotRouter, connection: Connect
 def line_of(router: SlotRouter, connection: Connection, now: float, last_command: str, held: Buffers) -> bytes:
     """Formats one client as Redis 7.0 does, plus the library name and version that Redis 7.2 adds.
 
-    Buffers have no spare capacity, so `qbuf-free` is 0, and `rbs` and `rbp` equal `obl`. `tot-mem` counts buffered data
-    only, without the few KiB of fixed overhead per client.
+    `held` has the sizes of the client's buffers. They have no spare capacity, so `qbuf-free` is 0, and `rbs` and `rbp`
+    equal `obl`. `tot-mem` counts buffered data only, without the few KiB of fixed overhead per client.
     """
     session = connection.session
     names = session.subscriptions.names if session.subscriptions is not None else ((), (), ())
@@ -85,10 +85,10 @@ def flags_of(router: SlotRouter, connection: Connection) -> str:
 
 
 def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
-    """Returns whether a watched key has changed in a local replica. Keys without a local replica are not checked."""
+    """Returns whether a key that the client watches has changed. Only shards with a replica here are checked."""
     for key, watched in connection.session.watched.items():
         handle = router.handle_of(client_key(key)[1])
         machine = handle.machine
-        if machine is not None and not machine.is_as_watched(watched, vouch=handle.leads):
+        if machine is not None and not machine.is_unchanged_since_watch(watched, check_version=handle.leads):
             return True
     return False

@@ -1,4 +1,7 @@
-"""CLUSTER: the topology as Redis Cluster clients expect it. Both views support this command.
+"""CLUSTER: the topology as Redis Cluster clients expect it.
+
+The command works on both client ports: the standalone view (`port`), which acts as a single Redis server, and the
+cluster view (`cluster-port`), which acts as a Redis Cluster node.
 
 A node is shown as the master of the slots of all shards that it currently leads, as far as this node knows. A node that
 leads none is shown as a replica of a node that leads one of its shards. No node is shown as both, because clients would
@@ -14,13 +17,15 @@ from __future__ import annotations
 from typing import Any, Final
 
 from respkv import errors
+from respkv.cluster.peers import Peers
 from respkv.cluster.slots import SLOTS
 from respkv.cluster.topology import Node, Shard
 from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, Simple, Verbatim
 from respkv.server.commands.containers import container, declare_help
-from respkv.server.dispatch.call import Call, CommandContext
-from respkv.server.host.endpoints import Endpoint
+from respkv.server.dispatch.call import Call
+from respkv.server.host.endpoints import Endpoints
+from respkv.server.routing import SlotRouter
 
 ONLINE: Final = b"online"
 
@@ -31,18 +36,18 @@ container("CLUSTER", group="cluster", since="3.0.0", summary="Describe the clust
 # --- topology ---
 
 
-def _led_by(server: CommandContext) -> dict[str, list[Shard]]:
+def _led_by(router: SlotRouter) -> dict[str, list[Shard]]:
     """Maps the id of each node that leads shards to those shards."""
     found: dict[str, list[Shard]] = {}
-    for shard in server.router.topology.shards:
-        found.setdefault(server.router.owner(shard), []).append(shard)
+    for shard in router.topology.shards:
+        found.setdefault(router.owner(shard), []).append(shard)
     return found
 
 
-def _ranges(server: CommandContext, shards: list[Shard]) -> list[tuple[int, int]]:
+def _ranges(router: SlotRouter, shards: list[Shard]) -> list[tuple[int, int]]:
     """Returns the slots of `shards` as ascending (first, last) ranges, with adjacent ranges merged."""
     joined: list[tuple[int, int]] = []
-    for first, last in sorted(pair for shard in shards for pair in server.router.topology.ranges(shard.id)):
+    for first, last in sorted(pair for shard in shards for pair in router.topology.ranges(shard.id)):
         if joined and joined[-1][1] == first - 1:
             joined[-1] = (joined[-1][0], last)
         else:
@@ -63,27 +68,21 @@ def _ranges(server: CommandContext, shards: list[Shard]) -> list[tuple[int, int]
     history=("4.0.0 Returns the IDs of nodes", "7.0.0 Returns additional addresses of nodes"),
     deprecated="7.0.0 `CLUSTER SHARDS`",
 )
-def cluster_slots(call: Call) -> Reply:
-    server = call.server
-    led = _led_by(server)
+def cluster_slots(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
+    led = _led_by(router)
     rows: list[list[Any]] = []
     for leader, shards in led.items():
         for shard in shards:
-            replicas = [name for name in shard.replicas if name not in led and _health(server, shard, name) == ONLINE]
-            nodes = [_slot_node(call, name) for name in (leader, *replicas)]
-            rows += [[first, last, *nodes] for first, last in server.router.topology.ranges(shard.id)]
+            replicas = [name for name in shard.replicas if name not in led and _health(router, shard, name) == ONLINE]
+            nodes = [_slot_node(call, router, endpoints, name) for name in (leader, *replicas)]
+            rows += [[first, last, *nodes] for first, last in router.topology.ranges(shard.id)]
     return sorted(rows, key=lambda row: row[0])
 
 
-def _slot_node(call: Call, name: str) -> Reply:
-    endpoint = _endpoint(call, name)
+def _slot_node(call: Call, router: SlotRouter, endpoints: Endpoints, name: str) -> Reply:
+    endpoint = endpoints.of(name, call.session)
     preferred = endpoint.preferred.encode() or None
-    return [preferred, endpoint.port, call.server.router.topology.redis_id(name).encode(), endpoint.others]
-
-
-def _endpoint(call: Call, name: str) -> Endpoint:
-    """Returns the endpoint at which the calling client can reach node `name`."""
-    return call.server.endpoints.of(name, call.session)
+    return [preferred, endpoint.port, router.topology.redis_id(name).encode(), endpoint.others]
 
 
 @command(
@@ -97,51 +96,53 @@ def _endpoint(call: Call, name: str) -> Endpoint:
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_shards(call: Call) -> Reply:
+def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
     """Returns one entry per shard, in order. A node appears in the entry of every shard that it has a replica of."""
-    server = call.server
     return [
         {
-            b"slots": [slot for pair in server.router.topology.ranges(shard.id) for slot in pair],
-            b"nodes": [_shard_node(call, shard, name) for name in shard.replicas],
+            b"slots": [slot for pair in router.topology.ranges(shard.id) for slot in pair],
+            b"nodes": [_shard_node(call, router, endpoints, shard, name) for name in router.nodes_of(shard)],
         }
-        for shard in server.router.topology.shards
+        for shard in router.topology.shards
     ]
 
 
-def _shard_node(call: Call, shard: Shard, name: str) -> Reply:
-    server, endpoint = call.server, _endpoint(call, name)
+def _shard_node(call: Call, router: SlotRouter, endpoints: Endpoints, shard: Shard, name: str) -> Reply:
+    endpoint = endpoints.of(name, call.session)
     fields: dict[bytes, Reply] = {
-        b"id": server.router.topology.redis_id(name).encode(),
+        b"id": router.topology.redis_id(name).encode(),
         b"port": endpoint.plain_port or None,
         b"tls-port": endpoint.tls_port or None,
         b"ip": endpoint.ip.encode(),
         b"endpoint": endpoint.preferred.encode(),
         b"hostname": endpoint.hostname.encode() or None,
-        b"role": b"master" if server.router.owner(shard) == name else b"replica",
-        b"replication-offset": _offset(server, shard, name),
-        b"health": _health(server, shard, name),
+        b"role": b"master" if router.owner(shard) == name else b"replica",
+        b"replication-offset": _offset(router, shard, name),
+        b"health": _health(router, shard, name),
     }
     return {field: value for field, value in fields.items() if value is not None}
 
 
-def _health(server: CommandContext, shard: Shard, name: str) -> bytes:
-    """Returns `fail` for an unreachable node, `loading` if its replica is recovering lost data, else `online`."""
-    if not server.router.is_reachable(name):
+def _health(router: SlotRouter, shard: Shard, name: str) -> bytes:
+    """Returns the `health` of node `name` in CLUSTER SHARDS.
+
+    It is `fail` if the node is unreachable, `loading` if its replica of `shard` is missing or still copying data, and
+    otherwise `online`.
+    """
+    if not router.is_reachable(name):
         return b"fail"
-    group = server.handles[shard.id].group
-    if group is None:  # only nodes with a replica know the state of the other replicas
-        return ONLINE
-    is_voter = group.votes if name == server.node else name not in group.learners
-    return ONLINE if is_voter else b"loading"
+    return b"loading" if router.is_loading(shard, name) else ONLINE
 
 
-def _offset(server: CommandContext, shard: Shard, name: str) -> int:
-    """Returns the Raft index that this node has applied or another node has acknowledged, or 0 if it is unknown."""
-    group = server.handles[shard.id].group
+def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
+    """Returns the `replication-offset` of node `name` in CLUSTER SHARDS, or 0 if it is unknown.
+
+    For this node it is the applied Raft index, and for another node the last index that it has acknowledged.
+    """
+    group = router.handles[shard.id].group
     if group is None:
         return 0
-    if name == server.node:
+    if name == router.node:
         return group.applied
     lag = group.lag().get(name)
     return 0 if lag is None else group.log.last_index - lag
@@ -158,21 +159,22 @@ def _offset(server: CommandContext, shard: Shard, name: str) -> int:
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_nodes(call: Call) -> Reply:
-    server = call.server
-    led = _led_by(server)
-    return Verbatim("".join(_node_line(call, node, led) + "\n" for node in server.router.topology.nodes).encode())
+def cluster_nodes(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
+    led = _led_by(router)
+    return Verbatim(
+        "".join(_node_line(call, router, endpoints, node, led) + "\n" for node in router.topology.nodes).encode()
+    )
 
 
-def _node_line(call: Call, node: Node, led: dict[str, list[Shard]]) -> str:
+def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node, led: dict[str, list[Shard]]) -> str:
     """Formats one line of CLUSTER NODES.
 
     `<id> <ip>:<port>@<peer port>[,<name>] <flags> <master> <ping sent> <pong received> <epoch> <link> <ranges>`
     """
-    server, topology, endpoint = call.server, call.server.router.topology, _endpoint(call, node.id)
-    reachable = server.router.is_reachable(node.id)
-    master = None if node.id in led else _master_of(server, node.id)
-    flags = ["myself"] if node.id == server.node else []
+    topology, endpoint = router.topology, endpoints.of(node.id, call.session)
+    reachable = router.is_reachable(node.id)
+    master = None if node.id in led else _master_of(router, node.id)
+    flags = ["myself"] if node.id == router.node else []
     flags.append("slave" if master else "master")
     if not reachable:
         flags.append("fail?")
@@ -186,13 +188,13 @@ def _node_line(call: Call, node: Node, led: dict[str, list[Shard]]) -> str:
         str(topology.epoch),
         "connected" if reachable else "disconnected",
     ]
-    ranges = _ranges(server, led.get(node.id, []))
+    ranges = _ranges(router, led.get(node.id, []))
     return " ".join(fields + [str(first) if first == last else f"{first}-{last}" for first, last in ranges])
 
 
-def _master_of(server: CommandContext, name: str) -> str | None:
+def _master_of(router: SlotRouter, name: str) -> str | None:
     """Returns the master to show for node `name`, which leads no shard: the leader of its first shard."""
-    owners = (server.router.owner(shard) for shard in server.router.topology.shards_of(name))
+    owners = (router.owner(shard) for shard in router.topology.shards_of(name))
     return next((owner for owner in owners if owner != name), None)
 
 
@@ -219,21 +221,19 @@ def _master_of(server: CommandContext, name: str) -> str | None:
     syntax="node-id",
     deprecated="5.0.0 `CLUSTER REPLICAS`",
 )
-def cluster_replicas(call: Call) -> Reply:
+def cluster_replicas(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
     """Returns the CLUSTER NODES lines of the nodes that are shown as replicas of the given node."""
-    server, name = call.server, _known_node(call)
-    led = _led_by(server)
+    name = _known_node(call, router)
+    led = _led_by(router)
     if name not in led:
         raise errors.generic("The specified node is not a master")
-    others = [
-        node for node in server.router.topology.nodes if node.id not in led and _master_of(server, node.id) == name
-    ]
-    return [_node_line(call, node, led).encode() for node in others]
+    others = [node for node in router.topology.nodes if node.id not in led and _master_of(router, node.id) == name]
+    return [_node_line(call, router, endpoints, node, led).encode() for node in others]
 
 
-def _known_node(call: Call) -> str:
-    topology, wanted = call.server.router.topology, call.args[2].decode(errors="replace").lower()
-    name = next((node.id for node in topology.nodes if topology.redis_id(node.id) == wanted), None)
+def _known_node(call: Call, router: SlotRouter) -> str:
+    topology, node_id = router.topology, call.args[2].decode(errors="replace").lower()
+    name = next((node.id for node in topology.nodes if topology.redis_id(node.id) == node_id), None)
     if name is None:
         raise errors.generic(f"Unknown node {errors.quoted(call.args[2])}")
     return name
@@ -250,9 +250,9 @@ def _known_node(call: Call) -> str:
     tips="nondeterministic_output",
     syntax="node-id",
 )
-def cluster_count_failure_reports(call: Call) -> Reply:
+def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
     """Returns 1 if this node has no link to the given node, else 0. Nodes do not exchange failure reports."""
-    return int(not call.server.router.is_reachable(_known_node(call)))
+    return int(not router.is_reachable(_known_node(call, router)))
 
 
 @command(
@@ -265,11 +265,11 @@ def cluster_count_failure_reports(call: Call) -> Reply:
     summary="Summarize the state of the cluster",
     tips="nondeterministic_output",
 )
-def cluster_info(call: Call) -> Reply:
-    server, topology = call.server, call.server.router.topology
-    led, counts = _led_by(server), server.peers.counts
-    with_leader = [shard for shard in topology.shards if server.router.reachable_leader(shard) is not None]
-    served = sum(last - first + 1 for first, last in _ranges(server, with_leader))
+def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
+    topology = router.topology
+    led, counts = _led_by(router), peers.counts
+    with_leader = [shard for shard in topology.shards if router.reachable_leader(shard) is not None]
+    served = sum(last - first + 1 for first, last in _ranges(router, with_leader))
     fields = {
         "cluster_state": "ok" if served == SLOTS else "fail",
         "cluster_slots_assigned": SLOTS,
@@ -305,8 +305,8 @@ def _messages(which: str, count: int, pings: int) -> dict[str, int]:
     since="3.0.0",
     summary="Return the ID of this node",
 )
-def cluster_myid(call: Call) -> Reply:
-    return call.server.router.topology.redis_id(call.server.node).encode()
+def cluster_myid(call: Call, router: SlotRouter) -> Reply:
+    return router.topology.redis_id(router.node).encode()
 
 
 @command(
@@ -318,11 +318,10 @@ def cluster_myid(call: Call) -> Reply:
     since="7.2.0",
     summary="Return the ID of this node's master, or its own ID if it is a master",
 )
-def cluster_myshardid(call: Call) -> Reply:
+def cluster_myshardid(call: Call, router: SlotRouter) -> Reply:
     """Returns the id of the node shown as this node's master, or its own id if it is a master."""
-    server = call.server
-    master = server.node if server.node in _led_by(server) else _master_of(server, server.node)
-    return server.router.topology.redis_id(master or server.node).encode()
+    master = router.node if router.node in _led_by(router) else _master_of(router, router.node)
+    return router.topology.redis_id(master or router.node).encode()
 
 
 @command(
@@ -336,19 +335,18 @@ def cluster_myshardid(call: Call) -> Reply:
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_links(call: Call) -> Reply:
+def cluster_links(call: Call, router: SlotRouter, peers: Peers) -> Reply:
     """Reports each bidirectional peer connection as the two one-way links that Redis would have."""
-    server = call.server
     return [
         {
             b"direction": direction,
-            b"node": server.router.topology.redis_id(name).encode(),
+            b"node": router.topology.redis_id(name).encode(),
             b"create-time": link.created_ms,
             b"events": b"rw",
             b"send-buffer-allocated": waiting_bytes,
             b"send-buffer-used": waiting_bytes,
         }
-        for name, link in sorted(server.peers.links.items())
+        for name, link in sorted(peers.links.items())
         for direction, waiting_bytes in ((b"to", link.waiting_bytes), (b"from", 0))
     ]
 
@@ -356,7 +354,7 @@ def cluster_links(call: Call) -> Reply:
 # --- topology changes, which respkv manages itself ---
 
 _SLOTS = "slots are assigned by the cluster's configuration"
-_NODES = "membership is defined by the cluster's configuration (cluster.nodes)"
+_NODES = "change the membership with `respkv server --join` and `respkv node`"
 _LEADERS = "send FAILOVER to the node that should give up leadership"
 _EPOCH = "respkv manages the topology epoch itself"
 
@@ -408,8 +406,8 @@ for _name, _declared in REFUSED.items():
     summary="Return the topology epoch without changing it",
     tips="nondeterministic_output",
 )
-def cluster_bumpepoch(call: Call) -> Reply:
-    return Simple(b"STILL %d" % call.server.router.topology.epoch)
+def cluster_bumpepoch(call: Call, router: SlotRouter) -> Reply:
+    return Simple(b"STILL %d" % router.topology.epoch)
 
 
 @command(
@@ -428,9 +426,16 @@ def cluster_saveconfig(call: Call) -> Reply:
 _HELP_OF_NODES = (
     "List the nodes, a line for each:\n<id> <ip:port@peer-port> <flags> <master> <ping> <pong> <epoch> <link> <slots>"
 )
+_HELP_OF_CHANGE = (
+    "Plan or begin a membership change. <request> is one of:\n"
+    "REMOVE <node>, REPLACE <old> <new>, ADDRESS <node> <host> <port> <cluster-port> <peer-port>,\n"
+    "REPLICAS <count>, MOVE <shard> <from> <to>, CANCEL [ROLLBACK], UPGRADE [<dead-node> ...]"
+)
 declare_help(
     "CLUSTER",
     "5.0.0",
+    ("CHANGE STATUS", "Describe the nodes, the shards and the running membership change, as JSON."),
+    ("CHANGE [PLAN | CONFIRM <token>] <request>", _HELP_OF_CHANGE),
     ("COUNTKEYSINSLOT <slot>", "Count the keys of <slot> in this node's replica."),
     ("COUNT-FAILURE-REPORTS <node-id>", "Return 1 if the given node is unreachable from this node, else 0."),
     ("GETKEYSINSLOT <slot> <count>", "List up to <count> keys of <slot> in this node's replica."),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from respkv import errors
@@ -12,6 +13,7 @@ from respkv.commands.core.table import command
 from respkv.keyspace.keys import Keys
 from respkv.reply import Reply
 from respkv.server.dispatch.call import Call
+from respkv.server.routing import SlotRouter
 from respkv.shard.state.machine import Machine
 
 
@@ -39,13 +41,14 @@ def cluster_keyslot(call: Call) -> Reply:
     since="3.0.0",
     summary="Count the keys of a slot in this node's replica",
     syntax="slot:integer",
-    complexity="O(N) for N keys in the slot",
+    complexity="O(1) in database 0, otherwise O(N) for N keys in the slot",
 )
-def cluster_countkeysinslot(call: Call) -> Reply:
+def cluster_countkeysinslot(call: Call, router: SlotRouter) -> Reply:
     slot = integer(call.args[2])
     if not 0 <= slot < SLOTS:
         raise errors.generic("Invalid slot")
-    return len(_keys_in_slot(call, slot))
+    keys = _local_keys(call, router, slot)
+    return 0 if keys is None else keys.count_in_slot(slot)
 
 
 @command(
@@ -57,24 +60,25 @@ def cluster_countkeysinslot(call: Call) -> Reply:
     since="3.0.0",
     summary="List keys of a slot in this node's replica",
     tips="nondeterministic_output",
-    complexity="O(N) for N keys in the slot",
+    complexity="O(N) for N keys returned",
     syntax="slot:integer count:integer",
 )
-def cluster_getkeysinslot(call: Call) -> Reply:
+def cluster_getkeysinslot(call: Call, router: SlotRouter) -> Reply:
     slot, count = integer(call.args[2]), integer(call.args[3])
     if not 0 <= slot < SLOTS or count < 0:
         raise errors.generic("Invalid slot or number of keys")
-    return _keys_in_slot(call, slot)[:count]
+    keys = _local_keys(call, router, slot)
+    return [] if keys is None else list(islice(keys.in_slot(slot), count))
 
 
-def _keys_in_slot(call: Call, slot: int) -> list[bytes]:
-    """Returns a slot's live keys in the client's database from the local replica, or none if there is no replica."""
-    machine = call.server.router.handle_of_slot[slot].machine
-    return [] if machine is None else _keys(call, machine).in_slot(slot)
+def _local_keys(call: Call, router: SlotRouter, slot: int) -> Keys | None:
+    """Returns the keys of the client's database in this node's replica of the shard of `slot`; None without one."""
+    machine = router.handle_of_slot[slot].machine
+    return None if machine is None else _keys(call, machine)
 
 
 def _keys(call: Call, machine: Machine) -> Keys:
-    machine.read([b"DBSIZE"])  # updates the time used for expiry
+    machine.update_read_time()
     return machine.db.database(call.session.database).keys
 
 
@@ -132,18 +136,18 @@ def _parse_slot(text: bytes) -> int:
     syntax="(filter: SLOTSRANGE (slotsrange: start-slot:integer end-slot:integer) | "
     "ORDERBY (orderby: metric [LIMIT limit:integer] [order: ASC | DESC]))",
 )
-def cluster_slot_stats(call: Call) -> Reply:
+def cluster_slot_stats(call: Call, router: SlotRouter) -> Reply:
     """Reports the slots for which this node is the master. The only metric is `key-count`."""
     name, words = call.args[2].upper(), call.args[3:]
     if name == b"SLOTSRANGE" and len(words) == 2:
         first, last = map(_parse_slot, words)
         if first > last:
             raise errors.generic(f"Start slot number {first} is greater than end slot number {last}")
-        return [_slot_entry(slot, count) for slot, count in _counts(call).items() if first <= slot <= last]
+        return [_slot_entry(slot, count) for slot, count in _counts(call, router).items() if first <= slot <= last]
     if name == b"ORDERBY":
         order = _parse_order(words)
         sign = -1 if order.descending else 1
-        ordered = sorted(_counts(call).items(), key=lambda item: (sign * item[1], item[0]))
+        ordered = sorted(_counts(call, router).items(), key=lambda item: (sign * item[1], item[0]))
         return [_slot_entry(*item) for item in ordered[: order.limit]]
     raise errors.bad_subcommand_syntax(call.args[0], call.args[1])
 
@@ -152,15 +156,12 @@ def _slot_entry(slot: int, count: int) -> Reply:
     return [slot, {b"key-count": count}]
 
 
-def _counts(call: Call) -> dict[int, int]:
+def _counts(call: Call, router: SlotRouter) -> dict[int, int]:
     """Returns the number of keys in each slot for which this node is the master."""
-    server, found = call.server, {}
-    for handle in server.handles:
-        if (
-            handle.machine is not None
-            and server.router.owner(server.router.topology.shards[handle.shard]) == server.node
-        ):
+    found = {}
+    for handle in router.handles:
+        if handle.machine is not None and router.owner(router.topology.shards[handle.shard]) == router.node:
             counts = _keys(call, handle.machine).by_slot()
-            for first, last in server.router.topology.ranges(handle.shard):
+            for first, last in router.topology.ranges(handle.shard):
                 found.update({slot: counts[slot] for slot in range(first, last + 1)})
     return dict(sorted(found.items()))

@@ -1,7 +1,7 @@
 """CONFIG: reads this node's configuration, and changes the options that can be set at run time.
 
 A change lasts until the node stops, unless CONFIG REWRITE saves it. Redis parameters that respkv does not implement are
-shown, and accepted if the value implies no guarantee; see `respkv.config.redis`.
+shown, and accepted unless the value promises behavior that respkv lacks; see `respkv.config.redis`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ from respkv import errors
 from respkv.commands.core.glob import matcher
 from respkv.commands.core.table import command
 from respkv.config import ConfigError
+from respkv.config.live import Live
 from respkv.config.redis import HIDDEN
 from respkv.fileio.disk import replace_file
 from respkv.reply import OK, Reply, RespError
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
+from respkv.server.metrics.sources import MetricSources
 
 log = structlog.get_logger()
 
@@ -38,8 +40,8 @@ container("CONFIG", group="server", since="2.0.0", summary="Read and change the 
     syntax="(parameter: parameter)...",
     history=("7.0.0 Takes several patterns",),
 )
-def config_get(call: Call) -> Reply:
-    known = call.server.config.parameters()
+def config_get(call: Call, live: Live) -> Reply:
+    known = live.parameters()
     if call.session.cluster_view:
         known["cluster-enabled"] = dataclasses.replace(known["cluster-enabled"], value="yes")
     found: dict[bytes, bytes] = {}
@@ -68,11 +70,11 @@ def config_get(call: Call) -> Reply:
     syntax="(parameter_value: parameter value)...",
     history=("7.0.0 Takes several parameters",),
 )
-def config_set(call: Call) -> Reply:
+def config_set(call: Call, live: Live) -> Reply:
     args = call.args
     if len(args) % 2:
         raise errors.syntax()
-    known = call.server.config.parameters()
+    known = live.parameters()
     pairs: dict[str, str] = {}
     for option, value in zip(args[2::2], args[3::2], strict=True):
         name = _text(option).lower()
@@ -85,7 +87,7 @@ def config_set(call: Call) -> Reply:
             raise _failed(option, "can't set immutable config")
         pairs[name] = _text(value)
     try:
-        call.server.config.set(pairs)
+        live.set(pairs)
     except ConfigError as error:
         raise _failed(error.option.encode(), error.reason) from None
     return OK
@@ -113,8 +115,8 @@ def _bytes(value: str) -> bytes:
     since="2.0.0",
     summary="Reset the statistics reported by INFO",
 )
-def config_resetstat(call: Call) -> Reply:
-    call.server.reset_stats()
+def config_resetstat(call: Call, sources: MetricSources) -> Reply:
+    sources.reset_stats()
     return OK
 
 
@@ -127,11 +129,10 @@ def config_resetstat(call: Call) -> Reply:
     since="2.8.0",
     summary="Write the changes made by CONFIG SET to the configuration file",
 )
-def config_rewrite(call: Call) -> Reply:
-    """Writes the changes made by CONFIG SET to the TOML file, preserving its comments and other content."""
+def config_rewrite(call: Call, live: Live) -> Reply:
+    """Writes the changes made by CONFIG SET to the configuration file, preserving its other content."""
     from respkv.config.rewrite import rewritten
 
-    live = call.server.config
     try:
         replace_file(*rewritten(live.config, live.changed))
     except ConfigError as error:

@@ -9,10 +9,13 @@ from respkv import errors
 from respkv.acl.user import DEFAULT
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
+from respkv.config.live import Live
 from respkv.reply import OK, PONG, Encoded, Reply, RespError, Simple
 from respkv.resp.encoder import encode
+from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.scope import parse_database
+from respkv.server.events.outbox import Outbox
 from respkv.server.session.session import Session
 from respkv.version import REDIS_VERSION
 
@@ -62,14 +65,14 @@ def echo(call: Call) -> Reply:
     syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
     history=("6.2.0 May be called without arguments, which changes nothing",),
 )
-def hello(call: Call) -> Reply:
+def hello(call: Call, access: Access, outbox: Outbox) -> Reply:
     args, session = call.args, call.session
-    protocol = _protocol(args[1]) if len(args) > 1 else session.protocol
+    protocol = parse_protocol(args[1]) if len(args) > 1 else session.protocol
     at = 2
     while at < len(args):
         option, left = args[at].upper(), len(args) - at - 1
         if option == b"AUTH" and left >= 2:
-            call.server.access.log_in(call.connection, args[at + 1], args[at + 2], args[0])
+            access.log_in(call.connection, args[at + 1], args[at + 2], args[0])
             at += 3
         elif option == b"SETNAME" and left:
             set_name(call, args[at + 1])
@@ -77,9 +80,9 @@ def hello(call: Call) -> Reply:
         else:
             raise errors.hello_syntax(args[at])
     if not session.authenticated:
-        raise call.server.access.no_auth(hello=True)
+        raise access.no_auth(hello=True)
     # Already encoded in the previous protocol.
-    messages = b"" if call.in_transaction else call.server.outbox.take(call.connection)
+    messages = b"" if call.in_transaction else outbox.take(call.connection)
     session.protocol = protocol
     call.connection.update_slow_path()
     return Encoded(messages + encode(_greeting(session), protocol))
@@ -97,7 +100,8 @@ def _greeting(session: Session) -> Reply:
     }
 
 
-def _protocol(text: bytes) -> int:
+def parse_protocol(text: bytes) -> int:
+    """Parses the protocol version of HELLO. Raises RespError unless it is 2 or 3."""
     try:
         protocol = integer(text)
     except RespError:
@@ -119,11 +123,10 @@ def _protocol(text: bytes) -> int:
     syntax="[username@6.0.0] password",
     history=("6.0.0 Takes a username",),
 )
-def auth(call: Call) -> Reply:
+def auth(call: Call, access: Access) -> Reply:
     args = call.args
     if len(args) > 3:
         raise errors.syntax()
-    access = call.server.access
     if len(args) == 2 and access.without_password:
         raise errors.auth_without_password()
     access.log_in(call.connection, DEFAULT if len(args) == 2 else args[1], args[-1], args[0])
@@ -152,8 +155,8 @@ def is_printable(text: bytes) -> bool:
     summary="Select the database of this connection",
     syntax="index:integer",
 )
-def select(call: Call) -> Reply:
-    call.session.database = parse_database(call.server.config.config, call.session, "select", call.args[1])
+def select(call: Call, live: Live) -> Reply:
+    call.session.database = parse_database(live.config, call.session, "select", call.args[1])
     call.connection.update_slow_path()
     return OK
 
@@ -181,8 +184,8 @@ def quit_(call: Call) -> Reply:
     since="6.2.0",
     summary="Reset this connection to its initial state",
 )
-def reset(call: Call) -> Reply:
-    messages = call.server.outbox.take(call.connection)
+def reset(call: Call, outbox: Outbox) -> Reply:
+    messages = outbox.take(call.connection)
     call.connection.reset()
     return Encoded(messages + encode(Simple(b"RESET"), 2))
 
@@ -212,7 +215,7 @@ def reset(call: Call) -> Reply:
 )
 def readonly(call: Call) -> Reply:
     _only_in_cluster_view(call)
-    call.session.readonly = call.args[0].upper() == b"READONLY"
+    call.session.readonly = call.spec.name == "readonly"
     return OK
 
 

@@ -1,9 +1,9 @@
 """DEBUG: subcommands for tests and diagnosis. All but DIGEST require `enable-debug-command`.
 
-DEBUG DIGEST is the XOR of the digests of this node's shards (`respkv.keyspace.digest`), so it depends on the live keys
-but not on how they are sharded. It is all zeros if there are no keys. Two replicas that have applied the same entries
-have the same DEBUG DIGEST SHARD <n>. A digest computed during writes does not represent a single point in time. DEBUG
-DIGEST-VALUE returns digests of individual values, which do not depend on the key's name.
+DEBUG DIGEST is the XOR of the digests (content checksums) of this node's shards (`respkv.keyspace.digest`), so it
+depends on the live keys but not on how they are sharded. It is all zeros if there are no keys. Two replicas that have
+applied the same entries have the same DEBUG DIGEST SHARD <n>. A digest computed during writes does not represent a
+single point in time. DEBUG DIGEST-VALUE returns digests of individual values, which do not depend on the key's name.
 
 DEBUG RELOAD and LOADAOF read all data from disk, as in Redis, but have no in-memory copy to replace. DEBUG SLEEP blocks
 the whole node, as in Redis, so the other nodes may elect new leaders meanwhile.
@@ -25,6 +25,7 @@ from respkv.cluster.slots import slot_of
 from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.table import command
 from respkv.commands.keys.introspect import string_encoding
+from respkv.config.live import Live
 from respkv.config.values import memory
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.applied import Applied
@@ -38,6 +39,10 @@ from respkv.resp.encoder import encode
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.dispatch.debug_flags import DebugFlags
+from respkv.server.dispatch.handlers import Handler, Handlers
+from respkv.server.host.replicas import LocalReplicas
+from respkv.server.routing import SlotRouter
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.machine import Machine
@@ -66,16 +71,16 @@ _tasks: set[asyncio.Task[None]] = set()  # the event loop holds only weak refere
     summary="Test and inspect this node",
     doc_flags="syscmd",
 )
-def debug(call: Call) -> Reply | Later:
-    _check_allowed(call)
+def debug(call: Call, live: Live, handlers: Handlers) -> Reply | Later:
+    _check_allowed(call, live)
     known = _SUBCOMMANDS.get(call.args[1].upper())
     if known is None or len(call.args) not in known[0]:
         raise errors.bad_subcommand_syntax(call.args[0], call.args[1])
-    return known[1](call)
+    return handlers.invoke(known[1], call)
 
 
-def _check_allowed(call: Call) -> None:
-    mode = call.server.config.config.enable_debug_command
+def _check_allowed(call: Call, live: Live) -> None:
+    mode = live.config.enable_debug_command
     if call.args[1].upper() == b"DIGEST":  # read-only, and operators need it to compare replicas
         return
     if mode == "yes" or (mode == "local" and call.connection.is_local):
@@ -120,20 +125,20 @@ def _sleep(call: Call) -> Reply:
     return OK
 
 
-def _set_active_expire(call: Call) -> Reply:
+def _set_active_expire(call: Call, replicas: LocalReplicas) -> Reply:
     active = call.args[2] != b"0"
-    for replica in call.server.replicas:
+    for replica in replicas:
         replica.handle.expires_actively = active
     return OK
 
 
-def _pause_cron(call: Call) -> Reply:
-    call.server.cron_paused = call.args[2] != b"0"
+def _pause_cron(call: Call, debug_flags: DebugFlags) -> Reply:
+    debug_flags.cron_paused = call.args[2] != b"0"
     return OK
 
 
-def _allow_debug_in_scripts(call: Call) -> Reply:
-    call.server.scripts_may_debug = call.args[2] != b"0"
+def _allow_debug_in_scripts(call: Call, debug_flags: DebugFlags) -> Reply:
+    debug_flags.scripts_may_debug = call.args[2] != b"0"
     return OK
 
 
@@ -154,16 +159,21 @@ def _packed_threshold(call: Call) -> Reply:
     return OK
 
 
-def _populate(call: Call) -> Later:
+def _populate(call: Call, router: SlotRouter) -> Later:
     count, *rest = call.args[2:]
     prefix, value_bytes = rest[0] if rest else b"key", at_least(0, rest[1], _NEGATIVE) if rest[1:] else 0
     return _start(
-        call, _create_keys(call, at_least(0, count, _NEGATIVE), prefix, value_bytes), "not all keys were created"
+        call,
+        _create_keys(call, router, at_least(0, count, _NEGATIVE), prefix, value_bytes),
+        "not all keys were created",
     )
 
 
-async def _create_keys(call: Call, count: int, prefix: bytes, value_bytes: int) -> Reply:
-    """Creates the missing keys from `prefix:0` on in the client's database. `value_bytes` 0 leaves values unpadded."""
+async def _create_keys(call: Call, router: SlotRouter, count: int, prefix: bytes, value_bytes: int) -> Reply:
+    """Implements DEBUG POPULATE: creates `count` keys from `prefix:0` on in the client's database, unless they exist.
+
+    Key `prefix:N` gets the value `value:N`, truncated or zero-padded to `value_bytes` unless that is 0.
+    """
     batch_size = max(1, min(_BATCH_KEYS, _BATCH_BYTES // max(1, value_bytes)))
     for first in range(0, count, batch_size):
         batch = InternalBatch()
@@ -172,7 +182,7 @@ async def _create_keys(call: Call, count: int, prefix: bytes, value_bytes: int) 
             if value_bytes:
                 value = value[:value_bytes].ljust(value_bytes, b"\0")
             command = sent_by(call.session.database, b"", [b"SETNX", key, value])
-            call.server.router.handle_of(key).write(batch, number, command)
+            router.handle_of(key).write(batch, number, command)
         await batch.completed
         for reply in batch.replies.values():
             if isinstance(reply, RespError):
@@ -185,27 +195,28 @@ def _segfault(call: Call) -> Reply | Later:
     return LATER
 
 
-def _digest_command(call: Call) -> Later:
-    replicas = call.server.replicas
+def _digest_command(call: Call, replicas: LocalReplicas) -> Later:
+    selected: list[Replica] = replicas
     if len(call.args) == 4:
         if call.args[2].upper() != b"SHARD":
             raise errors.bad_subcommand_syntax(call.args[0], call.args[1])
-        replicas = [call.server.replica(integer(call.args[3]))]
-    return _start(call, _digest(replicas), "the digest could not be computed")
+        selected = [replicas.of(integer(call.args[3]))]
+    return _start(call, _digest(selected), "the digest could not be computed")
 
 
-def _digest_values(call: Call) -> Later:
-    return _start(call, _digests_of(_locate_keys(call, call.args[2:])), "the key cannot be read")
+def _digest_values(call: Call, router: SlotRouter) -> Later:
+    return _start(call, _digests_of(_locate_keys(call, router, call.args[2:])), "the key cannot be read")
 
 
-def _reload(call: Call) -> Later:
-    return _start(call, _verify(call.server.replicas), "Error trying to load the data files")
+def _reload(call: Call, replicas: LocalReplicas) -> Later:
+    return _start(call, _verify(replicas), "Error trying to load the data files")
 
 
 def _start(call: Call, work: Coroutine[Any, Any, Reply], failure: str) -> Later:
     """Runs `work` as a task and replies with its result.
 
-    Corruption, or a replica whose state is replaced meanwhile, gives an error reply that starts with `failure`.
+    If the data is corrupt, or is replaced by a snapshot or a repair meanwhile, the reply is an error with the text
+    `failure`.
     """
 
     async def run(answer: Callable[[Reply], None]) -> None:
@@ -254,16 +265,19 @@ async def _in_slices(slices: Generator[None, None, T]) -> T:
 
 
 def set_clock(machine: Machine) -> None:
-    """Updates the time that `machine.db` uses for expiry, as a read does."""
-    machine.read([b"DBSIZE"])
+    """Sets the time against which a shard's state machine checks key expiry to the present, as a read does."""
+    machine.update_read_time()
 
 
-def _locate_keys(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
-    """Returns the stored form of each key and the state machine of its shard, with the expiry time updated."""
+def _locate_keys(call: Call, router: SlotRouter, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
+    """Returns each key as it is stored (prefixed with its database), paired with its shard's local state machine.
+
+    Also updates the time against which those machines check expiry. Raises RespError if a shard has no replica here.
+    """
     check_keys(keys)
     found = []
     for key in keys:
-        machine = call.server.router.handle_of(key).machine
+        machine = router.handle_of(key).machine
         if machine is None:
             raise RespError(f"ERR this node holds no replica of the shard of this key (slot {slot_of(key)})")
         set_clock(machine)
@@ -271,8 +285,8 @@ def _locate_keys(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
     return found
 
 
-def _object(call: Call) -> Reply:
-    ((key, machine),) = _locate_keys(call, call.args[2:])
+def _object(call: Call, router: SlotRouter) -> Reply:
+    ((key, machine),) = _locate_keys(call, router, call.args[2:])
     if key not in machine.engine:
         raise errors.no_such_key()
     db, idle_s, now_ms = machine.db, machine.db.idle_ms(key) // 1000, machine.db.now_ms
@@ -340,7 +354,7 @@ def _protocol(call: Call) -> Reply:
 
 
 # Subcommand -> (allowed argument counts, handler).
-_SUBCOMMANDS: dict[bytes, tuple[Container[int], Callable[[Call], Reply | Later]]] = {
+_SUBCOMMANDS: dict[bytes, tuple[Container[int], Handler]] = {
     b"DIGEST": ((2, 4), _digest_command),
     b"DIGEST-VALUE": (range(2, 1 << 20), _digest_values),
     b"ERROR": ((3,), _error),

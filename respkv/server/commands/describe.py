@@ -16,15 +16,11 @@ from respkv.commands.core.table import Spec, command, spec_keys
 from respkv.reply import Encoded, Reply
 from respkv.reply_limit import check_size, size_of
 from respkv.resp.encoder import encode
-from respkv.server.auth.renaming import callable_specs, named
+from respkv.server.auth.renaming import RenamedCommands, callable_specs, named
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.call import Call
 
 _ORDER = "nondeterministic_output_order"
-
-
-def _callable_specs(call: Call) -> list[Spec]:
-    return callable_specs(call.server.renamed)
 
 
 @cache  # bounded by the table's size; cluster clients request the whole table when they connect
@@ -44,10 +40,10 @@ def _encoded_info(spec: Spec, protocol: int) -> Encoded:
     complexity="O(N) for N commands",
     tips=_ORDER,
 )
-def command_(call: Call) -> Reply:
+def command_(call: Call, renamed: RenamedCommands) -> Reply:
     if call.in_transaction:  # a script cannot convert an encoded reply
-        return [describe.info(spec) for spec in _callable_specs(call)]
-    return [_encoded_info(spec, call.session.protocol) for spec in _callable_specs(call)]
+        return [describe.info(spec) for spec in callable_specs(renamed)]
+    return [_encoded_info(spec, call.session.protocol) for spec in callable_specs(renamed)]
 
 
 @command(
@@ -60,8 +56,8 @@ def command_(call: Call) -> Reply:
     categories="connection",
     summary="Count the commands",
 )
-def command_count(call: Call) -> Reply:
-    return len(_callable_specs(call))
+def command_count(call: Call, renamed: RenamedCommands) -> Reply:
+    return len(callable_specs(renamed))
 
 
 @command(
@@ -78,11 +74,11 @@ def command_count(call: Call) -> Reply:
     syntax="[command-name...]",
     history=("7.0.0 Describes all commands when none is named",),
 )
-def command_info(call: Call) -> Reply:
+def command_info(call: Call, renamed: RenamedCommands) -> Reply:
     names = call.args[2:]
     if not names:
-        return command_(call)
-    specs = {name: named(call.server.renamed, name) for name in set(names)}
+        return command_(call, renamed)
+    specs = {name: named(renamed, name) for name in set(names)}
     infos = {spec: None if spec is None else describe.info(spec) for spec in set(specs.values())}
     sizes = {spec: size_of(info) for spec, info in infos.items()}
     check_size(sum(sizes[specs[name]] for name in names))
@@ -102,9 +98,9 @@ def command_info(call: Call) -> Reply:
     tips=_ORDER,
     syntax="[command-name...]",
 )
-def command_docs(call: Call) -> Reply:
+def command_docs(call: Call, renamed: RenamedCommands) -> Reply:
     names = call.args[2:]
-    specs = [named(call.server.renamed, name) for name in names] if names else _callable_specs(call)
+    specs = [named(renamed, name) for name in names] if names else callable_specs(renamed)
     return {spec.name.encode(): describe.docs(spec) for spec in dict.fromkeys(specs) if spec is not None}
 
 
@@ -121,15 +117,15 @@ def command_docs(call: Call) -> Reply:
     tips=_ORDER,
     syntax="[FILTERBY (filterby: MODULE module-name | ACLCAT category | PATTERN pattern)]",
 )
-def command_list(call: Call) -> Reply:
+def command_list(call: Call, renamed: RenamedCommands) -> Reply:
     args = call.args
-    every = [each for spec in _callable_specs(call) for each in (spec, *describe.children(spec))]
+    every = [each for spec in callable_specs(renamed) for each in (spec, *describe.children(spec))]
     if len(args) == 2:
         return [spec.name.encode() for spec in every]
     if len(args) != 5 or args[2].upper() != b"FILTERBY":
         raise errors.syntax()
-    wanted = _filter(args[3].upper(), args[4])
-    return [spec.name.encode() for spec in every if wanted(spec)]
+    predicate = _filter(args[3].upper(), args[4])
+    return [spec.name.encode() for spec in every if predicate(spec)]
 
 
 def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
@@ -144,9 +140,9 @@ def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
     raise errors.syntax()
 
 
-def _parse(call: Call, args: list[bytes]) -> Spec:
+def _parse(renamed: RenamedCommands, args: list[bytes]) -> Spec:
     """Returns the spec of the command `args`. Raises RespError if it is unknown, has no keys or has the wrong arity."""
-    spec = named(call.server.renamed, args[0]) if b"|" not in args[0] else None
+    spec = named(renamed, args[0]) if b"|" not in args[0] else None
     if spec is not None and spec.subcommands and len(args) > 1:
         spec = spec.subcommands.get(args[1].lower())
     if spec is None:
@@ -174,9 +170,9 @@ def _no_keys(spec: Spec) -> Reply:
     summary="Extract the keys from a command",
     complexity="O(N) for N arguments",
 )
-def command_getkeys(call: Call) -> Reply:
+def command_getkeys(call: Call, renamed: RenamedCommands) -> Reply:
     args = call.args[2:]
-    spec = _parse(call, args)
+    spec = _parse(renamed, args)
     return list(spec_keys(spec, args)) or _no_keys(spec)
 
 
@@ -191,9 +187,9 @@ def command_getkeys(call: Call) -> Reply:
     summary="Extract the keys and their access flags from a command",
     complexity="O(N) for N arguments",
 )
-def command_getkeysandflags(call: Call) -> Reply:
+def command_getkeysandflags(call: Call, renamed: RenamedCommands) -> Reply:
     args = call.args[2:]
-    spec = _parse(call, args)
+    spec = _parse(renamed, args)
     return [[args[at], describe.words(access)] for at, access in keys_and_access(spec, args)] or _no_keys(spec)
 
 

@@ -8,10 +8,13 @@ from __future__ import annotations
 from respkv import errors
 from respkv.commands.core.args import at_least
 from respkv.commands.core.table import Spec, command, find
+from respkv.config.live import Live
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.metrics.latency import graph, report
+from respkv.server.metrics.stats import Stats
+from respkv.server.metrics.timekeeper import Timekeeper
 
 _DEFAULT_SLOWLOG_COUNT = 10
 _FLAGS = "admin noscript loading stale"
@@ -31,8 +34,8 @@ container("LATENCY", group="server", since="2.8.13", summary="Inspect the latenc
     tips=_TIPS,
     summary="Show the last latency spike of each event",
 )
-def latency_latest(call: Call) -> Reply:
-    events = call.server.timekeeper.latency.events.items()
+def latency_latest(call: Call, timekeeper: Timekeeper) -> Reply:
+    events = timekeeper.latency.events.items()
     return [[name.encode(), e.samples[-1].at_s, e.samples[-1].millis, e.max_ms] for name, e in events]
 
 
@@ -47,8 +50,8 @@ def latency_latest(call: Call) -> Reply:
     summary="List the latency spikes of one event",
     syntax="event",
 )
-def latency_history(call: Call) -> Reply:
-    event = call.server.timekeeper.latency.events.get(_text(call.args[2]))
+def latency_history(call: Call, timekeeper: Timekeeper) -> Reply:
+    event = timekeeper.latency.events.get(_text(call.args[2]))
     return [list(sample) for sample in event.samples] if event else []
 
 
@@ -63,9 +66,9 @@ def latency_history(call: Call) -> Reply:
     summary="Draw the latency spikes of one event",
     syntax="event",
 )
-def latency_graph(call: Call) -> Reply:
+def latency_graph(call: Call, timekeeper: Timekeeper) -> Reply:
     name = _text(call.args[2])
-    event = call.server.timekeeper.latency.events.get(name)
+    event = timekeeper.latency.events.get(name)
     if event is None:
         raise errors.generic(f"No samples available for event '{errors.quoted(call.args[2])}'")
     return Verbatim(graph(name, event).encode())
@@ -82,8 +85,8 @@ def latency_graph(call: Call) -> Reply:
     summary="Clear the latency spikes of some events, or of all",
     syntax="[event...]",
 )
-def latency_reset(call: Call) -> Reply:
-    return call.server.timekeeper.latency.reset(list(map(_text, call.args[2:])))
+def latency_reset(call: Call, timekeeper: Timekeeper) -> Reply:
+    return timekeeper.latency.reset(list(map(_text, call.args[2:])))
 
 
 @command(
@@ -96,9 +99,9 @@ def latency_reset(call: Call) -> Reply:
     tips=_TIPS,
     summary="Explain latency spikes and what to do about them",
 )
-def latency_doctor(call: Call) -> Reply:
-    slower_than_us = call.server.config.config.slowlog_slower_than_us
-    return Verbatim(report(call.server.timekeeper.latency, slower_than_us).encode())
+def latency_doctor(call: Call, live: Live, timekeeper: Timekeeper) -> Reply:
+    slower_than_us = live.config.slowlog_slower_than_us
+    return Verbatim(report(timekeeper.latency, slower_than_us).encode())
 
 
 @command(
@@ -113,19 +116,19 @@ def latency_doctor(call: Call) -> Reply:
     summary="Show latency histograms of commands",
     syntax="[command...]",
 )
-def latency_histogram(call: Call) -> Reply:
-    wanted = [find(name) for name in call.args[2:]]
-    called = call.server.stats.commands_called()
+def latency_histogram(call: Call, stats: Stats) -> Reply:
+    requested = [find(name) for name in call.args[2:]]
+    called = stats.commands_called()
     return {
-        spec.name.encode(): {b"calls": stats.times.count, b"histogram_usec": stats.times.histogram()}
-        for spec, stats in called.items()
-        if stats.times.count and (not call.args[2:] or _is_one_of(spec, wanted))
+        spec.name.encode(): {b"calls": each.times.count, b"histogram_usec": each.times.histogram()}
+        for spec, each in called.items()
+        if each.times.count and (not call.args[2:] or _is_one_of(spec, requested))
     }
 
 
-def _is_one_of(spec: Spec, wanted: list[Spec | None]) -> bool:
-    """Returns whether `spec` is one of `wanted`, or a subcommand of one."""
-    return any(each is not None and (spec is each or spec in each.subcommands.values()) for each in wanted)
+def _is_one_of(spec: Spec, requested: list[Spec | None]) -> bool:
+    """Returns whether `spec` is one of `requested`, or a subcommand of one."""
+    return any(each is not None and (spec is each or spec in each.subcommands.values()) for each in requested)
 
 
 declare_help(
@@ -163,12 +166,12 @@ container("SLOWLOG", group="server", since="2.2.12", summary="Inspect the slow l
     syntax="[count:integer]",
     history=("4.0.0 Returns the client's address and name",),
 )
-def slowlog_get(call: Call) -> Reply:
+def slowlog_get(call: Call, timekeeper: Timekeeper) -> Reply:
     at_most(call, 3)
     count = _DEFAULT_SLOWLOG_COUNT
     if len(call.args) == 3:
         count = at_least(-1, call.args[2], "count should be greater than or equal to -1")
-    entries = call.server.timekeeper.slowlog.newest(count)
+    entries = timekeeper.slowlog.newest(count)
     return [[e.id, e.at_s, e.micros, e.args, e.address, e.name] for e in entries]
 
 
@@ -182,8 +185,8 @@ def slowlog_get(call: Call) -> Reply:
     tips="request_policy:all_nodes response_policy:agg_sum nondeterministic_output",
     summary="Count the entries of the slow log",
 )
-def slowlog_len(call: Call) -> Reply:
-    return len(call.server.timekeeper.slowlog)
+def slowlog_len(call: Call, timekeeper: Timekeeper) -> Reply:
+    return len(timekeeper.slowlog)
 
 
 @command(
@@ -197,8 +200,8 @@ def slowlog_len(call: Call) -> Reply:
     tips="request_policy:all_nodes response_policy:all_succeeded",
     summary="Empty the slow log",
 )
-def slowlog_reset(call: Call) -> Reply:
-    call.server.timekeeper.slowlog.clear()
+def slowlog_reset(call: Call, timekeeper: Timekeeper) -> Reply:
+    timekeeper.slowlog.clear()
     return OK
 
 

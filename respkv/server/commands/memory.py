@@ -1,21 +1,25 @@
 """The MEMORY subcommands other than USAGE, which report the process's memory in Redis's terms.
 
 The values match INFO memory. `total.allocated` is the resident size without file-backed pages, since values are stored
-in files. `overhead.hashtable.main` is the size of the keydir's dicts. The allocator is the C library's, so the
-allocator fields only repeat what the operating system reports.
+in files. `overhead.hashtable.main` is the size of the dicts in the keydir, Bitcask's in-memory index of keys. The
+allocator is the C library's, so the allocator fields only repeat what the operating system reports.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from respkv.cluster.peers import Peers
 from respkv.commands.core.table import command
 from respkv.commands.keys import introspect  # noqa: F401 - declares MEMORY itself
 from respkv.keyspace.system import DATABASES_MAX, buckets_of
 from respkv.reply import OK, Reply, Verbatim
+from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.containers import declare_help
-from respkv.server.dispatch.call import Call, CommandContext
+from respkv.server.dispatch.call import Call
 from respkv.server.host.memory import process_memory
+from respkv.server.host.process import ProcessInfo
+from respkv.server.host.replicas import LocalReplicas
 from respkv.system import platform
 
 _TIPS: Final = "nondeterministic_output request_policy:all_shards response_policy:special"
@@ -34,31 +38,33 @@ _NO_ISSUE: Final = b"No memory problems were found.\n"
     tips=_TIPS,
     summary="Show a breakdown of memory usage",
 )
-def memory_stats(call: Call) -> Reply:
-    server, memory = call.server, process_memory()
-    used, keys = memory.used, sum(len(replica.engine) for replica in server.replicas)
-    main = sum(replica.engine.index_bytes() for replica in server.replicas)
-    expires = sum(replica.engine.expiry_index_bytes for replica in server.replicas)
-    clients = sum(each.total for each in server.clients.buffers())
-    links = sum(link.waiting_bytes for link in server.peers.links.values())
-    overhead = server.startup_bytes + main + expires + clients + links
+def memory_stats(
+    call: Call, replicas: LocalReplicas, clients: ClientRegistry, peers: Peers, process: ProcessInfo
+) -> Reply:
+    memory = process_memory()
+    used, keys = memory.used, sum(len(replica.engine) for replica in replicas)
+    main = sum(replica.engine.index_bytes() for replica in replicas)
+    expires = sum(replica.engine.expiry_index_bytes for replica in replicas)
+    client_bytes = sum(each.total for each in clients.buffers())
+    links = sum(link.waiting_bytes for link in peers.links.values())
+    overhead = process.startup_bytes + main + expires + client_bytes + links
     dataset = max(0, used - overhead)
-    gained = max(1, used - server.startup_bytes)
+    gained = max(1, used - process.startup_bytes)
     return {
         b"peak.allocated": memory.peak,
         b"total.allocated": used,
-        b"startup.allocated": server.startup_bytes,
-        b"replication.backlog": sum(replica.group.log.bytes for replica in server.replicas),
+        b"startup.allocated": process.startup_bytes,
+        b"replication.backlog": sum(replica.group.log.bytes for replica in replicas),
         b"clients.slaves": 0,
-        b"clients.normal": clients,
+        b"clients.normal": client_bytes,
         b"cluster.links": links,
         b"aof.buffer": 0,
         b"lua.caches": 0,
         b"functions.caches": 0,
-        **_databases(server),
+        **_databases(replicas),
         b"overhead.total": overhead,
         b"keys.count": keys,
-        b"keys.bytes-per-key": max(0, used - server.startup_bytes) // keys if keys else 0,
+        b"keys.bytes-per-key": max(0, used - process.startup_bytes) // keys if keys else 0,
         b"dataset.bytes": dataset,
         b"dataset.percentage": 100 * dataset / gained,
         b"peak.percentage": 100 * used / max(1, memory.peak),
@@ -76,17 +82,18 @@ def memory_stats(call: Call) -> Reply:
     }
 
 
-def _databases(server: CommandContext) -> dict[bytes, Reply]:
-    """Returns the memory overhead of the key and expiry indexes for each non-empty database."""
+def _databases(replicas: LocalReplicas) -> dict[bytes, Reply]:
+    """Returns the `db.N` fields of MEMORY STATS: the size of the key and expiry indexes of each non-empty database."""
     found: dict[bytes, Reply] = {}
     for number in range(DATABASES_MAX):
         main = expires = keys = 0
-        for replica in server.replicas:
+        for replica in replicas:
             buckets, engine = buckets_of(number), replica.engine
             keys += engine.key_count(buckets)
             main += engine.index_bytes(buckets)
             expiring, _ = replica.machine.db.database(number).keys.expiry_figures()
-            expires += engine.expiry_index_bytes * expiring // max(1, engine.expiring_count)
+            if expiring:  # `expiry_index_bytes` visits every slot
+                expires += engine.expiry_index_bytes * expiring // engine.expiring_count
         if keys:
             found[b"db.%d" % number] = {
                 b"overhead.hashtable.main": main,
@@ -105,15 +112,15 @@ def _databases(server: CommandContext) -> dict[bytes, Reply]:
     tips=_TIPS,
     summary="Report memory problems",
 )
-def memory_doctor(call: Call) -> Reply:
-    clients, memory = call.server.clients.buffers(), process_memory()
+def memory_doctor(call: Call, clients: ClientRegistry) -> Reply:
+    buffers, memory = clients.buffers(), process_memory()
     found = []
     if memory.peak > _PEAK_RATIO * memory.used:
         found.append(
             "Peak memory: this node's peak usage was more than 150% of its current usage. Retained memory is reused "
             "when needed; MEMORY PURGE releases as much of it as possible."
         )
-    if sum(each.total for each in clients) > _CLIENT_BYTES * max(1, len(clients)):
+    if sum(each.total for each in buffers) > _CLIENT_BYTES * max(1, len(buffers)):
         found.append(
             "Big client buffers: clients use more than 200K each on average. CLIENT LIST shows which of them send "
             "very long pipelines or do not read their replies."

@@ -1,7 +1,7 @@
 """The pub/sub commands, which work across all nodes (`respkv.server.events.pubsub`).
 
 As in Redis, subscription confirmations are sent even with CLIENT REPLY OFF, and after any messages already pending for
-the client. In the cluster view, a shard channel belongs to the node that leads its slot.
+the client. In the cluster view (the Redis Cluster port), a shard channel belongs to the node that leads its slot.
 """
 
 from __future__ import annotations
@@ -16,12 +16,16 @@ from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.events.channels import Channels
+from respkv.server.events.outbox import Outbox
+from respkv.server.events.pubsub import Messaging
+from respkv.server.routing import SlotRouter
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Subscriptions
 
 _PREFIX: Final = {CHANNEL: b"", PATTERN: b"p", SHARD_CHANNEL: b"s"}
 _KINDS: Final = {
-    b"SUBSCRIBE": CHANNEL, b"PSUBSCRIBE": PATTERN, b"SSUBSCRIBE": SHARD_CHANNEL,
-    b"UNSUBSCRIBE": CHANNEL, b"PUNSUBSCRIBE": PATTERN, b"SUNSUBSCRIBE": SHARD_CHANNEL,
+    "subscribe": CHANNEL, "psubscribe": PATTERN, "ssubscribe": SHARD_CHANNEL,
+    "unsubscribe": CHANNEL, "punsubscribe": PATTERN, "sunsubscribe": SHARD_CHANNEL,
 }  # fmt: skip
 _FLAGS: Final = "pubsub noscript loading stale"
 _QUERY_FLAGS: Final = "pubsub loading stale"
@@ -33,10 +37,9 @@ def _confirmation(call: Call, kind: int, verb: bytes, name: bytes | None) -> byt
     return encode(Push([_PREFIX[kind] + verb, name, subscriptions.count(kind)]), call.session.protocol)
 
 
-def _reply_with_confirmations(call: Call, confirmations: list[bytes]) -> Reply | Later:
-    """Replies with the confirmations, after any pending messages. With replies off, they are pushed as messages."""
+def _reply_with_confirmations(call: Call, outbox: Outbox, confirmations: list[bytes]) -> Reply | Later:
+    """Replies with (un)subscribe confirmations, after any pending messages. With CLIENT REPLY OFF, pushes them."""
     call.connection.update_slow_path()
-    outbox = call.server.outbox
     encoded = b"".join(confirmations)
     if not call.in_transaction:
         encoded = outbox.take(call.connection) + encoded
@@ -84,15 +87,15 @@ def _reply_with_confirmations(call: Call, confirmations: list[bytes]) -> Reply |
     complexity="O(N) for N shard channels",
     syntax="shardchannel...",
 )
-def subscribe(call: Call) -> Reply | Later:
-    kind = _KINDS[call.args[0].upper()]
+def subscribe(call: Call, router: SlotRouter, channels: Channels, outbox: Outbox) -> Reply | Later:
+    kind = _KINDS[call.spec.name]
     if kind == SHARD_CHANNEL:
-        _check_slot(call, call.args[1:])
+        _check_slot(call, router, call.args[1:])
     confirmations = []
     for name in call.args[1:]:
-        call.server.channels.subscribe(call.connection, kind, name)
+        channels.subscribe(call.connection, kind, name)
         confirmations.append(_confirmation(call, kind, b"subscribe", name))
-    return _reply_with_confirmations(call, confirmations)
+    return _reply_with_confirmations(call, outbox, confirmations)
 
 
 @command(
@@ -130,37 +133,40 @@ def subscribe(call: Call) -> Reply | Later:
     complexity="O(N) for N subscribers",
     syntax="[shardchannel...]",
 )
-def unsubscribe(call: Call) -> Reply | Later:
-    kind, subscriptions = _KINDS[call.args[0].upper()], call.session.subscriptions
+def unsubscribe(call: Call, channels: Channels, outbox: Outbox) -> Reply | Later:
+    kind, subscriptions = _KINDS[call.spec.name], call.session.subscriptions
     names: Iterable[bytes | None] = call.args[1:]
     if len(call.args) == 1:
         names = (list(subscriptions.names[kind]) if subscriptions is not None else []) or [None]
     confirmations = []
     for name in names:
         if name is not None:
-            call.server.channels.unsubscribe(call.connection, kind, name)
+            channels.unsubscribe(call.connection, kind, name)
         confirmations.append(_confirmation(call, kind, b"unsubscribe", name))
-    return _reply_with_confirmations(call, confirmations)
+    return _reply_with_confirmations(call, outbox, confirmations)
 
 
-def _check_slot(call: Call, names: Sequence[bytes]) -> None:
+def _check_slot(call: Call, router: SlotRouter, names: Sequence[bytes]) -> None:
     """Raises CROSSSLOT or MOVED in the cluster view, unless the shard channels are in one slot that this node leads."""
     if not call.session.cluster_view:
         return
     slots = {slot_of(name) for name in names}
     if len(slots) > 1:
         raise errors.cross_slot()
-    call.server.router.check_owner(call.session, slots.pop())
+    router.check_owner(call.session, slots.pop())
 
 
 # --- publishing ---
 
 
-def _own_messages(call: Call) -> bytes:
-    """Takes the publisher's own pending messages, which precede the reply. In a transaction they follow all replies."""
+def _own_messages(call: Call, outbox: Outbox) -> bytes:
+    """Removes and returns the messages pending for a publisher that also subscribes, to be sent before its reply.
+
+    In a transaction it returns nothing, because the messages follow all replies.
+    """
     if call.session.subscriptions is None or call.in_transaction or call.is_muted:
         return b""
-    return call.server.outbox.take(call.connection)
+    return outbox.take(call.connection)
 
 
 @command(
@@ -187,14 +193,13 @@ def _own_messages(call: Call) -> bytes:
     complexity="O(N) for N subscribers",
     syntax="shardchannel message",
 )
-def publish(call: Call) -> Reply | Later:
-    name, channel, message = call.args
-    sharded = name.upper() == b"SPUBLISH"
+def publish(call: Call, router: SlotRouter, channels: Channels, messaging: Messaging, outbox: Outbox) -> Reply | Later:
+    _, channel, message = call.args
+    sharded = call.spec.name == "spublish"
     if sharded:
-        _check_slot(call, [channel])
-    messaging = call.server.messaging
-    local = call.server.channels.deliver(channel, message, sharded=sharded)
-    messages, protocol = _own_messages(call), call.session.protocol
+        _check_slot(call, router, [channel])
+    local = channels.deliver(channel, message, sharded=sharded)
+    messages, protocol = _own_messages(call, outbox), call.session.protocol
     if messaging.has_no_peers:
         return Encoded(messages + encode(local, protocol)) if messages else local
     answer = call.later()
@@ -219,11 +224,13 @@ def _requested_kind(call: Call) -> int:
     return SHARD_CHANNEL if call.args[1].upper().startswith(b"SHARD") else CHANNEL
 
 
-def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -> Reply | Later:
-    """Replies with `reply` applied to the names of `kind` that have subscribers."""
+def _names(
+    call: Call, channels: Channels, messaging: Messaging, kind: int, reply: Callable[[set[bytes]], Reply] = list
+) -> Reply | Later:
+    """Replies with `reply(names)`, for the channels, patterns or shard channels (`kind`) that have subscribers."""
     at_most(call, 3)
     pattern = call.args[2] if len(call.args) == 3 else None
-    messaging, local = call.server.messaging, set(call.server.channels.active(kind, pattern))
+    local = set(channels.active(kind, pattern))
     if messaging.has_no_peers or call.session.cluster_view:
         return reply(local)
     answer = call.later()
@@ -253,8 +260,8 @@ def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -
     complexity="O(N) for N shard channels",
     syntax="[pattern]",
 )
-def pubsub_channels(call: Call) -> Reply | Later:
-    return _names(call, _requested_kind(call))
+def pubsub_channels(call: Call, channels: Channels, messaging: Messaging) -> Reply | Later:
+    return _names(call, channels, messaging, _requested_kind(call))
 
 
 @command(
@@ -266,8 +273,8 @@ def pubsub_channels(call: Call) -> Reply | Later:
     since="2.8.0",
     summary="Count the patterns that have subscribers",
 )
-def pubsub_numpat(call: Call) -> Reply | Later:
-    return _names(call, PATTERN, len)
+def pubsub_numpat(call: Call, channels: Channels, messaging: Messaging) -> Reply | Later:
+    return _names(call, channels, messaging, PATTERN, len)
 
 
 @command(
@@ -292,8 +299,8 @@ def pubsub_numpat(call: Call) -> Reply | Later:
     complexity="O(N) for N shard channels",
     syntax="[shardchannel...]",
 )
-def pubsub_numsub(call: Call) -> Reply | Later:
-    messaging, kind, names = call.server.messaging, _requested_kind(call), call.args[2:]
+def pubsub_numsub(call: Call, messaging: Messaging) -> Reply | Later:
+    kind, names = _requested_kind(call), call.args[2:]
     local = messaging.counts(kind, names)
     if messaging.has_no_peers or call.session.cluster_view:
         return _pairs(names, local)

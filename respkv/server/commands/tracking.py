@@ -8,8 +8,10 @@ from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.reply import OK, OrderedSet, Reply
+from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.events.tracking import Tracker
+from respkv.server.events.changes import Feed
+from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.subscriptions import TrackingState
 
 _FLAGS = "loading stale noscript"
@@ -26,41 +28,42 @@ _FLAGS = "loading stale noscript"
     complexity="O(1) without prefixes",
     syntax="(status: ON | OFF) [REDIRECT client-id:integer] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
 )
-def client_tracking(call: Call) -> Reply | Later:
+def client_tracking(call: Call, clients: ClientRegistry, feed: Feed, tracking: Tracking) -> Reply | Later:
     """Enables or disables tracking.
 
-    The reply to ON waits for every shard's change feed, because establishing a feed invalidates the client's cache.
+    The reply to ON waits until this node is subscribed to the key changes of every shard's leader, because a new
+    subscription invalidates the client's whole cache.
     """
-    tracker, prefixes = _options(call)
+    tracker, prefixes = _options(call, clients, tracking)
     switch = call.args[2].upper()
     if switch == b"OFF":
-        call.server.tracking.turn_off(call.connection)
+        tracking.turn_off(call.connection)
         call.connection.update_slow_path()
         return OK
     if switch != b"ON":
         raise errors.syntax()
-    current = call.server.tracking.trackers.get(call.session.id)
+    current = tracking.trackers.get(call.session.id)
     _check(tracker, current, prefixes)
     if tracker.bcast and not prefixes:
         prefixes = [b""]
     if current is not None:
         prefixes = [*current.prefixes, *prefixes]
         tracker.holds, tracker.caching = current.holds, current.caching
-    ready = call.server.feed.begin()
-    call.server.tracking.turn_on(tracker, prefixes)  # before the reply: pipelined commands may follow
+    ready = feed.begin()
+    tracking.turn_on(tracker, prefixes)  # before the reply: pipelined commands may follow
     call.connection.update_slow_path()
     if call.in_transaction:
-        call.server.tracking.invalidate_client(call.connection)
+        tracking.invalidate_client(call.connection)
     if ready:
         return OK
     answer = call.later()
-    call.server.feed.when_ready(lambda: answer(OK))
+    feed.when_ready(lambda: answer(OK))
     return LATER
 
 
-def _options(call: Call) -> tuple[Tracker, list[bytes]]:
-    """Parses the options into a tracker and its prefixes. Raises RespError if they are invalid."""
-    tracker = Tracker(call.connection, call.server.tracking.mark_of(call.session.id))
+def _options(call: Call, clients: ClientRegistry, tracking: Tracking) -> tuple[Tracker, list[bytes]]:
+    """Parses the options of CLIENT TRACKING into tracking settings and BCAST prefixes. Raises RespError if invalid."""
+    tracker = Tracker(call.connection, tracking.mark_of(call.session.id))
     prefixes: list[bytes] = []
     words = iter(call.args[3:])
     for word in words:
@@ -77,7 +80,7 @@ def _options(call: Call) -> tuple[Tracker, list[bytes]]:
             raise errors.generic("A client can only redirect to a single other client")
         else:
             tracker.redirect = integer(value)
-            if tracker.redirect not in call.server.clients:
+            if tracker.redirect not in clients:
                 raise errors.generic("The client ID you want redirect to does not exist")
     return tracker, prefixes
 

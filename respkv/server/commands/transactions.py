@@ -11,13 +11,21 @@ from typing import Any, Final, cast
 
 from respkv import errors
 from respkv.commands.core.table import COMMANDS, command
+from respkv.config.live import Live
 from respkv.keyspace.system import prefix_of
 from respkv.reply import OK, Reply, RespError
+from respkv.server.auth.access import Access
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.execution import Execution, MultiStepCall
+from respkv.server.dispatch.handlers import Handlers
+from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
+from respkv.server.events.monitor import Monitors
+from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.routing import SlotRouter
 from respkv.server.session.transaction import Transaction
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.transaction import WATCH_OP, Watched
@@ -32,7 +40,7 @@ _FLAGS: Final = "noscript loading stale fast allow_busy"
 def multi(call: Call) -> Reply:
     if call.session.transaction is not None:
         raise errors.multi_nested()
-    call.session.transaction = Transaction()
+    call.session.transaction = Transaction(call.session.database)
     call.connection.update_slow_path()
     return OK
 
@@ -64,21 +72,30 @@ def discard(call: Call) -> Reply:
     summary="Run the commands queued since MULTI",
     complexity="Depends on the queued commands",
 )
-def exec_(call: Call) -> Reply | Later:
+def exec_(
+    call: Call,
+    live: Live,
+    router: SlotRouter,
+    cross_shard: CrossShardRoute,
+    access: Access,
+    hooks: Hooks,
+    monitors: Monitors,
+    timekeeper: Timekeeper,
+    handlers: Handlers,
+) -> Reply | Later:
     queue, watched = call.session.transaction, call.session.watched
     if queue is None:
         raise errors.exec_without_multi()
     _end(call)
     if queue.aborted:
-        raise _abort_error(call)
-    server = call.server
+        raise _abort_error(router)
     plan = Plan(
         call.connection,
         queue.requests,
         watched.values(),
-        router=server.router,
-        access=server.access,
-        config=server.config.config,
+        cross_shard=cross_shard,
+        access=access,
+        config=live.config,
     )
     if call.connection.slow_path_reasons:
         tracker = call.session.tracker
@@ -86,21 +103,21 @@ def exec_(call: Call) -> Reply | Later:
             spec, args = request.spec, request.args
             if tracker is not None and spec.name == "client|caching" and tracker.may_cache(args[2].upper()):
                 tracker.caching = True
-            server.hooks.track_keys(call.session, request)
-            if call.server.monitors:
-                call.server.monitors.show(call.connection.session.address, spec, args, database)
+            hooks.track_keys(call.session, request)
+            if monitors:
+                monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
-    return Execution(call, _batch(call), plan, queue.bytes, server.handles, server.timekeeper).start()
+    return Execution(call, _batch(call), plan, queue.bytes, router.handles, timekeeper, handlers).start()
 
 
-def _abort_error(call: Call) -> RespError:
+def _abort_error(router: SlotRouter) -> RespError:
     """Returns the EXECABORT error for a transaction with a rejected command.
 
     The error includes the reason if EXEC itself would be refused now, for example because a script is still running.
     """
     try:
-        for handle in call.server.handles:
+        for handle in router.handles:
             check_admission(handle, COMMANDS[b"EXEC"])
     except RespError as error:
         return errors.exec_abort_because(error)
@@ -113,7 +130,10 @@ def _end(call: Call) -> None:
 
 
 def _batch(call: Call) -> PipelineBatch:
-    """Returns the call's pipeline batch. EXEC and WATCH always have one, as they never run inside a transaction."""
+    """Returns the batch of pipelined commands that contains the call.
+
+    EXEC and WATCH always have one, as they never run inside a transaction.
+    """
     return cast("PipelineBatch", call.batch)
 
 
@@ -130,7 +150,7 @@ def _batch(call: Call) -> PipelineBatch:
     summary="Watch keys, so that EXEC aborts if any of them changes",
     syntax="key...",
 )
-def watch(call: Call) -> Reply | Later:
+def watch(call: Call, router: SlotRouter) -> Reply | Later:
     session = call.session
     if session.transaction is not None:
         raise errors.watch_inside_multi()
@@ -138,22 +158,25 @@ def watch(call: Call) -> Reply | Later:
     keys = [key for key in dict.fromkeys(call.args[1:]) if prefix + key not in session.watched]
     if len(session.watched) + len(keys) > WATCHED_MAX:
         raise errors.too_many_watched(WATCHED_MAX)
-    stored = {shard: [prefix + key for key in named] for shard, named in _by_shard(call, keys).items()}
+    stored = {shard: [prefix + key for key in named] for shard, named in _by_shard(call, router, keys).items()}
     return Watching(call, _batch(call), stored).start()
 
 
-def _by_shard(call: Call, keys: Sequence[bytes]) -> dict[ShardHandle, list[bytes]]:
-    """Groups `keys` by shard. In the cluster view, raises CROSSSLOT or MOVED."""
+def _by_shard(call: Call, router: SlotRouter, keys: Sequence[bytes]) -> dict[ShardHandle, list[bytes]]:
+    """Groups `keys` by shard. For a Redis Cluster client, may raise CROSSSLOT or MOVED."""
     if call.session.cluster_view and keys:
-        return {call.server.router.owning_shard(call.session, keys): list(keys)}
+        return {router.owning_shard(call.session, keys): list(keys)}
     found: dict[ShardHandle, list[bytes]] = {}
     for key in keys:
-        found.setdefault(call.server.router.owning_shard(call.session, [key]), []).append(key)
+        found.setdefault(router.owning_shard(call.session, [key]), []).append(key)
     return found
 
 
 class Watching(MultiStepCall):
-    """One WATCH call: fetches the current fingerprint and version of each stored key from its shard's leader."""
+    """One WATCH call: fetches each key's content checksum and version from its shard's leader.
+
+    The version is a number that stays valid until the key is written. EXEC presents it to the leader again.
+    """
 
     def __init__(self, call: Call, batch: PipelineBatch, keys: dict[ShardHandle, list[bytes]]) -> None:
         super().__init__(call, batch)

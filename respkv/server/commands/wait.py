@@ -2,8 +2,9 @@
 
 An acknowledged write is already on a majority of its shard's replicas, so with three replicas `WAIT 1` returns
 immediately and `WAIT 2` waits for the last follower. The shards that a connection has written to are not tracked. The
-result is the minimum over all shards (in the cluster view, those that this node leads) and also covers other clients'
-writes, so it is never too high. A replica has a write when it is in its journal as durably as `appendfsync` requires.
+result is the minimum over all shards (for a Redis Cluster client, those that this node leads) and also covers other
+clients' writes, so it is never too high. A replica has a write when it is in its Raft log as durably as `appendfsync`
+requires.
 """
 
 from __future__ import annotations
@@ -13,13 +14,17 @@ from collections.abc import Callable
 from typing import Any
 
 from respkv import errors
-from respkv.commands.core.args import at_least, integer, integer_between, integer_else
+from respkv.commands.core.args import at_least, integer, integer_between, integer_or_error
 from respkv.commands.core.table import command
+from respkv.config.live import Live
 from respkv.raft.group import Clock
 from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
+from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.shards import has_writes_in_flight
+from respkv.server.host.acks import Acks
+from respkv.server.routing import SlotRouter
 
 _FOREVER = float("inf")
 
@@ -37,8 +42,8 @@ _FOREVER = float("inf")
     summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )
-def wait(call: Call) -> Later:
-    return _start(call, integer(call.args[1]), call.args[2], lambda count: count)
+def wait(call: Call, router: SlotRouter, clients: ClientRegistry, acks: Acks) -> Later:
+    return _start(call, router, clients, acks, integer(call.args[1]), call.args[2], lambda count: count)
 
 
 @command(
@@ -54,41 +59,51 @@ def wait(call: Call) -> Later:
     summary="Wait until leaders and replicas have this connection's writes on disk",
     syntax="numlocal:integer numreplicas:integer timeout:integer",
 )
-def waitaof(call: Call) -> Later:
-    """Requires `appendfsync always`, under which a replica that has acknowledged a write has it on disk."""
+def waitaof(call: Call, live: Live, router: SlotRouter, clients: ClientRegistry, acks: Acks) -> Later:
+    """Waits as WAIT does. It requires `appendfsync always`, so that a replica acknowledges only what is on disk."""
     integer_between(call.args[1], 0, 1)
-    wanted = at_least(0, call.args[2], "value is out of range, must be positive")
-    if call.server.config.config.appendfsync != "always":
+    required = at_least(0, call.args[2], "value is out of range, must be positive")
+    if live.config.appendfsync != "always":
         raise errors.generic(
             "WAITAOF cannot be used unless appendfsync is 'always': otherwise replicas do not report what is on disk"
         )
-    return _start(call, wanted, call.args[3], lambda count: [1, count])
+    return _start(call, router, clients, acks, required, call.args[3], lambda count: [1, count])
 
 
-def _start(call: Call, wanted: int, timeout: bytes, reply: Callable[[int], Reply]) -> Later:
-    """Starts to wait for `wanted` followers. Raises RespError for an invalid timeout."""
-    timeout_ms = integer_else(timeout, "timeout is not an integer or out of range")
+def _start(
+    call: Call,
+    router: SlotRouter,
+    clients: ClientRegistry,
+    acks: Acks,
+    required: int,
+    timeout: bytes,
+    reply: Callable[[int], Reply],
+) -> Later:
+    """Starts to wait for `required` followers. Raises RespError for an invalid timeout."""
+    timeout_ms = integer_or_error(timeout, "timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise errors.generic("timeout is negative")
     deadline = Clock.now() + timeout_ms / 1000 if timeout_ms else _FOREVER
-    waiting = _Waiting(call, Clock.now() if call.in_transaction else deadline)
+    waiting = _Waiting(call, Clock.now() if call.in_transaction else deadline, router, clients, acks)
     answer = call.later()
 
-    async def wait_and_answer() -> None:
-        count = await waiting.followers(wanted)
+    async def wait_and_reply() -> None:
+        count = await waiting.followers(required)
         answer(errors.unblocked() if count is None else reply(count))
 
-    call.server.acks.start(wait_and_answer())
+    acks.start(wait_and_reply())
     return LATER
 
 
 class _Waiting:
-    """One client's WAIT or WAITAOF, which ends at `deadline` (`Clock.now`) at the latest."""
+    """One client's WAIT or WAITAOF, which ends at `deadline` (monotonic seconds) at the latest."""
 
-    def __init__(self, call: Call, deadline: float) -> None:
+    def __init__(self, call: Call, deadline: float, router: SlotRouter, clients: ClientRegistry, acks: Acks) -> None:
         self._call = call
+        self._clients = clients
+        self._acks = acks
         self._deadline = deadline
-        self._handles = [each for each in call.server.handles if each.leads or not call.session.cluster_view]
+        self._handles = [each for each in router.handles if each.leads or not call.session.cluster_view]
         self._barrier: InternalBatch | None = None  # ordered after the client's writes in flight
         self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
         call.session.blocked.append(self._unblock)
@@ -104,17 +119,17 @@ class _Waiting:
 
     def _should_stop(self) -> bool:
         """Returns whether the wait has timed out, or the client has disconnected or been unblocked."""
-        gone = self._call.session.id not in self._call.server.clients or self._call.connection.half_closed
+        gone = self._call.session.id not in self._clients or self._call.connection.half_closed
         return gone or self._unblocked.done() or Clock.now() >= self._deadline
 
-    async def followers(self, wanted: int) -> int | None:
+    async def followers(self, required: int) -> int | None:
         """Returns the minimum number of up-to-date followers over the shards, or None after CLIENT UNBLOCK ERROR."""
         if self._barrier is not None:
             remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - Clock.now())
             ends: list[asyncio.Future[Any]] = [self._barrier.completed, self._unblocked]
             await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         shards = [handle.shard for handle in self._handles]
-        count = await self._call.server.acks.followers(shards, wanted, self._should_stop)
+        count = await self._acks.followers(shards, required, self._should_stop)
         if not self._unblocked.done():
             self._unblock(as_error=False)
         return None if self._unblocked.result() else count

@@ -1,17 +1,27 @@
 """The batched route: answers reads immediately and adds writes to their shard's next batch, many commands per call.
 
-The route handles data commands whose keys directly follow the name, and scripts with one key. Its table is derived from
-the command declarations, so a new command needs no code here. It never reports a routing or admission error: it
-declines the command, and the general route then produces the error.
+The route handles commands that execute on a shard and whose keys directly follow the name, and scripts with one key if
+there is one shard. Its command table is derived from the command declarations, so a new command needs no code here. It
+never reports a routing error or a refusal such as OOM: it declines the command, and the general route, which executes
+any command one at a time, then produces the error. A *plain* SET is one without options. A shard's *batch* is the set
+of writes that it will execute and replicate together, whereas a parameter named `batch` holds client commands and
+collects their replies. Times are monotonic seconds.
 
-Commands are grouped either from one client's pipeline or across clients that each sent a single command.
+The caller resolves each name to a `KeyedCommand` once, and passes it along with the arguments. Writes are grouped in
+three ways, which all end in `_submit`:
+
+| method               | groups                                                                  |
+| -------------------- | ----------------------------------------------------------------------- |
+| `submit_unpipelined` | one write from each of several clients                                  |
+| `submit_next`        | consecutive commands of any pipeline, checked one at a time             |
+| `submit_all`         | a pipeline of only single-key writes, checked all at once               |
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, Literal, cast
 
@@ -21,12 +31,13 @@ from respkv.keyspace.system import UNRESERVED, bucket_of, prefix_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.raft.group import Clock
 from respkv.reply import RespError
+from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.slow_path import OTHER_DATABASE
 from respkv.server.dispatch.scope import CROSS_DATABASE
-from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_writes_in_flight, read_local
+from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_oversized_value, has_writes_in_flight, read_local
 from respkv.server.limits.fairness import FOREVER
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
@@ -39,14 +50,13 @@ _UNLIMITED: Final = 1 << 62
 _CACHED_HEADERS: Final = len(BULK_HEADERS)
 _GET: Final = COMMANDS[b"GET"]
 _SET: Final = COMMANDS[b"SET"]
-_GET_NAMES: Final = frozenset(name for name, spec in COMMANDS.items() if spec is _GET)
 _NAME: Final = itemgetter(0)
 _KEY: Final = itemgetter(1)
 _SCRIPT_NAMES: Final = (b"EVAL", b"eval", b"EVALSHA", b"evalsha", b"FCALL", b"fcall")
 _SCRIPT_KEY_INDEX: Final = 3
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class KeyedCommand:
     """A command that the batched route can handle, with the positions of its keys.
 
@@ -68,6 +78,9 @@ class KeyedCommand:
         """Returns whether `count` arguments are valid and contain exactly one key, directly after the name."""
         has_more_keys = self.key_step and count > 1 + self.key_step
         return self.key_index == 1 and self.args_min <= count <= self.args_max and not has_more_keys
+
+
+UnpipelinedWrite = tuple[Connection, KeyedCommand, list[bytes]]
 
 
 def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
@@ -101,13 +114,21 @@ class BatchedRoute:
         self._timekeeper = timekeeper
         self._stats = timekeeper.stats
 
-    def with_database_prefix(self, connection: Connection, args: list[bytes]) -> list[bytes]:
-        """Returns the command with its keys in stored form, for a client that has selected a database other than 0.
+    def resolve(self, commands: list[list[bytes]]) -> list[KeyedCommand | None]:
+        """Returns the `KeyedCommand` for each command, or None for one that this route does not handle."""
+        return list(map(self.commands.get, map(_NAME, commands)))
 
-        Returns an empty list if the command needs the general route. That is always so with several shards, or if the
-        client has any other slow-path reason.
+    def with_database_prefix(
+        self, connection: Connection, command: KeyedCommand | None, args: list[bytes]
+    ) -> list[bytes]:
+        """Returns the arguments with each key in its stored form, for a client of a database other than 0.
+
+        The stored form has a prefix that identifies the database.
+
+        Returns an empty list if the command needs the general route. That is always so with several shards, or if some
+        other condition, such as MULTI, ACL rules or MONITOR, requires the client's commands to be checked one at a
+        time.
         """
-        command = self.commands.get(args[0])
         if command is None or connection.slow_path_reasons != OTHER_DATABASE or connection.closing:
             return []
         if command.key_index == _SCRIPT_KEY_INDEX or self._router.only_handle is None:
@@ -120,7 +141,7 @@ class BatchedRoute:
         return stored
 
     def _target(self, session: Session, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
-        """Returns the shard that takes the command now, or None if the command needs the general route."""
+        """Returns the shard that owns the command's keys, or None if the command needs the general route."""
         count, step, router = len(args), command.key_step, self._router
         if not command.args_min <= count <= command.args_max:
             return None
@@ -132,20 +153,27 @@ class BatchedRoute:
             key = min(keys)
             if max(map(len, keys)) > KEY_BYTES_MAX:
                 return None
-        elif command.key_index == _SCRIPT_KEY_INDEX and (args[2] != b"1" or session.cluster_view):
+        elif command.key_index == _SCRIPT_KEY_INDEX and (
+            args[2] != b"1" or session.cluster_view or router.only_handle is None
+        ):
             return None
         if len(key) > KEY_BYTES_MAX or (key < UNRESERVED and not session.database):
             return None
         handle = router.only_handle or router.handle_of_slot[slot_of(key)]
         if session.cluster_view and not handle.leads:
             return None
-        return None if command.spec.is_write and not admits(handle, command.spec) else handle
+        if handle.restriction is not None and command.spec.is_write and not admits(handle, command.spec):
+            return None
+        if handle.value_bytes_max and has_oversized_value(handle, command.spec, args):
+            return None
+        return handle
 
     # -- reads
 
     def read(
         self,
         connections: Iterable[Connection],
+        resolved: Iterable[KeyedCommand | None],
         commands: Iterable[list[bytes]],
         now: float,
         until: float,
@@ -154,9 +182,9 @@ class BatchedRoute:
     ) -> list[bytes | None]:
         """Returns the encoded replies to reads, as of `now`, a time at which all the commands had arrived.
 
-        `connections` gives the client of each command. The reply is None for a command that is not a read or cannot be
-        answered immediately; with `in_order`, the list ends before that command instead. The list also ends once a
-        read finishes at or after `until`.
+        `connections` and `resolved` hold the client and the `KeyedCommand` of each of `commands`. The reply is None for
+        a command that is not a read or cannot be answered immediately; with `in_order`, the list ends before that
+        command instead. The list also ends once a read finishes at or after the deadline `until`.
 
         A GET of a small string is answered inline from the read cache, because a call would be much of its cost.
         """
@@ -164,14 +192,12 @@ class BatchedRoute:
         hits = misses = 0
         clock = 0.0  # the time at which the last timed read ended, or 0
         replies: list[bytes | None] = []
-        for connection, args in zip(connections, commands, strict=False):
+        for connection, command, args in zip(connections, resolved, commands, strict=False):
             if clock >= until:
                 break
             reply = None
-            if args[0] not in _GET_NAMES or len(args) != 2:
-                command = self.commands.get(args[0])
-                if command is not None and command.spec.is_readonly:
-                    reply, clock = self._execute_read(connection, command, args, now, clock)
+            if command is None or command.spec is not _GET or len(args) != 2:
+                reply, clock = self._execute_read(connection, command, args, now, clock)
             elif (handle := only or handle_of_slot[slot_of(args[1])]).lease.lease_until > now:
                 key = args[1]
                 value: Any = handle.get_cached(key) if key >= UNRESERVED or connection.session.database else False
@@ -183,10 +209,13 @@ class BatchedRoute:
                         reply = NIL2 if connection.session.protocol == 2 else NIL3
                         misses += 1
                 if type(value) is bytes and len(value) < _CACHED_HEADERS:
-                    reply = BULK_HEADERS[len(value)] + value + CRLF
+                    replies.append(BULK_HEADERS[len(value)] + value + CRLF)
                     hits += 1
+                    if only is None:
+                        handle.command_counts[connection.session.cluster_view] += 1
+                    continue
                 if reply is None and handle.machine is not None and handle.machine.is_short(key):  # it has a TTL
-                    reply, clock = self._execute_read(connection, self.commands[args[0]], args, now, clock)
+                    reply, clock = self._execute_read(connection, command, args, now, clock)
                 elif only is None:
                     handle.command_counts[connection.session.cluster_view] += 1
             if reply is None and in_order:
@@ -205,7 +234,8 @@ class BatchedRoute:
     ) -> tuple[bytes | Literal[False] | None, float]:
         """Reads the value for a GET from storage and returns it with the time at which the read ended.
 
-        The value is None for a missing key, and False for anything but a plain string that can be sent as it is.
+        The value is None for a missing key, and False if a full execution of the GET is needed, because the value is
+        large, has an expiry, is not a string or is corrupt.
         """
         try:
             value = handle.get_plain(bucket_of(args[1]), args[1])
@@ -217,9 +247,11 @@ class BatchedRoute:
         return value, ended_at
 
     def _execute_read(
-        self, connection: Connection, command: KeyedCommand, args: list[bytes], now: float, began_at: float
+        self, connection: Connection, command: KeyedCommand | None, args: list[bytes], now: float, began_at: float
     ) -> tuple[bytes | None, float]:
         """Returns the encoded reply to a read and the time at which it ended, or (None, 0) to decline it."""
+        if command is None or not command.spec.is_readonly:
+            return None, 0.0
         session, spec = connection.session, command.spec
         handle = self._target(session, command, args)
         if handle is None:
@@ -236,6 +268,9 @@ class BatchedRoute:
         if reply is NOT_LOCAL:
             return None, 0.0
         encoded = encode(reply, session.protocol)  # timed too, so that a large reply ends the client's time slice
+        if len(encoded) > LARGE_REPLY_BYTES and not connection.admit_reply(len(encoded), is_read=True):
+            self._timekeeper.failed(args, reply := backlog_full())
+            encoded = encode(reply, session.protocol)
         ended_at = Clock.now()
         if ended_at - began_at >= COSTLY_S:
             self._timekeeper.took(connection, spec, args, ended_at - began_at)
@@ -245,51 +280,60 @@ class BatchedRoute:
 
     # -- writes
 
-    def submit_next(self, batch: PipelineBatch) -> bool:
+    def submit_next(self, batch: PipelineBatch, resolved: list[KeyedCommand | None]) -> bool:
         """Submits the longest possible sequence of a pipeline's next commands to one shard.
 
         The sequence consists of writes and of reads that must follow a write in flight. If the next command is any
-        other read, only that read is answered. Returns False if the next command needs the general route.
+        other read, only that read is answered. Returns False if the next command needs the general route. `resolved`
+        holds the `KeyedCommand` of each of `batch.commands`.
         """
-        connection = batch.connection
+        connection, first = batch.connection, len(batch.replies)
         session, is_batchable = connection.session, connection.batchable
         commands: list[list[bytes]] = []
         target, is_plain = None, True
-        for received in islice(batch.commands, len(batch.replies), None):
-            args = received if is_batchable else self.with_database_prefix(connection, received)
-            command = self.commands.get(args[0]) if args else None
-            handle = None if command is None else self._target(session, command, args)
-            if command is None or handle is None:
+        for index in range(first, len(resolved)):
+            command, args = resolved[index], batch.commands[index]
+            if not is_batchable:
+                args = self.with_database_prefix(connection, command, args)
+            if command is None or not args or (handle := self._target(session, command, args)) is None:
                 break
             is_plain_set = command.spec is _SET and len(args) == 3
             is_large = is_plain_set and len(args[2]) >= LARGE_BYTES  # submitted alone, so that it is not copied
-            if target is not None and (handle is not target or is_large):
+            if target is None:
+                if not (command.spec.is_write or has_writes_in_flight(connection, batch, handle)):
+                    return handle.serves_reads and self._read_next(batch, command, args)
+                target = handle
+            elif handle is not target or is_large:
                 break
-            target, is_plain = handle, is_plain_set and is_plain
-            if not (commands or command.spec.is_write or has_writes_in_flight(connection, batch, handle)):
-                if not handle.serves_reads:
-                    return False
-                reply = self.read([connection], [args], Clock.now(), FOREVER, in_order=True)
-                batch.replies += cast("list[bytes]", reply)
-                return bool(reply)
+            is_plain = is_plain and is_plain_set
+            args[0] = command.name
             commands.append(args)
             if is_large:
                 break
-        if target is not None and commands:
-            indexes = range(len(batch.replies), len(batch.replies) + len(commands))
-            batch.replies += [b""] * len(commands)
-            self._submit(batch, target, indexes, commands, session, is_plain=is_plain)
-        return bool(commands)
+        if target is None:
+            return False
+        end = first + len(commands)
+        batch.replies += [b""] * len(commands)
+        self._count(resolved[first:end])
+        self._submit(batch, target, range(first, end), commands, session, is_plain=is_plain)
+        return True
 
-    def submit_all(self, batch: PipelineBatch, commands: list[list[bytes]]) -> bool:
+    def _read_next(self, batch: PipelineBatch, command: KeyedCommand, args: list[bytes]) -> bool:
+        """Answers a pipeline's next command, which is a read. Returns False if it needs the general route."""
+        replies = self.read([batch.connection], [command], [args], Clock.now(), FOREVER, in_order=True)
+        batch.replies += cast("list[bytes]", replies)
+        return bool(replies)
+
+    def submit_all(
+        self, batch: PipelineBatch, resolved: list[KeyedCommand | None], commands: list[list[bytes]]
+    ) -> bool:
         """Submits a whole pipeline of single-key writes. Returns False, having done nothing, for any other pipeline.
 
-        This applies the checks of `_target` to whole columns of names and keys, which costs much less per command.
+        This applies the checks of `_target` once per distinct command and to all keys together, which is much cheaper.
         """
         session, router = batch.connection.session, self._router
         specs, is_plain = [], True
-        for name, count in set(zip(map(_NAME, commands), map(len, commands), strict=True)):
-            command = self.commands.get(name)
+        for command, count in set(zip(resolved, map(len, commands), strict=True)):
             if command is None or not (command.spec.is_write and command.has_one_key(count)):
                 return False
             specs.append(command.spec)
@@ -306,39 +350,58 @@ class BatchedRoute:
             for index, handle in enumerate(map(router.handle_of_slot.__getitem__, map(slot_of, keys))):
                 indexes.setdefault(handle, []).append(index)
         for handle in indexes:
+            if handle.value_bytes_max and max(map(len, chain.from_iterable(commands))) > handle.value_bytes_max:
+                return False
             for spec in specs:
                 if not admits(handle, spec) or (session.cluster_view and not handle.leads):
                     return False
+        if not is_plain:  # plain SETs are submitted without their names
+            for command, args in zip(cast("list[KeyedCommand]", resolved), commands, strict=True):
+                args[0] = command.name
         batch.replies += [b""] * len(commands)
+        self._count(resolved)
         for handle, own in indexes.items():
             chosen = commands if len(indexes) == 1 else [commands[index] for index in own]
             self._submit(batch, handle, own, chosen, session, is_plain=is_plain)
         return True
 
-    def group_write(
-        self, groups: dict[tuple[ShardHandle, bool], CrossClientBatch], connection: Connection, args: list[bytes]
-    ) -> bool:
-        """Adds an unpipelined write to its group. Returns False if the command needs the general route.
+    def submit_unpipelined(
+        self, writes: list[UnpipelinedWrite], now: float
+    ) -> tuple[list[CrossClientBatch], list[UnpipelinedWrite]]:
+        """Submits one write for each of several clients, in up to two batches per shard: plain SETs, and the rest.
 
-        There are up to two groups per shard: plain SETs, and all other writes.
+        Returns those batches, and the writes that need the general route.
         """
-        command = self.commands[args[0]]
-        handle = self._target(connection.session, command, args) if command.spec.is_write else None
-        if handle is None:
-            return False
-        group = handle, command.spec is _SET and len(args) == 3
-        if group not in groups:
-            groups[group] = CrossClientBatch()
-        groups[group].add(connection, args)
-        return True
-
-    def submit_groups(self, groups: dict[tuple[ShardHandle, bool], CrossClientBatch]) -> None:
-        """Submits the groups that `group_write` has built."""
+        groups: dict[tuple[ShardHandle, bool], CrossClientBatch] = {}
+        accepted: list[KeyedCommand | None] = []
+        declined: list[UnpipelinedWrite] = []
+        for connection, command, args in writes:
+            session = connection.session
+            handle = self._target(session, command, args)
+            if handle is None:
+                declined.append((connection, command, args))
+                continue
+            group = handle, command.spec is _SET and len(args) == 3
+            batch = groups.get(group)
+            if batch is None:
+                batch = groups[group] = CrossClientBatch()
+            args[0] = command.name
+            batch.add(connection, args)
+            accepted.append(command)
+            session.last_at, session.last_args = now, [command.name]
+        self._count(accepted)
         for (handle, is_plain), batch in groups.items():
             count = len(batch.commands)
             batch.replies = [b""] * count
             session = batch.connections[-1].session  # one client stands for all in the leader placement statistics
             self._submit(batch, handle, range(count), batch.commands, session, is_plain=is_plain)
+        return list(groups.values()), declined
+
+    def _count(self, submitted: list[KeyedCommand | None]) -> None:
+        """Adds submitted commands to the statistics of INFO commandstats."""
+        for command in set(submitted):
+            assert command is not None
+            self._stats.batched[command.spec] += submitted.count(command)
 
     def _submit(
         self,
@@ -355,13 +418,6 @@ class BatchedRoute:
         Every write of this route passes through here. `is_plain` says that all commands are SETs without options.
         """
         handle.command_counts[session.cluster_view] += len(commands)
-        names = list(map(_NAME, commands))
-        for name in set(names):
-            command = self.commands[name]
-            self._stats.batched[command.spec] += names.count(name)
-            if name != command.name:
-                for args in commands:
-                    args[0] = self.commands[args[0]].name
         if not is_plain:
             handle.write_all(batch, indexes, commands)
             return

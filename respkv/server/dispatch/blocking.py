@@ -7,31 +7,67 @@ commands wait until it is answered.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from typing import Protocol
 
 from respkv import errors
-from respkv.cluster.timeofday import wall_ms
 from respkv.commands.waiting import Wait
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.auth.access import Access
+from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
-from respkv.server.dispatch.hooks import for_shard
 from respkv.shard.handle import ShardHandle
 
 
-class BlockedCall:
-    """Submits one blocking command to its shard, and is the connection's `blocked` command until it is answered."""
+class Waiting(Protocol):
+    """A submitted blocking command that has not been answered."""
 
-    def __init__(self, call: Call, handle: ShardHandle, wait: Wait, access: Access) -> None:
-        connection, session = call.connection, call.session
+    def give_up(self, reply: Reply) -> None:
+        """Ends the wait with `reply`, unless the command turns out to have been served."""
+
+    def leave(self) -> None:
+        """Ends the wait without a reply."""
+
+
+class ShardWait:
+    """Submits a blocking command to one shard, which calls `answer` with its reply. It implements `Waiting`."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        arrived_ms: int,
+        handle: ShardHandle,
+        command: list[bytes],
+        answer: Callable[[Reply], None],
+    ) -> None:
+        handle.command_counts[connection.session.cluster_view] += 1
+        self._blocked = handle.blocked
+        self._waiter = handle.blocked.block(connection, arrived_ms, command, answer)
+
+    def give_up(self, reply: Reply) -> None:
+        self._blocked.give_up(self._waiter, reply)
+
+    def leave(self) -> None:
+        self._blocked.leave(self._waiter)
+
+
+class BlockedCall:
+    """The connection's `blocked` command until it is answered.
+
+    `submit` submits the command. It is passed the function to call with the reply.
+    """
+
+    def __init__(
+        self, call: Call, wait: Wait, access: Access, submit: Callable[[Callable[[Reply], None]], Waiting]
+    ) -> None:
+        connection = call.connection
         self._call = call
         self._access = access
         self._answer = call.later_exclusive()
         self._timer: asyncio.TimerHandle | None = None
         connection.blocked = self
-        session.blocked.append(self._unblock)
-        handle.command_counts[session.cluster_view] += 1
-        self._blocked = handle.blocked
-        self._waiter = self._blocked.block(connection, wall_ms(), for_shard(session, call.args), self._end)
+        call.session.blocked.append(self._unblock)
+        self._waiting = submit(self._end)
         if connection.blocked is not self:  # it was answered immediately
             return
         connection.flow.read_ahead()
@@ -44,15 +80,15 @@ class BlockedCall:
         try:
             self._access.check(call.connection, call.spec, call.args)
         except RespError as denial:
-            self._blocked.give_up(self._waiter, denial.with_traceback(None))
+            self._waiting.give_up(denial.with_traceback(None))
 
     def cancel(self) -> None:
         """Withdraws the command without a reply, because its connection is closing."""
         self._unregister()
-        self._blocked.leave(self._waiter)
+        self._waiting.leave()
 
     def _unblock(self, as_error: bool = False) -> None:
-        self._blocked.give_up(self._waiter, errors.unblocked() if as_error else NULL_ARRAY)
+        self._waiting.give_up(errors.unblocked() if as_error else NULL_ARRAY)
 
     def _end(self, reply: Reply) -> None:
         self._unregister()

@@ -1,56 +1,22 @@
-"""The interface between dispatch and the handlers of commands about the server."""
+"""The interface between dispatch and the handlers of server commands, such as PING, CLIENT and INFO."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 import structlog
 
 from respkv import errors
 from respkv.reply import Reply, RespError
-from respkv.server.auth.users import SharedUsers
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.dispatch.hooks import Hooks
-from respkv.server.events.changes import Feed
-from respkv.server.events.monitor import Monitors
-from respkv.server.events.outbox import Outbox
-from respkv.server.events.pubsub import Messaging
-from respkv.server.host.endpoints import Endpoints
-from respkv.server.metrics.sources import MetricSources
-from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session, command_name
 from respkv.shard.pipeline.batcher import Caller, finish
-from respkv.shard.replica.replica import Replica
-from respkv.storage.engine import Snapshot
 
 log = structlog.get_logger()
-
-
-class CommandContext(MetricSources, Protocol):
-    """The components that command handlers may use, in addition to those that INFO reports on."""
-
-    endpoints: Endpoints
-    feed: Feed
-    hooks: Hooks
-    messaging: Messaging
-    monitors: Monitors
-    outbox: Outbox
-    renamed: dict[bytes, bytes]
-    shared_users: SharedUsers
-    snapshots: dict[int, Snapshot]
-    timekeeper: Timekeeper
-    cron_paused: bool
-    scripts_may_debug: bool
-    stop: Callable[[], None]
-    sync_journal: Callable[[], None]
-
-    def replica(self, shard: int) -> Replica: ...
-
-    def reset_stats(self) -> None: ...
 
 
 class Later:
@@ -61,14 +27,13 @@ LATER: Final = Later()
 
 
 class Call(Request, eq=False):
-    """A request that is being executed. A handler returns the reply, or calls `later()` and returns `LATER`.
+    """A client's command that is being executed. A handler returns the reply, or calls `later()` and returns `LATER`.
 
     Attributes:
-        batch, token: where the reply goes.
+        batch, token: the receiver of the reply, and the index that identifies this command to it.
         in_transaction: the command runs inside EXEC or a script, so it must not block.
     """
 
-    server: CommandContext
     connection: Connection
     batch: Caller
     token: int
@@ -85,7 +50,7 @@ class Call(Request, eq=False):
         return isinstance(self.batch, PipelineBatch) and self.batch.is_muted
 
     def later(self) -> Callable[[Reply], None]:
-        """Returns a function that must be called exactly once, with the reply."""
+        """Defers the reply. Returns a function that must be called exactly once, with the reply."""
         batch, token = self.batch, self.token
         batch.pending += 1
 
@@ -96,7 +61,7 @@ class Call(Request, eq=False):
         return answer
 
     def later_exclusive(self) -> Callable[[Reply], None]:
-        """Works like `later`, and also holds the client's subsequent commands until the reply is given."""
+        """Defers the reply as `later` does, and delays the client's subsequent commands until it is given."""
         flow, answer = self.connection.flow, self.later()
         if self.in_transaction:  # EXEC holds the connection itself
             return answer
@@ -113,11 +78,3 @@ def internal_error(connection: Connection, args: Sequence[bytes], fault: Excepti
     """Logs an unexpected exception and returns the error reply, so that a bug fails only one command."""
     log.error("command_failed", command=command_name(args), client=connection.session.id, exc_info=fault)
     return errors.generic("internal error")
-
-
-def run_handler(call: Call) -> Reply | Later:
-    """Executes a command about the server. Raises RespError."""
-    call.server.timekeeper.running = call.spec
-    assert call.spec.fn is not None
-    reply: Reply | Later = call.spec.fn(call)
-    return reply

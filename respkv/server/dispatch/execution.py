@@ -1,4 +1,8 @@
-"""Executes commands that need several round trips to shards before they can reply, in particular EXEC."""
+"""Executes commands that need several round trips to shards before they can reply, in particular EXEC.
+
+A shard delivers each result with `put(token, result)`, where the token is a number chosen at submission, and calls
+`done` after the last one. *Server commands*, such as PING or CLIENT, run on this node instead of on a shard.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +14,13 @@ from typing import Any
 from respkv import errors
 from respkv.cluster.slots import slot_of
 from respkv.reply import Reply, RespError
-from respkv.reply_limit import backlog_full, is_large, overflows, size_of
+from respkv.reply_limit import ALLOWANCE_BYTES, backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import encode
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.dispatch.call import LATER, Call, Later, internal_error, run_handler
+from respkv.server.dispatch.call import LATER, Call, Later, internal_error
+from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.shards import has_writes_in_flight
@@ -26,10 +31,10 @@ from respkv.shard.protocol.transaction import exec_args
 
 
 class MultiStepCall(Caller):
-    """A command that is written as the generator `run`.
+    """A command with several round trips to shards, which a subclass implements as the generator `run`.
 
-    The generator submits operations to shards with this object as their caller, yields while any is `pending`, and
-    returns the reply. If `exclusive` is true, the client's subsequent commands wait until then.
+    The generator submits operations whose results go to this object, yields while any is `pending`, and returns the
+    reply. If `exclusive` is true, the client's subsequent commands wait until then.
     """
 
     def __init__(self, call: Call, batch: PipelineBatch, size: int = 0) -> None:
@@ -53,7 +58,11 @@ class MultiStepCall(Caller):
         return encode(reply, self._batch.protocol)
 
     def start(self) -> Later:
-        """Runs the first step. The reply is delivered to the batch, even if it is available immediately."""
+        """Runs `run` up to its first yield.
+
+        The reply is never returned, even if it is ready immediately. It is stored with the other replies of the
+        client's pipeline.
+        """
         self._batch.pending += 1
         self.done()
         if self.exclusive and not self._finished:
@@ -62,7 +71,7 @@ class MultiStepCall(Caller):
         return LATER
 
     def done(self) -> None:
-        """Runs the next step, now that all submitted operations have their results."""
+        """Resumes `run`, now that all submitted operations have their results."""
         try:
             next(self._steps)
         except StopIteration as end:
@@ -73,21 +82,23 @@ class MultiStepCall(Caller):
             self._finish(internal_error(self.client, self.call.args, fault))
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing, because no operation gets a provisional reply."""
+        """Does nothing. Shards call this to retract the provisional OK of a failed SET; other errors go to `put`."""
 
     def _finish(self, reply: Reply) -> None:
         self._finished = True
-        self._batch.replies[self.call.token] = self.encode_reply(reply)
+        encoded = self._batch.replies[self.call.token] = self.encode_reply(reply)
+        if is_large(len(encoded)):
+            self.client.admit_reply(len(encoded), is_read=False)
         if self._holds:
             self.client.flow.clear(HELD)
         finish(self._batch)
 
 
 class Execution(MultiStepCall):
-    """One EXEC: submits each shard's part, runs the commands about the server, and puts the replies in order.
+    """One EXEC: submits the queued commands to their shards, runs the server commands, and puts the replies in order.
 
-    A transaction that only reads needs no log entry. The token of a shard's result is `~shard`, and the token of a
-    command about the server is its position.
+    A transaction that only reads needs no Raft log entry. The token of a shard's result is `~shard`, and the token of a
+    server command is its position in the transaction.
     """
 
     def __init__(
@@ -98,12 +109,14 @@ class Execution(MultiStepCall):
         size: int,
         handles: Sequence[ShardHandle],
         timekeeper: Timekeeper,
+        handlers: Handlers,
     ) -> None:
         super().__init__(call, batch, size)
-        self.exclusive = bool(plan.local or plan.others)
+        self.exclusive = bool(plan.local or plan.others or plan.is_cross_shard)
         self._plan = plan
         self._shards = handles
         self._timekeeper = timekeeper
+        self._handlers = handlers
         self._replies: list[Reply] = [None] * len(plan.requests)
         self._reply_bytes = 0
         self._results: dict[int, Any] = {}
@@ -112,7 +125,7 @@ class Execution(MultiStepCall):
     def put(self, token: int, value: Reply) -> None:
         size = size_of(value)
         is_droppable = token < 0 and is_large(size) and not self._plan.work[~token].is_write
-        if is_droppable and overflows(self._reply_bytes + self.client.undelivered_bytes, size):
+        if is_droppable and not self._has_room(size):
             value, size = backlog_full(), 0
         self._reply_bytes += size
         if token < 0:
@@ -120,9 +133,20 @@ class Execution(MultiStepCall):
         else:
             self._replies[token] = value
 
+    def _has_room(self, size: int) -> bool:
+        """Whether a further result of `size` bytes is within the reply limits of the client and of the node."""
+        client = self.client
+        held_bytes = self._reply_bytes + client.undelivered_bytes
+        if overflows(held_bytes, size):
+            return False
+        return held_bytes + size <= ALLOWANCE_BYTES or client.writer.memory.make_room(client, size, self._reply_bytes)
+
     def run(self) -> Generator[None, None, Reply]:
         plan = self._plan
-        self._submit(plan.first)
+        if plan.is_cross_shard:
+            self._submit_cross_shard()
+        else:
+            self._submit(plan.first)
         if self.pending:
             yield
         for shard in plan.first:
@@ -149,6 +173,17 @@ class Execution(MultiStepCall):
         if plan.local and tracker is not None:  # otherwise the client's next commands may have run already
             tracker.caching = False
         return self._replies
+
+    def _submit_cross_shard(self) -> None:
+        [(shard, work)] = self._plan.work.items()
+
+        def done(result: Reply) -> None:
+            self.put(~shard, result)
+            finish(self)
+
+        self.pending += 2  # the second prevents completion within this call
+        self._plan.cross_shard.submit(self.client, work.commands, work.watched, done)
+        self.pending -= 1
 
     def _submit(self, shards: Iterable[int]) -> None:
         connection, session = self.client, self.call.session
@@ -178,9 +213,10 @@ class Execution(MultiStepCall):
             replies[position] = request.spec.fan_out.merge(request.args, parts, results, slot_of)
         for position, error in plan.rejected:
             replies[position] = error
-        for position, *_ in chain(plan.keyed, plan.fanned_out):
+        by_command = self._timekeeper.stats.by_command
+        for position, _, _ in chain(plan.keyed, plan.fanned_out):
             request, reply = plan.requests[position], replies[position]
-            self._timekeeper.stats.by_command[request.spec].calls += 1
+            by_command[request.spec].calls += 1
             if isinstance(reply, RespError):
                 self._timekeeper.failed(request.args, reply)
 
@@ -192,13 +228,13 @@ class Execution(MultiStepCall):
         return reply
 
     def _run_local(self, position: int) -> bool:
-        """Runs a command about the server. Returns whether its reply is still outstanding."""
+        """Runs the server command at `position`. Returns whether its reply is still outstanding."""
         request, connection = self._plan.requests[position], self.client
         if overflows(self._reply_bytes, 0):
             self._replies[position] = backlog_full()
             return False
         self.pending += 1
-        call = Call(request.spec, request.args, self.call.server, connection, self, position, in_transaction=True)
+        call = Call(request.spec, request.args, connection, self, position, in_transaction=True)
         reply = self._run_timed(call)
         if not isinstance(reply, Later):
             self.put(position, reply)
@@ -211,7 +247,7 @@ class Execution(MultiStepCall):
         timekeeper = self._timekeeper
         outer, began_at = timekeeper.running, perf_counter()
         try:
-            reply = run_handler(call)
+            reply = self._handlers.run(call)
         except RespError as error:
             reply = error.with_traceback(None)
         except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
@@ -223,7 +259,7 @@ class Execution(MultiStepCall):
         return reply
 
     def encode_reply(self, reply: Reply) -> bytes:
-        """Encodes each element in the protocol in effect after its command, because the transaction may hold HELLO."""
+        """Encodes EXEC's reply. Each element uses the RESP version in effect after its command, which may be HELLO."""
         if reply is not self._replies or not self._protocols:
             return super().encode_reply(reply)
         protocol, parts = self._batch.protocol, [b"*%d\r\n" % len(self._replies)]

@@ -14,7 +14,7 @@ from respkv.shard.pipeline.batcher import Caller, finish
 
 
 class FanOutCall(Caller):
-    """Waits for the reply to each part of one command and merges them. A part's token is its index in `parts`."""
+    """Merges the replies to the per-shard parts of one command. `put` identifies a part by its index in `parts`."""
 
     __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_strategy", "_values")
 
@@ -43,10 +43,13 @@ class FanOutCall(Caller):
             self._values = [oversize.with_traceback(None)] * len(self._values)
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing, because no part gets a provisional reply."""
+        """Does nothing. Shards call this to retract the provisional OK of a failed SET; other errors go to `put`."""
 
     def all_submitted(self) -> None:
-        """Records that every part has been submitted. A keyspace scan holds the client until it is answered."""
+        """Records that every part has been submitted.
+
+        If the command iterates over the keyspace, as KEYS does, the client's next commands wait for its reply.
+        """
         if self._strategy.iterates_keyspace and self.pending > 1:
             self._holds = True
             self.client.flow.pause(HELD)

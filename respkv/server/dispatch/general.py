@@ -1,13 +1,21 @@
-"""The general route: resolves one command, checks it, and executes it on the server, on one shard or on several.
+"""The general route: resolves one command, checks it, and executes it on this node, on one shard or on several.
 
-The standalone view routes by key and fans a command out across shards if its spec says how. The cluster view answers
-MOVED and CROSSSLOT as a Redis Cluster node does, and its keyspace-wide commands cover the shards that this node leads.
-After READONLY, a client of the cluster view also reads from this node's follower replicas, which may be stale.
+It handles whatever the batched route, which executes simple key commands in bulk, does not. A *batch* here is a
+sequence of one client's commands whose replies are written together, and a *call* is one command that is being
+executed.
+
+The standalone view (`port`) acts as a single Redis server: it routes by key, and passes whatever may use several shards
+to the *cross-shard route*, which executes it atomically. The cluster view (`cluster-port`) answers MOVED and CROSSSLOT
+as a Redis Cluster node does, and its keyspace-wide commands cover the shards that this node leads. After READONLY, a
+client of the cluster view also reads from this node's follower replicas, which may be stale.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
 from time import perf_counter
 from typing import Final
 
@@ -15,31 +23,37 @@ import structlog
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
+from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import COMMANDS, Spec, find, resolve, spec_keys
-from respkv.commands.waiting import wait_of
+from respkv.commands.waiting import Wait, wait_of
 from respkv.config.live import Live
 from respkv.keyspace.system import check_keys
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.group import Clock
 from respkv.reply import QUEUED, Reply, RespError
+from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import encode
 from respkv.server.auth.access import MULTI, TOPLEVEL, Access
 from respkv.server.auth.renaming import original
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.dispatch.blocking import BlockedCall
-from respkv.server.dispatch.call import LATER, Call, CommandContext, Later, internal_error, run_handler
+from respkv.server.clients.slow_path import IN_TRANSACTION, OTHER_DATABASE
+from respkv.server.dispatch.blocking import BlockedCall, ShardWait
+from respkv.server.dispatch.call import LATER, Call, Later, internal_error
+from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard_wait import CrossShardWait
 from respkv.server.dispatch.fanout import FanOutCall
+from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
     Hooks,
     check_subscriber,
     consume_caching,
+    enables_replies,
     for_shard,
     is_restricted_script,
-    turns_replies_on,
 )
-from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns
+from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
     NOT_LOCAL,
     LargeValue,
@@ -62,6 +76,8 @@ log = structlog.get_logger()
 # A web page can make a browser send an HTTP request to our port. As in Redis, these words close the connection.
 _CROSS_PROTOCOL: Final = frozenset((b"post", b"host:"))
 _NOT_QUEUED: Final = frozenset(("multi", "exec", "discard", "watch", "quit", "reset"))
+_QUEUES_DIRECTLY: Final = IN_TRANSACTION | OTHER_DATABASE  # any other slow-path reason needs `dispatch`
+_QUEUED: Final = encode(QUEUED, 2)
 
 
 def may_block(spec: Spec | None) -> bool:
@@ -70,47 +86,51 @@ def may_block(spec: Spec | None) -> bool:
 
 
 class GeneralRoute:
-    """Executes any command, one at a time. `context` is only passed on to command handlers."""
+    """Executes any command, one at a time."""
 
     def __init__(
         self,
         *,
         config: Live,
         router: SlotRouter,
+        cross_shard: CrossShardRoute,
         access: Access,
         hooks: Hooks,
         timekeeper: Timekeeper,
         readiness: Readiness,
         renamed: Mapping[bytes, bytes],
-        context: CommandContext,
+        handlers: Handlers,
     ) -> None:
         self._config = config
         self._router = router
+        self._cross_shard = cross_shard
         self._access = access
         self._hooks = hooks
         self._timekeeper = timekeeper
         self._readiness = readiness
         self._renamed = renamed
-        self._context = context
+        self._handlers = handlers
 
     def dispatch(self, batch: PipelineBatch, args: list[bytes]) -> bool:
-        """Executes one command. Its reply takes the next index in the batch, immediately or later.
+        """Executes one command. Its reply is stored at the next index of `batch.replies`, immediately or later.
 
-        Returns False if the batch must end here. If the command has not taken an index, it starts the next batch, once
-        the connection is not held.
+        Returns False if the batch must end here. If `batch.replies` has not grown, the command was not executed: it
+        starts the next batch as soon as the connection may continue.
         """
         connection = batch.connection
         session = connection.session
         call: Call | RespError
         try:
             resolved = original(self._renamed, args) if self._renamed else args
-            call = Call(resolve(resolved), resolved, self._context, connection, batch, len(batch.replies))
+            call = Call(resolve(resolved), resolved, connection, batch, len(batch.replies))
         except RespError as error:
             call = error.with_traceback(None)
         else:
             if batch.replies and may_block(call.spec):  # earlier replies must not wait with it
                 return False
-            if session.reply_mode and turns_replies_on(session, call):
+            if (batch.pending or connection.reply_queue) and self._is_cross_shard(call):
+                return False  # it must follow the client's earlier commands on every shard
+            if session.reply_mode and enables_replies(session, call):
                 session.reply_mode = REPLY_ON
                 return False
             if connection.slow_path_reasons and self._hooks.hold_if_paused(connection, call):
@@ -124,6 +144,18 @@ class GeneralRoute:
         if connection.flow.reasons & HELD or batch.protocol != session.protocol:
             return False
         return not session.reply_mode or batch.is_muted
+
+    def _is_cross_shard(self, call: Call) -> bool:
+        """Returns whether executing the command now would take the cross-shard route."""
+        if self._router.only_handle is not None:
+            return False
+        session, transaction = call.session, call.session.transaction
+        if transaction is None:
+            if call.spec.kind != "data":
+                return call.spec.name == "backup|cut"
+            return self._cross_shard.takes_command(session, call)
+        is_exec = call.spec.name == "exec"
+        return is_exec and self._cross_shard.takes_transaction(session, transaction.requests, session.watched.values())
 
     def _execute(self, batch: PipelineBatch, call: Call | RespError, args: list[bytes]) -> None:
         """Runs and times a call, or reports the error of resolving it. `args` is the command as the client sent it."""
@@ -151,9 +183,14 @@ class GeneralRoute:
         timekeeper.ran(connection, args, took_s, later=reply is LATER)
         timekeeper.stats.batched_s -= took_s
         if not isinstance(reply, Later):
+            encoded = encode(reply, connection.session.protocol)
+            if len(encoded) > LARGE_REPLY_BYTES:
+                is_read = isinstance(call, Call) and call.spec.is_readonly
+                if not connection.admit_reply(len(encoded), is_read=is_read):
+                    encoded = encode(reply := backlog_full(), connection.session.protocol)
             if type(reply) is RespError:
                 timekeeper.failed(args, reply, ran=timekeeper.running is not None)
-            batch.replies[token] = encode(reply, connection.session.protocol)
+            batch.replies[token] = encoded
 
     def _run(self, call: Call) -> Reply | Later:
         """Checks that the client may run the command, then queues or executes it. Raises RespError."""
@@ -169,27 +206,63 @@ class GeneralRoute:
                 self._access.check(connection, spec, call.args, TOPLEVEL if transaction is None else MULTI)
             check_subscriber(session, spec)
             if transaction is not None and spec.name not in _NOT_QUEUED:
-                return self._queue(transaction, call)
+                self._queue(transaction, connection, spec, call.args)
+                return QUEUED
         except RespError as error:
             raise _rejection(connection, spec, error) from None
         return self._route_with_hooks(call)
 
-    def _queue(self, transaction: Transaction, call: Call) -> Reply:
-        """Queues a command inside MULTI. Raises RespError unless its keys are on one shard that admits it."""
-        connection, spec, args = call.connection, call.spec, call.args
+    def queue_next(self, batch: PipelineBatch) -> bool:
+        """Queues the data commands that come next in a pipeline inside MULTI. Returns whether there were any.
+
+        Data commands are those that execute on a shard. This is equivalent to calling `dispatch` for each, but skips
+        the steps that concern only executed commands.
+        """
+        connection, replies, first = batch.connection, batch.replies, len(batch.replies)
+        transaction = connection.session.transaction
+        if transaction is None or connection.slow_path_reasons & ~_QUEUES_DIRECTLY or self._renamed:
+            return False
+        began_at = perf_counter()
+        for args in islice(batch.commands, first, None):
+            spec = COMMANDS.get(args[0])
+            if spec is None or spec.kind != "data" or spec.subcommands or "blocking" in spec.flags:
+                break
+            if not spec.arity_ok(len(args)) or connection.closing:
+                break
+            try:
+                self._queue(transaction, connection, spec, args)
+                replies.append(_QUEUED)
+            except RespError as error:
+                self._timekeeper.failed(args, error, ran=False)
+                replies.append(encode(_rejection(connection, spec, error), batch.protocol))
+        self._timekeeper.stats.batched_s -= perf_counter() - began_at
+        return len(replies) > first
+
+    def _queue(self, transaction: Transaction, connection: Connection, spec: Spec, args: list[bytes]) -> None:
+        """Queues a command inside MULTI.
+
+        Raises RespError if its keys may not be used together, or if admission control refuses it (OOM, MISCONF).
+        """
+        session = connection.session
         if "no_multi" in spec.flags:
             raise errors.not_in_multi()
         if spec.kind == "data":
             _normalize_name(args)
-            if keys := spec_keys(spec, args):
-                check_admission(self._router.owning_shard(call.session, keys, any_slot=spec.fan_out is not None), spec)
+            keys = spec_keys(spec, args)
+            if len(keys) > 1 and self._router.may_span(session):
+                check_keys(keys)
+                self._cross_shard.check_admission(spec, args)
+            elif keys:
+                check_admission(self._router.owning_shard(session, keys, any_slot=spec.fan_out is not None), spec, args)
+        elif spec.name == "select":
+            with suppress(RespError):  # SELECT reports the error when it runs
+                transaction.database = parse_database(self._config.config, session, "select", args[1])
         try:
             transaction.add(Request(spec, args))
         finally:
             if transaction.bytes + connection.parser.pending_bytes > self._config.config.client_query_buffer_bytes:
-                log.warning("client_query_buffer_limit", client=connection.session.id, bytes=transaction.bytes)
+                log.warning("client_query_buffer_limit", client=session.id, bytes=transaction.bytes)
                 connection.abort()
-        return QUEUED
 
     def _route_with_hooks(self, call: Call) -> Reply | Later:
         """Executes a command with client-side caching and MONITOR applied."""
@@ -212,15 +285,25 @@ class GeneralRoute:
     def _route(self, call: Call) -> Reply | Later:
         spec, args = call.spec, call.args
         if spec.kind == "server":
-            return run_handler(call)
+            return self._handlers.run(call)
         self._timekeeper.running = spec
         _normalize_name(args)
         wait = wait_of(args) if "blocking" in spec.flags else None
-        if wait is None:
-            return self._route_by_keys(call)
-        handle = self._router.owning_shard(call.session, spec_keys(spec, args), any_slot=False)
+        return self._route_by_keys(call) if wait is None else self._block(call, wait)
+
+    def _block(self, call: Call, wait: Wait) -> Later:
+        """Submits a command that may wait for its keys."""
+        spec, args, session = call.spec, call.args, call.session
+        keys = spec_keys(spec, args)
+        if self._is_cross_shard(call):
+            check_keys(keys)
+            self._cross_shard.check_admission(spec, args)
+            BlockedCall(call, wait, self._access, partial(CrossShardWait, call, wait, self._cross_shard))
+            return LATER
+        handle = self._router.owning_shard(session, keys, any_slot=False)
         check_admission(handle, spec)
-        BlockedCall(call, handle, wait, self._access)
+        command = for_shard(session, args)
+        BlockedCall(call, wait, self._access, partial(ShardWait, call.connection, wall_ms(), handle, command))
         return LATER
 
     def _route_by_keys(self, call: Call) -> Reply | Later:
@@ -229,7 +312,10 @@ class GeneralRoute:
             check_databases(self._config.config, session, call)
         keys = spec_keys(spec, args)
         check_keys(keys)
-        check_sort_patterns(router, session, call)
+        check_sort_patterns(router, session, call, session.database)
+        if router.only_handle is None and self._cross_shard.takes_command(session, call):
+            self._timekeeper.is_remote = spec.is_readonly or not all(handle.leads for handle in router.handles)
+            return self._cross_shard.execute(call)
         if len(keys) == 1:
             handle = router.handle_of(keys[0])
         elif keys:
@@ -253,14 +339,14 @@ class GeneralRoute:
         return self._run_on(call, handle)
 
     def _run_on(self, call: Call, handle: ShardHandle) -> Reply | Later:
-        """Executes a command on one shard: through the log, on the local replica, or as a read at the leader."""
+        """Executes a command on one shard: through the Raft log, as a local read, or as a read at the leader."""
         connection, spec, batch, token = call.connection, call.spec, call.batch, call.token
         session = connection.session
         self._timekeeper.is_remote = not handle.leads
         handle.command_counts[session.cluster_view] += 1
         args = for_shard(session, call.args)
         if spec.is_write or is_restricted_script(session, spec):
-            check_admission(handle, spec)
+            check_admission(handle, spec, args)
             handle.write(batch, token, args)
             return LATER
         if has_writes_in_flight(connection, batch, handle):
@@ -285,7 +371,7 @@ class GeneralRoute:
         targets = [self._router.handles[shard] for shard, _ in parts]
         if spec.is_write:
             for handle in targets:
-                check_admission(handle, spec)
+                check_admission(handle, spec, call.args)
         self._timekeeper.is_remote = True
         fan_out = FanOutCall(call, strategy, parts)
         for token, (handle, (_, args)) in enumerate(zip(targets, parts, strict=True)):
@@ -318,6 +404,8 @@ def _normalize_name(args: list[bytes]) -> None:
 
 
 def _serves_stale_reads(handle: ShardHandle) -> bool:
-    """Returns whether the local replica may answer after READONLY: it follows a leader and has a complete state."""
+    """Returns whether the local replica may answer after READONLY: it is a voting follower with a known leader."""
     group = handle.group
-    return group is not None and group.votes and not group.leader and group.leader_id is not None
+    if group is None or not handle.leadership.follows_log:
+        return False
+    return group.votes and not group.leader and group.leader_id is not None

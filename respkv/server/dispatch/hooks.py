@@ -1,4 +1,4 @@
-"""The extra steps for a command of a client on the slow path.
+"""The extra steps for commands on the slow path, where they are executed one at a time instead of in bulk.
 
 They implement CLIENT PAUSE, CLIENT REPLY, client-side caching, MONITOR and the restrictions on RESP2 subscribers.
 """
@@ -18,7 +18,7 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_OFF, Session
 from respkv.shard.protocol.runs import AS_OP, sent_by
 from respkv.shard.replica.replica import Replica
-from respkv.shard.state.scripts import runs_scripts
+from respkv.shard.state.scripts import Scripts, runs_scripts
 
 _WHILE_SUBSCRIBED: Final = frozenset(
     ("ping", "subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ssubscribe", "sunsubscribe", "quit", "reset")
@@ -26,7 +26,10 @@ _WHILE_SUBSCRIBED: Final = frozenset(
 
 
 class Hooks:
-    """Applies CLIENT PAUSE, key tracking and MONITOR to commands. The `replicas` supply the flags of scripts."""
+    """Applies CLIENT PAUSE, key tracking and MONITOR to commands.
+
+    Script flags, such as `no-writes`, are looked up in the script cache of one of the `replicas`.
+    """
 
     def __init__(self, pause: Pause, tracking: Tracking, monitors: Monitors, replicas: Sequence[Replica]) -> None:
         self._pause = pause
@@ -35,7 +38,7 @@ class Hooks:
         self._replicas = replicas
 
     def hold_if_paused(self, connection: Connection, request: Request) -> bool:
-        """Holds the connection and returns True if CLIENT PAUSE delays the request."""
+        """Suspends the connection and returns True if CLIENT PAUSE delays the request."""
         pause, session = self._pause, connection.session
         if not pause.active or not session.authenticated:
             return False
@@ -52,7 +55,15 @@ class Hooks:
 
     def _declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
         """Returns whether the command runs a script with the `no-writes` flag, or None if the script is unknown."""
-        return bool(self._replicas) and self._replicas[0].machine.scripts.declares_no_writes(args)
+        scripts = self._scripts()
+        return scripts is not None and scripts.declares_no_writes(args)
+
+    def _scripts(self) -> Scripts | None:
+        """Returns the script cache of a local replica that is not being added or removed, if there is one."""
+        for replica in self._replicas:
+            if replica.handle.leadership.follows_log:
+                return replica.machine.scripts
+        return None
 
     def track_keys(self, session: Session, request: Request) -> None:
         """Registers the keys of a read for invalidation. Must be called before the read is sent to its shard."""
@@ -63,15 +74,16 @@ class Hooks:
             self._tracking.remember(self._tracking.trackers[session.id], spec_keys(spec, args))
 
     def _script_may_read(self, args: Sequence[bytes]) -> bool:
-        return not self._replicas or self._replicas[0].machine.scripts.may_read(args)
+        scripts = self._scripts()
+        return scripts is None or scripts.may_read(args)
 
     def show(self, session: Session, spec: Spec, args: Sequence[bytes]) -> None:
-        """Shows a command that was executed or sent to its shard to the clients that run MONITOR."""
+        """Sends MONITOR clients a command that was executed or submitted to its shard."""
         if self._monitors:
             self._monitors.show(session.address, spec, args, session.database)
 
 
-def turns_replies_on(session: Session, request: Request) -> bool:
+def enables_replies(session: Session, request: Request) -> bool:
     """Returns whether the request is a CLIENT REPLY ON or a RESET that is answered although replies are suppressed.
 
     As in Redis, CLIENT REPLY SKIP also skips the reply to RESET. CLIENT REPLY ON gets no reply if it is queued in a
@@ -107,16 +119,22 @@ def is_restricted_script(session: Session, spec: Spec) -> bool:
     return spec.group == "scripting" and not session.user.everything
 
 
+def noloop_mark(session: Session) -> bytes:
+    """Returns the tag that identifies the client's writes if it uses CLIENT TRACKING NOLOOP, and otherwise b""."""
+    return session.tracker.mark if session.tracker is not None and session.tracker.noloop else b""
+
+
 def for_shard(session: Session, args: list[bytes], database: int | None = None) -> list[bytes]:
     """Wraps a command with the client state that its shard needs.
 
-    That is the database (by default the selected one) and the client's mark if it tracks with NOLOOP. A command that
-    runs scripts also carries a restricted user's name and whether the rules of the cluster view apply.
+    That is the database (by default the selected one) and, with CLIENT TRACKING NOLOOP, the tag that identifies the
+    client's writes. A command that runs scripts also carries the name of a user with ACL restrictions, and whether
+    Redis Cluster's rules apply because the client uses `cluster-port`.
     """
-    tracker, user = session.tracker, session.user
+    user = session.user
     has_scripts = (session.cluster_view or not user.everything) and runs_scripts(args)
     if has_scripts and not user.everything:
         args = [AS_OP, user.name, *args]
-    mark = tracker.mark if tracker is not None and tracker.noloop else b""
+    mark = b"" if session.tracker is None else noloop_mark(session)
     clustered = has_scripts and session.cluster_view
     return sent_by(session.database if database is None else database, mark, args, clustered=clustered)

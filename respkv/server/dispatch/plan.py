@@ -1,35 +1,43 @@
 """Plans a transaction: decides which shard executes each of its commands.
 
-All keys, including watched ones, must be on one shard, which executes its commands as one atomic operation. A
-keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL, FLUSHDB) does that shard's part inside this operation.
-Unless the transaction was aborted there, each other shard then does its parts as one operation. Commands about the
-server run on this node at the end. A transaction without data commands may watch keys on several shards.
+If all keys, including watched ones, are on one shard, that shard executes the commands as one atomic operation.
+Otherwise they take the *cross-shard route* together: shard 0 coordinates a two-phase commit. Server commands, such as
+PING or CLIENT, run on this node at the end.
+
+There is no cross-shard route for Redis Cluster clients, or in a cluster that still uses version 1 of the peer protocol
+and disk formats, so all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL,
+FLUSHDB) is then split into one *part* per shard, and that shard's part runs inside its operation. Unless the
+transaction was aborted there, each other shard then executes its parts as one operation. A transaction with only server
+commands may watch keys on several shards.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from itertools import chain
 
 from respkv import errors
 from respkv.commands.core.fanout import Part
 from respkv.commands.core.table import Spec, spec_keys
+from respkv.commands.keys.sort import SORTS
 from respkv.config import Config
 from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
+from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import check_admission
 from respkv.server.events.flushes import FLUSHES, flush_logger
-from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import Watched
 
 
 class ShardWork:
-    """One shard's part of a transaction: it executes `commands` if the `watched` keys are unchanged."""
+    """One shard's share of a transaction: it executes `commands` if the `watched` keys are unchanged."""
 
     def __init__(self) -> None:
         self.watched: list[Watched] = []
@@ -49,11 +57,12 @@ class Plan:
     Raises CROSSSLOT, MOVED or EXECABORT if the transaction as a whole cannot run.
 
     Attributes:
-        work: the part of each shard, by shard ID.
+        is_cross_shard: the transaction takes the cross-shard route. All its commands are then the work of shard 0.
+        work: the commands and watched keys of each shard, by shard ID.
         first: the shards that execute first. If one of them aborts, nothing else is executed.
         keyed: (position, shard, index in the shard's result) for each command with keys.
         fanned_out: (position, parts, each part's index in its shard's result) for each keyspace-wide command.
-        local: the positions of the commands about the server.
+        local: the positions of the server commands.
         rejected: (position, error) for each command that the client may not run any more.
         databases: the selected database after each command.
         flushes: (position, function that logs the reply) for each FLUSHALL and FLUSHDB.
@@ -65,12 +74,13 @@ class Plan:
         requests: Sequence[Request],
         watched: Collection[Watched],
         *,
-        router: SlotRouter,
+        cross_shard: CrossShardRoute,
         access: Access,
         config: Config,
     ) -> None:
         self._session = session = connection.session
-        self._router = router
+        self._router = router = cross_shard.router
+        self.cross_shard = cross_shard
         self._config = config
         self.requests = requests
         self.work: dict[int, ShardWork] = {}
@@ -80,20 +90,20 @@ class Plan:
         self.rejected: list[tuple[int, Reply]] = []
         self.databases: list[int] = []
         self.flushes: list[tuple[int, Callable[[Reply], None]]] = []
-        for each in watched:
-            self._work_of(router.shard_of(client_key(each.key)[1])).watched.append(each)
-        data_requests = [request for request in requests if request.spec.kind == "data"]
-        if keys := [key for request in data_requests for key in spec_keys(request.spec, request.args)]:
-            self._work_of(router.owning_shard(session, keys).shard)
-        if len(self.work) > 1 and data_requests:
-            raise errors.cross_slot()
+        keys = [spec_keys(each.spec, each.args) if each.spec.kind == "data" else () for each in requests]
+        self.is_cross_shard = cross_shard.takes_transaction(session, requests, watched)
+        if self.is_cross_shard:
+            self._work_of(COORDINATOR_SHARD).watched += watched
+        else:
+            self._find_shards(watched, keys)
         self.first = list(self.work)
         database = session.database
         for position, request in enumerate(requests):
             try:
-                access.check_queued(connection, request.spec, request.args)
-                check_sort_patterns(router, session, request)
-                self._assign(position, request, database)
+                access.check_queued(connection, request.spec, request.args, database)
+                if request.spec.name in SORTS:
+                    check_sort_patterns(router, session, request, database)
+                self._assign(position, request, bool(keys[position]), database)
                 if request.spec.name == "select":
                     with suppress(RespError):  # SELECT reports the error when it runs
                         database = parse_database(config, session, "select", request.args[1])
@@ -101,6 +111,19 @@ class Plan:
                 self.rejected.append((position, error.with_traceback(None)))
             self.databases.append(database)
         self._check_admission()
+
+    def _find_shards(self, watched: Collection[Watched], keys: Sequence[Sequence[bytes]]) -> None:
+        """Adds the shards of the watched keys and of the commands' `keys` to `work`.
+
+        Raises CROSSSLOT if the keys may not be used together, and MOVED if a Redis Cluster client must use another
+        node.
+        """
+        for each in watched:
+            self._work_of(self._router.shard_of(client_key(each.key)[1])).watched.append(each)
+        if any(keys):
+            self._work_of(self._router.owning_shard(self._session, list(chain.from_iterable(keys))).shard)
+        if len(self.work) > 1 and any(request.spec.kind == "data" for request in self.requests):
+            raise errors.cross_slot()
 
     @property
     def others(self) -> list[int]:
@@ -113,30 +136,36 @@ class Plan:
             work = self.work[shard] = ShardWork()
         return work
 
-    def _assign(self, position: int, request: Request, database: int) -> None:
+    def _assign(self, position: int, request: Request, has_keys: bool, database: int) -> None:
         spec, args, router = request.spec, request.args, self._router
         if spec.kind == "server":
             self.local.append(position)
             return
         if spec.name in CROSS_DATABASE:
             check_databases(self._config, self._session, request)
-        keys = spec_keys(spec, args)
-        if keys or spec.fan_out is None:  # without keys the key count is wrong, and any shard can report that
-            shard = router.shard_of(keys[0]) if keys else next(iter(self.work), 0)
+        if spec.name in FLUSHES:
+            self.flushes.append((position, flush_logger(self._session, spec.name, database)))
+        # Without keys or a fan-out strategy, the key count is wrong, and any shard can report that.
+        if has_keys or spec.fan_out is None or self.is_cross_shard:
+            shard = next(iter(self.work), 0)
             self.keyed.append((position, shard, self._work_of(shard).add(spec, sent_by(database, b"", args))))
             return
         parts = router.split(spec.fan_out, args, router.keyless_targets(self._session, spec))
         indexes = [self._work_of(shard).add(spec, sent_by(database, b"", words)) for shard, words in parts]
         self.fanned_out.append((position, parts, indexes))
-        if spec.name in FLUSHES:
-            self.flushes.append((position, flush_logger(self._session, spec.name, database)))
 
     def _check_admission(self) -> None:
-        """Raises EXECABORT unless every shard admits the commands that are assigned to it."""
+        """Raises EXECABORT if a shard refuses one of its commands, for example because memory or disk space is low."""
+        if all(handle.restriction is None for handle in self._router.handles):
+            return
         assigned = [(position, shard) for position, shard, _ in self.keyed]
         assigned += [(position, shard) for position, parts, _ in self.fanned_out for shard, _ in parts]
         try:
             for position, shard in assigned:
-                check_admission(self._router.handles[shard], self.requests[position].spec)
+                request = self.requests[position]
+                if self.is_cross_shard:
+                    self.cross_shard.check_admission(request.spec, request.args)
+                else:
+                    check_admission(self._router.handles[shard], request.spec)
         except RespError as error:
             raise errors.exec_abort_because(error) from None

@@ -1,13 +1,16 @@
 """Decides when the commands of clients are executed, and which route each command takes.
 
-Most clients send one small command and wait for its reply. Such reads are collected until every ready socket has been
-read, and are then executed as if they were one pipeline. That saves about a tenth of the CPU time of a GET and a fifth
-of that of a SET. A long pipeline is executed in segments, so that other clients are served in between.
+Most clients send one small command and wait for its reply. Such commands are collected until every ready socket has
+been read, and are then executed as if they were one pipeline. That saves about a tenth of the CPU time of a GET and a
+fifth of that of a SET. A long pipeline is executed in *segments* of up to `SEGMENT_COMMANDS` commands, so that other
+clients are served in between.
+
+The batched route executes simple key commands in bulk. The general route executes any command, one at a time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import repeat, takewhile
 from typing import Any, Final
 
@@ -16,16 +19,15 @@ from respkv.raft.group import Clock
 from respkv.reply import RespError
 from respkv.resp.encoder import encode_commands
 from respkv.resp.unpipelined import single_command
-from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
+from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
-from respkv.server.dispatch.batched import BatchedRoute
+from respkv.server.dispatch.batched import BatchedRoute, KeyedCommand, UnpipelinedWrite
 from respkv.server.dispatch.general import GeneralRoute, may_block
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
-from respkv.shard.handle import ShardHandle
 
 SEGMENT_COMMANDS: Final = 512
 SEGMENTS_IN_FLIGHT_MAX: Final = 2  # per client
@@ -40,7 +42,7 @@ class CommandRunner:
         on_fault: handles an unexpected exception in one client's commands, so that other clients are not affected.
 
     Attributes:
-        arrived: the connections whose `chunk` is waiting, in order of arrival.
+        arrived: the connections with unparsed input in `Connection.chunk`, in order of arrival.
         pending_bytes_max: clients that write to a shard pause when it has more bytes than this in flight.
     """
 
@@ -68,7 +70,7 @@ class CommandRunner:
         self._timekeeper.failed(args, error)
 
     def is_congested(self, batch: QueuedReplies) -> bool:
-        """Returns whether a shard that the batch writes to has too many bytes in flight."""
+        """Returns whether a shard that the commands in `batch` write to has too many bytes in flight."""
         limit = self.pending_bytes_max
         for handle in batch.handles:  # noqa: SIM110 - runs once per batch, and `any` costs three times as much
             if handle.pending_bytes > limit:
@@ -78,13 +80,18 @@ class CommandRunner:
     # -- all clients
 
     def run_arrived(self) -> None:
-        """Parses and executes the waiting chunks. A loop iteration must be running or scheduled to send the replies."""
+        """Parses and executes the input of the connections in `arrived`.
+
+        Replies are only queued, so the caller must ensure that a loop iteration is running or scheduled to send them.
+        """
         lookup = self._batched.commands.get
         while arrived := self.arrived:
             self.arrived = []
             began_at = Clock.now()  # no shard changes its state during this pass, so all reads are as of this time
-            unpipelined: list[Connection] = []
-            commands: list[list[bytes]] = []
+            readers: list[Connection] = []
+            resolved: list[KeyedCommand] = []
+            reads: list[list[bytes]] = []
+            writes: list[UnpipelinedWrite] = []
             others: list[tuple[Connection, list[list[bytes]], int]] = []
             keep_order = False  # a write must not overtake a blocking XREAD that arrived before it
             for connection in arrived:
@@ -105,20 +112,25 @@ class CommandRunner:
                         continue
                     args = parsed[0]
                 command = lookup(args[0])
-                if command is not None and not (keep_order and command.spec.is_write):
-                    unpipelined.append(connection)
-                    commands.append(args)
-                else:
+                if command is None or (keep_order and command.spec.is_write):
                     others.append((connection, [args], len(chunk)))
                     keep_order = keep_order or may_block(find(args[0]))
-            if unpipelined:
-                self._run_unpipelined(unpipelined, commands, began_at)
+                elif command.spec.is_write:
+                    writes.append((connection, command, args))
+                else:
+                    readers.append(connection)
+                    resolved.append(command)
+                    reads.append(args)
+            if reads:
+                self._run_unpipelined_reads(readers, resolved, reads, began_at)
+            if writes:
+                self._run_unpipelined_writes(writes, began_at)
             for connection, parsed, size in others:  # in order of arrival: a PUBLISH must not overtake a SUBSCRIBE
                 self._submit(connection, parsed, size)
             self._stats.batched_s += Clock.now() - began_at
 
     def _submit(self, connection: Connection, commands: list[list[bytes]], size: int) -> None:
-        """Counts one read of `size` bytes and passes its commands through the connection's flow control."""
+        """Counts one socket read of `size` bytes and passes its commands through the connection's flow control."""
         if connection.closing:
             return
         stats = self._stats
@@ -129,37 +141,47 @@ class CommandRunner:
         except Exception as error:  # noqa: BLE001 - a bug must only affect this client
             self._on_fault(connection, error)
 
-    def _run_unpipelined(self, connections: list[Connection], commands: list[list[bytes]], now: float) -> None:
-        """Executes one command for each of several clients that have nothing else in flight."""
-        batched, writer, handled = self._batched, self._writer, len(commands)
-        groups: dict[tuple[ShardHandle, bool], CrossClientBatch] = {}
-        replies = batched.read(connections, commands, now, FOREVER, in_order=False)
-        for connection, args, reply in zip(connections, commands, replies, strict=True):
+    def _run_unpipelined_reads(
+        self, connections: list[Connection], resolved: list[KeyedCommand], reads: list[list[bytes]], now: float
+    ) -> None:
+        """Answers one read for each of several clients that have nothing else in flight."""
+        writer, handled = self._writer, len(reads)
+        replies = self._batched.read(connections, resolved, reads, now, FOREVER, in_order=False)
+        for connection, args, reply in zip(connections, reads, replies, strict=True):
             if reply is not None:
-                connection.session.last_at, connection.session.last_args = now, args
+                session = connection.session
+                session.last_at, session.last_args = now, args
                 writer.queued.append((connection, reply))
-            elif batched.group_write(groups, connection, args):
-                connection.session.last_at, connection.session.last_args = now, args[:1]
             else:
                 handled -= 1
                 self._submit(connection, [args], len(encode_commands([args])))
-        if groups:
-            batched.submit_groups(groups)
-            for (handle, _), batch in groups.items():
-                if handle.pending_bytes > self.pending_bytes_max:
-                    for connection in batch.connections:
-                        connection.flow.pause(BUSY)
         self._stats.reads += handled
         self._stats.commands += handled
+
+    def _run_unpipelined_writes(self, writes: list[UnpipelinedWrite], now: float) -> None:
+        """Submits one write for each of several clients that have nothing else in flight."""
+        batches, declined = self._batched.submit_unpipelined(writes, now)
+        for batch in batches:
+            if self.is_congested(batch):
+                for connection in batch.connections:
+                    connection.flow.pause(BUSY)
+        handled = len(writes) - len(declined)
+        self._stats.reads += handled
+        self._stats.commands += handled
+        for connection, _, args in declined:
+            self._submit(connection, [args], len(encode_commands([args])))
 
     # -- one client
 
     def execute(self, connection: Connection, commands: list[list[bytes]], size: int) -> list[list[bytes]]:
         """Executes a client's commands, `size` bytes on the wire, in segments. Returns those that have to wait.
 
-        Execution stops when the client is held, does not consume its replies, or has used up its time slice.
+        Execution stops when the client must wait for an earlier command or for CLIENT PAUSE, has too much in flight,
+        does not consume its replies, or has used up its time slice.
         """
         shares, flow, is_single = self._shares, connection.flow, len(commands) == 1
+        if not is_single and connection.reply_queue and _would_exceed_in_flight_limit(connection, len(commands)):
+            return commands
         began_at = 0.0 if is_single else Clock.now()
         until = FOREVER if is_single else shares.until(began_at)
         try:
@@ -189,22 +211,21 @@ class CommandRunner:
     def execute_segment(
         self, connection: Connection, commands: list[list[bytes]], size: int, until: float
     ) -> list[list[bytes]]:
-        """Executes commands as one batch, and starts none after the time `until`. Returns those that remain."""
-        batched, session, now = self._batched, connection.session, Clock.now()
+        """Executes one segment of `size` bytes, stopping at the deadline `until`. Returns the commands that remain."""
+        batched, general, session, now = self._batched, self._general, connection.session, Clock.now()
         session.last_at, session.last_args = now, commands[-1][:2]
         replies: list[Any] = []
-        ready: Iterable[list[bytes]] = commands
+        resolved, ready = batched.resolve(commands), commands
         if not connection.batchable:
-            ready = takewhile(bool, map(batched.with_database_prefix, repeat(connection), commands))
-        first = batched.commands.get(commands[0][0])
+            ready = list(takewhile(bool, map(batched.with_database_prefix, repeat(connection), resolved, commands)))
+        first = resolved[0]
         if first is not None and first.spec.is_write:
             batch = PipelineBatch(connection, size, replies, commands)
-            ready = list(ready)
-            if len(ready) == len(commands) and batched.submit_all(batch, ready):
+            if len(ready) == len(commands) and batched.submit_all(batch, resolved, ready):
                 connection.enqueue(batch)
                 return []
         elif first is not None and not connection.reply_queue:
-            replies = batched.read(repeat(connection), ready, now, until, in_order=True)
+            replies = batched.read(repeat(connection), resolved, ready, now, until, in_order=True)
         if len(replies) == len(commands):
             connection.write(replies[0] if len(replies) == 1 else b"".join(replies))
             return []
@@ -213,7 +234,10 @@ class CommandRunner:
         while len(replies) < len(commands) and not connection.closing:
             if reply_bytes + batch.expected_bytes >= REPLY_BYTES_MAX or (replies and Clock.now() >= until):
                 break
-            if not (batched.submit_next(batch) or self._general.dispatch(batch, commands[len(replies)])):
+            is_taken = (
+                batched.submit_next(batch, resolved) if session.transaction is None else general.queue_next(batch)
+            )
+            if not (is_taken or general.dispatch(batch, commands[len(replies)])):
                 break
             reply_bytes += len(replies[-1])
         connection.enqueue(batch)
@@ -221,9 +245,20 @@ class CommandRunner:
 
 
 def _has_many_segments_in_flight(connection: Connection) -> bool:
-    """Returns whether so much of a client's pipeline waits for execution that other clients should go first."""
+    """Returns whether a client has at least `SEGMENTS_IN_FLIGHT_MAX` segments queued, the last still unanswered."""
     queue = connection.reply_queue
     if len(queue) < SEGMENTS_IN_FLIGHT_MAX:
         return False
     last = queue[-1]
     return isinstance(last, PipelineBatch) and last.replies[-1:] == [b""]
+
+
+def _would_exceed_in_flight_limit(connection: Connection, count: int) -> bool:
+    """Returns whether `count` more commands must wait for the client's commands in flight.
+
+    The limit is a number of commands, so a few short pipelines may be in flight together.
+    """
+    if not _has_many_segments_in_flight(connection):
+        return False
+    in_flight = sum(len(entry.replies) for entry in connection.reply_queue if isinstance(entry, PipelineBatch))
+    return in_flight + min(count, SEGMENT_COMMANDS) > SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS

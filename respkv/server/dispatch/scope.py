@@ -1,7 +1,7 @@
 """Checks on commands that access data other than their declared keys.
 
-SELECT, MOVE, COPY and SWAPDB name other databases, whose number is limited by `databases`, or by `cluster-databases` in
-the cluster view. SORT with BY or GET derives key names from the data.
+SELECT, MOVE, COPY and SWAPDB name other databases, whose number is limited by `databases`, or by `cluster-databases`
+for clients of `cluster-port`. SORT with BY or GET derives key names from the data.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 from respkv import errors
 from respkv.acl.user import User
-from respkv.commands.core.args import database, integer_else
+from respkv.commands.core.args import database, integer_or_error
 from respkv.commands.core.table import Spec
 from respkv.commands.keys.sort import indirect_key_option
 from respkv.config import Config
@@ -21,7 +21,7 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 
 CROSS_DATABASE: Final = frozenset(("move", "copy", "swapdb"))
-"""The data commands that may name another database."""
+"""The commands other than SELECT that may name another database."""
 _SINGLE_DATABASE_ERRORS: Final = {
     "select": "SELECT is not allowed in cluster mode",
     "move": "MOVE is not allowed in cluster mode",
@@ -50,8 +50,8 @@ def check_databases(config: Config, session: Session, request: Request) -> None:
     elif name == "swapdb":
         if session.cluster_view:
             raise errors.generic("SWAPDB is not allowed in cluster mode")
-        integer_else(args[1], "invalid first DB index")
-        integer_else(args[2], "invalid second DB index")
+        integer_or_error(args[1], "invalid first DB index")
+        integer_or_error(args[2], "invalid second DB index")
         for text in args[1:]:
             parse_database(config, session, "swapdb", text)
     else:
@@ -63,25 +63,25 @@ def check_databases(config: Config, session: Session, request: Request) -> None:
                 return
 
 
-def sort_pattern_error(user: User | None, spec: Spec, args: Sequence[bytes], *, is_sharded: bool) -> RespError | None:
-    """Returns the error for a SORT whose BY or GET pattern is not allowed, or None for any other command.
+def sort_pattern_error(user: User, spec: Spec, args: Sequence[bytes], selected: int) -> RespError | None:
+    """Returns the error for a SORT whose BY or GET pattern `user` may not use, or None for any other command.
 
-    The derived keys may be on any shard and are not checked against ACL key patterns. They therefore require an
-    unsharded keyspace and a user who may read every key. A `user` of None is unrestricted.
+    The derived keys are not checked against ACL key patterns, so the user must be allowed to read every key of the
+    `selected` database.
     """
     option = indirect_key_option(spec.name, args)
-    if option is None:
-        return None
-    if is_sharded:
-        return errors.sort_denied(option, "in Cluster mode")
-    if user is not None and not user.reads_every_key(spec, args):
+    if option is not None and not user.reads_every_key(spec, args, selected):
         return errors.sort_denied(option, "due to insufficient ACL permissions")
     return None
 
 
-def check_sort_patterns(router: SlotRouter, session: Session, request: Request) -> None:
+def check_sort_patterns(router: SlotRouter, session: Session, request: Request, selected: int) -> None:
     """Raises RespError if the request is a SORT with a BY or GET pattern that the client may not use."""
-    is_sharded = session.cluster_view or router.only_handle is None
-    error = sort_pattern_error(session.user, request.spec, request.args, is_sharded=is_sharded)
+    option = indirect_key_option(request.spec.name, request.args)
+    if option is None:
+        return
+    if session.cluster_view or not (router.only_handle is not None or router.may_span(session)):
+        raise errors.sort_denied(option, "in Cluster mode")
+    error = sort_pattern_error(session.user, request.spec, request.args, selected)
     if error is not None:
         raise error

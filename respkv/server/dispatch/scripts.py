@@ -1,4 +1,4 @@
-"""Gives scripts access to the server that they run on: ACL checks, Pub/Sub and commands about the server."""
+"""Gives scripts access to the server that they run on: ACL checks, Pub/Sub and server commands such as INFO."""
 
 from __future__ import annotations
 
@@ -9,9 +9,19 @@ from typing import Any, Final, cast
 
 from respkv import errors
 from respkv.commands.core.table import Spec
+from respkv.config.live import Live
 from respkv.reply import Reply, RespError
-from respkv.server.dispatch.call import Call, CommandContext, run_handler
+from respkv.server.auth.access import Access
+from respkv.server.auth.renaming import RenamedCommands
+from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.debug_flags import DebugFlags
+from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.scope import sort_pattern_error
+from respkv.server.events.channels import Channels
+from respkv.server.events.monitor import Monitors
+from respkv.server.events.pubsub import Messaging
+from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.shard.pipeline.batcher import DiscardingCaller
 
@@ -25,34 +35,56 @@ _DEBUG_SUBCOMMANDS: Final = frozenset((b"ERROR", b"LOG", b"PROTOCOL", b"SLEEP"))
 
 
 class ScriptBridge:
-    """Serves the scripts of one shard. It calls command handlers, so it has the same context as they do.
+    """Serves one shard's scripts when they need more than its keys: ACL checks, PUBLISH, INFO and statistics.
 
-    The protocol that it implements, with a description of each method, is in `respkv.shard.state.script_calls`.
+    It implements the protocol `ScriptServer`, through which the shard's state machine reaches the server.
     """
 
-    def __init__(self, context: CommandContext, shard: int) -> None:
-        self.renamed = context.renamed
-        self._context = context
+    def __init__(
+        self,
+        shard: int,
+        *,
+        config: Live,
+        router: SlotRouter,
+        access: Access,
+        renamed: RenamedCommands,
+        timekeeper: Timekeeper,
+        monitors: Monitors,
+        channels: Channels,
+        messaging: Messaging,
+        debug_flags: DebugFlags,
+        handlers: Handlers,
+    ) -> None:
+        self.renamed = renamed
+        self.is_sharded = router.only_handle is None
         self._shard = shard
-        self._router = context.router
-        self._timekeeper = context.timekeeper
+        self._router = router
+        self._timekeeper = timekeeper
+        self._monitors = monitors
+        self._config = config
+        self._access = access
+        self._channels = channels
+        self._messaging = messaging
+        self._debug_flags = debug_flags
+        self._handlers = handlers
 
     def has(self, keys: Sequence[bytes]) -> bool:
-        router = self._router
-        return router.only_handle is not None or all(router.shard_of(key) == self._shard for key in keys)
+        for key in keys:  # noqa: SIM110 - a generator costs more than the check
+            if self._router.shard_of(key) != self._shard:
+                return False
+        return True
 
-    def denial(self, user: bytes | None, spec: Spec, args: list[bytes]) -> RespError | None:
-        access, is_sharded = self._context.access, self._router.only_handle is None
+    def denial(self, user: bytes | None, spec: Spec, args: list[bytes], database: int) -> RespError | None:
         if user is None:
-            return sort_pattern_error(None, spec, args, is_sharded=is_sharded)
-        denial = access.denial_in_script(user, spec, args)
-        return denial or sort_pattern_error(access.users[user], spec, args, is_sharded=is_sharded)
+            return None
+        denial = self._access.denial_in_script(user, spec, args, database)
+        return denial or sort_pattern_error(self._access.users[user], spec, args, database)
 
-    def permits(self, args: list[bytes]) -> bool:
-        return self._context.scripts_may_debug and args[0] == b"DEBUG" and args[1].upper() in _DEBUG_SUBCOMMANDS
+    def permits(self, spec: Spec, args: list[bytes]) -> bool:
+        return self._debug_flags.scripts_may_debug and spec.name == "debug" and args[1].upper() in _DEBUG_SUBCOMMANDS
 
     def has_one_database(self) -> bool:
-        return self._context.config.config.cluster_databases == 1
+        return self._config.config.cluster_databases == 1
 
     def load_on_other_shards(self, body: bytes) -> None:
         for shard, handle in enumerate(self._router.handles):
@@ -60,29 +92,28 @@ class ScriptBridge:
                 handle.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
-        context = self._context
         if spec.name in ("publish", "spublish"):
             sharded = spec.name == "spublish"
             when_applied(partial(self._publish, args[1], args[2], sharded=sharded))
-            return context.channels.audience(args[1], sharded=sharded)
-        if spec.name not in _INFORMATIONAL and not self.permits(args):
+            return self._channels.audience(args[1], sharded=sharded)
+        if spec.name not in _INFORMATIONAL and not self.permits(spec, args):
             raise errors.generic("This Redis command is not allowed from script")
-        session = Session(cluster_view=False, user=context.access.initial_user(), authenticated=True)
+        session = Session(cluster_view=False, user=self._access.initial_user(), authenticated=True)
         connection = cast("Any", SimpleNamespace(session=session, is_local=False))  # all that these handlers use
         return cast(
-            "Reply", run_handler(Call(spec, args, context, connection, DiscardingCaller(), 0, in_transaction=True))
+            "Reply", self._handlers.run(Call(spec, args, connection, DiscardingCaller(), 0, in_transaction=True))
         )
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
         self._timekeeper.called(spec, args, seconds)
-        if self._context.monitors:
-            self._context.monitors.show("lua", spec, args, database)
+        if self._monitors.connections:
+            self._monitors.show("lua", spec, args, database)
 
     def failed(self, spec: Spec | None, error: RespError, *, ran: bool) -> None:
         self._timekeeper.stats.error(spec, error, ran=ran)
 
     def _publish(self, channel: bytes, message: bytes, *, sharded: bool) -> None:
-        messaging = self._context.messaging
-        self._context.channels.deliver(channel, message, sharded=sharded)
+        messaging = self._messaging
+        self._channels.deliver(channel, message, sharded=sharded)
         if not messaging.has_no_peers:
             messaging.publish_to_peers(channel, message, sharded=sharded, done=lambda _count: None)

@@ -1,4 +1,9 @@
-"""The rules that both routes follow when they use a shard: admission control, read ordering and local reads."""
+"""The rules for using a shard: admission control, read ordering and local reads.
+
+Admission control refuses writes while memory, disk space or file descriptors are low. The rules are shared by the
+batched route (simple key commands in bulk) and the general route (any command, one at a time). A *batch* is a sequence
+of one client's commands whose replies are written together.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from respkv.commands.core.table import Spec
+from respkv import errors
+from respkv.commands.core.table import Growth, Spec
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
@@ -36,10 +42,17 @@ def admits(handle: ShardHandle, spec: Spec) -> bool:
     return restriction is None or spec.growth < restriction.least
 
 
-def check_admission(handle: ShardHandle, spec: Spec) -> None:
-    """Raises the shard's admission error, such as OOM or MISCONF, unless the shard `admits` the command."""
+def has_oversized_value(handle: ShardHandle, spec: Spec, args: Sequence[bytes]) -> bool:
+    """Returns whether the command adds data, and one of its arguments alone exceeds `max-data-bytes`."""
+    return spec.growth is Growth.ADDS and 0 < handle.value_bytes_max < max(map(len, args), default=0)
+
+
+def check_admission(handle: ShardHandle, spec: Spec, args: Sequence[bytes] = ()) -> None:
+    """Raises an admission error, such as OOM or MISCONF, unless the shard `admits` the command and its `args` fit."""
     if handle.restriction is not None and not admits(handle, spec):
         raise RespError(handle.restriction.error.text)
+    if handle.value_bytes_max and has_oversized_value(handle, spec, args):
+        raise errors.value_above_data_limit()
 
 
 def has_writes_in_flight(connection: Connection, batch: Caller, handle: ShardHandle) -> bool:
@@ -59,11 +72,12 @@ def read_local(
 ) -> Reply | LargeValue | NotLocal:
     """Executes a read on this node's replica, provided that it holds the leader lease at `now`.
 
-    The batched route passes the `keys` of a plain command. The general route passes None, because its `args` may be
-    wrapped with a database or a user and may have to raise key-miss events; it gets a `LargeValue` for a large string.
+    The batched route passes the command's `keys`, and `args` as a client would send them. The general route passes
+    None, because its `args` may be prefixed with the client's database or ACL user, and may have to raise `keymiss`
+    notifications; it gets a `LargeValue` for a large string.
 
-    Returns `NOT_LOCAL` if there is no lease, the record is corrupt, or the result depends on an expiry that only a log
-    entry can decide. Raises RespError for the command's own error.
+    Returns `NOT_LOCAL` if there is no lease, the record is corrupt, or the result depends on an expiry, which only a
+    Raft log entry can decide. Raises RespError for the command's own error.
     """
     machine = handle.machine
     if machine is None or handle.lease.lease_until <= now:

@@ -1,10 +1,10 @@
 """The feed of changed keys, from each shard's leader to the nodes whose clients use client-side caching.
 
-A node with such clients sends an `EventSubscription`. Each leader then sends it the keys of every applied entry, in
-order, and a heartbeat (`Changed` without keys) ten times per second. Messages carry the leader's term and a generation,
-which increases when a message for that node was dropped or the node unsubscribed.
+A node with such clients subscribes by sending its peers an `EventSubscription` message. Each leader then sends it the
+keys of every applied entry, in order, and a heartbeat (a message without keys) ten times per second. Messages carry the
+leader's term and a generation, which increases when a message for that node was dropped or the node unsubscribed.
 
-`Tracking.invalidate_shard` invalidates a shard's cached keys whenever changes may have been missed:
+A subscribed node invalidates all keys that its clients have cached from a shard when changes may have been missed:
 - the link to the node that sent them broke;
 - the leader, the term or the generation changed;
 - nothing has arrived for `SILENT_S`. A leader that has lost its majority stops sending heartbeats.
@@ -66,7 +66,11 @@ class Feed:
     # -- as a leader
 
     def changed(self, shard: int, term: int, keys: list[tuple[bytes, bytes]], *, whole: bool) -> None:
-        """Publishes changes that this node has applied as leader of `shard` in `term`. `whole` means a flush."""
+        """Publishes the keys that this node has changed as leader of `shard` in `term`.
+
+        `keys` pairs each key with the tag that identifies its writer for NOLOOP. `whole` means that the shard was
+        flushed.
+        """
         if self.caches:
             self._note_source(shard, (self._node, term, 0))
             self._tracking.changed(shard, keys, whole=whole)
@@ -82,7 +86,7 @@ class Feed:
         self._generations[peer, shard] = self._generations.get((peer, shard), 0) + 1
 
     def watched_by(self, peer: str, wants: bool) -> None:
-        """Subscribes node `peer` to changes, or unsubscribes it."""
+        """Subscribes node `peer` to changed keys if `wants` is true, and otherwise unsubscribes it."""
         if not wants:
             self.watchers.discard(peer)
             for handle in self._handles:
@@ -93,20 +97,20 @@ class Feed:
             self._send(peer, shard, term, [], whole=False)
 
     def _led_shards(self) -> list[tuple[int, int]]:
-        """Returns (shard, term) for each shard that this node leads with recently confirmed leadership."""
+        """Returns (shard, term) for each shard that this node leads, if a majority has recently confirmed that."""
         found = []
         for handle in self._handles:
             group = handle.group
             if group is None or not group.readable:
                 continue
-            if not group.nodes or group.confirmed > Clock.now() - SILENT_S / 2:
+            if not group.is_replicated or group.confirmed > Clock.now() - SILENT_S / 2:
                 found.append((handle.shard, group.term))
         return found
 
     # -- as a subscriber
 
     def begin(self) -> bool:
-        """Subscribes this node to changes. Returns whether every shard's feed is already established."""
+        """Subscribes this node to changes. Returns whether it already receives them from every shard's leader."""
         self._needed_at = Clock.now()
         if not self.caches:
             self.caches = True
@@ -116,7 +120,7 @@ class Feed:
         return all(self._sources)
 
     def when_ready(self, call: Callable[[], None]) -> None:
-        """Calls `call` when every shard's feed is established, or after `READY_S` at the latest."""
+        """Calls `call` once this node receives changes from every shard's leader, or after `READY_S` at the latest."""
         self._ready.append((Clock.now() + READY_S, call))
 
     def _note_source(self, shard: int, source: _Source) -> None:

@@ -73,9 +73,12 @@ class Channels:
     # -- queries
 
     def active(self, kind: int, pattern: bytes | None = None) -> list[bytes]:
-        """Returns the names of `kind` that have subscribers, filtered by `pattern` if one is given."""
+        """Returns the subscribed channels, patterns or shard channels (`kind`), filtered by `pattern` if given."""
         names = self._subscribers[kind]
         return list(names) if pattern is None else list(filter(matcher(pattern), names))
+
+    def active_count(self, kind: int) -> int:
+        return len(self._subscribers[kind])
 
     def listeners(self, kind: int, name: bytes) -> int:
         return len(self._subscribers[kind].get(name, ()))
@@ -92,7 +95,7 @@ class Channels:
     def deliver(self, channel: bytes, message: bytes, *, sharded: bool = False, standalone_only: bool = False) -> int:
         """Sends `message` to the subscribers of `channel` and returns the number of deliveries.
 
-        `standalone_only` skips clients of the cluster view.
+        `standalone_only` skips the Redis Cluster clients, which are those of `cluster-port`.
         """
         if sharded:
             return self._send(SHARD_CHANNEL, channel, [b"smessage", channel, message], False)

@@ -3,26 +3,52 @@
 A client's command, inside MULTI or not, is logged once by the node that the client is connected to, under its original
 name. A command that timed out is logged with its error, because it may have been applied.
 
-A script's call is logged by the shard's leader when the script has run. If the script was forwarded, the leader knows
-the forwarding node but not the client's address, and it knows the user only if that user is restricted by ACL rules.
+A script's call is logged when the script has run, also by the client's node. If the script was forwarded, the leader
+notifies that node. The notice precedes the script's result on the peer link, so the forwarded request is still in
+flight when it arrives. If the node is disconnected or of an older release, the leader logs the flush itself, with
+`forwarded_by` and no address.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import structlog
 
 from respkv import errors
+from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv.net.schema import Count, Message, parse_message
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.session.session import Session
+from respkv.shard.handle import ShardHandle
 from respkv.shard.state.executor import ScriptFlush
+
+if TYPE_CHECKING:
+    from respkv.cluster.peers import Peers
 
 log = structlog.get_logger()
 
 FLUSHES: Final = frozenset(("flushall", "flushdb"))
+SCRIPT_FLUSHED: Final = 94  # cluster version 2
+
+
+class ScriptFlushed(Message, tag=SCRIPT_FLUSHED):
+    """Tells a node that a script that it forwarded has called FLUSHALL or FLUSHDB.
+
+    `request` is the id of the forwarded batch of commands, and `position` is the script's index in it.
+    """
+
+    request: Count
+    position: Count
+    command: Literal["flushall", "flushdb"]
+    database: Count
+    user: bytes | None
+
+
+SHAPES: Final = {SCRIPT_FLUSHED: ScriptFlushed}
 
 
 def flush_logger(session: Session, command: str, database: int) -> Callable[[Reply], None]:
@@ -41,7 +67,34 @@ def flush_logger(session: Session, command: str, database: int) -> Callable[[Rep
     return log_reply
 
 
-def log_script_flush(shard: int, client: Connection | str, flush: ScriptFlush) -> None:
+class ScriptFlushLog:
+    """Logs the flushes by scripts that execute on this node. For a forwarded script, the client's node logs them."""
+
+    def __init__(self, node: str, handles: Sequence[ShardHandle], peers: Peers) -> None:
+        self._node = node
+        self._handles = handles
+        self._peers = peers
+        for handle in handles:
+            handle.hooks.on_script_flush = partial(_log_script_flush, handle.shard)
+            handle.hooks.on_forwarded_flush = partial(self._notify, handle.shard)
+
+    def _notify(self, shard: int, peer: str, request: int, flush: ScriptFlush) -> None:
+        notice = ScriptFlushed(shard, request, *flush)  # type: ignore[arg-type]  # the command is one of `FLUSHES`
+        if self._peers.version_of(peer) < MEMBERSHIP_VERSION or not self._peers.send(peer, notice.wire()):
+            _log_script_flush(shard, peer, flush)
+
+    def receive(self, _peer: str, wire: Any) -> None:
+        """Logs the flush that a leader reports. Raises BadMessage.
+
+        The client's address is omitted if the forwarded request has timed out.
+        """
+        notice = parse_message(wire, SHAPES)
+        client = self._handles[notice.shard].forwarding.client_of(notice.request, notice.position)
+        flush = ScriptFlush(notice.position, notice.command, notice.database, notice.user)
+        _log_script_flush(notice.shard, client if isinstance(client, Connection) else self._node, flush)
+
+
+def _log_script_flush(shard: int, client: Connection | str, flush: ScriptFlush) -> None:
     """Logs a flush by a script. `client` is the script's connection, or the name of the node that forwarded it."""
     identity = {"forwarded_by": client} if isinstance(client, str) else _identity(client.session)
     if flush.user is not None:

@@ -1,7 +1,7 @@
-"""MONITOR: streams each command of this node's clients to the monitoring clients as it starts to execute.
+"""MONITOR: streams each command of this node's clients to the monitoring clients as it is dispatched.
 
 As in Redis, administrative commands and commands rejected before execution are not shown, and passwords are replaced by
-`(redacted)`. While any client monitors, all connections use the slow path.
+`(redacted)`. While any client monitors, all commands are executed one at a time instead of in bulk.
 """
 
 from __future__ import annotations
@@ -34,31 +34,31 @@ class Monitors:
     def __init__(self, outbox: Outbox, changed: Callable[[bool], None]) -> None:
         self._outbox = outbox
         self._changed = changed
-        self._connections: dict[Connection, None] = {}
+        self.connections: dict[Connection, None] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._connections)
+        return bool(self.connections)
 
     def add(self, connection: Connection) -> None:
         connection.session.monitors = True
-        self._connections[connection] = None
+        self.connections[connection] = None
         self._changed(True)
 
     def remove(self, connection: Connection) -> None:
-        if connection in self._connections:
+        if connection in self.connections:
             connection.session.monitors = False
-            del self._connections[connection]
-            if not self._connections:
+            del self.connections[connection]
+            if not self.connections:
                 self._changed(False)
 
     def show(self, address: str, spec: Spec, args: Sequence[bytes], database: int) -> None:
-        """Sends monitors a command that is about to execute. `address` is the client's, or `lua` for a script."""
+        """Sends a dispatched command to all monitors. `address` is the client's, or `lua` for a script."""
         if "admin" in spec.flags or ("skip_monitor" in spec.flags and spec.group != "scripting"):
             return
         words = [args[0], *redacted([spec.name.encode(), *args[1:]])[1:]]  # the command may be renamed
         text = monitor_line(time.time_ns(), database, address, words)
         line = encode(Simple(text), 2)
-        for monitor in self._connections:
+        for monitor in self.connections:
             self._outbox.push(monitor, line)
 
 

@@ -1,9 +1,10 @@
 """Keyspace notifications, and the observers that collect events from this node's shards.
 
-A node's `notify-keyspace-events` selects the events for its own clients, and the node announces these classes to its
-peers. A shard's leader sends an entry's events after applying it, and only if the entry was proposed in the current
-term. An event can therefore be lost in a failover, but is never delivered twice. Clients of the cluster view receive
-events for the shards that their node leads, as in Redis Cluster; other clients receive them for all keys.
+A node's `notify-keyspace-events` selects the events for its own clients, and the node announces the selected event
+classes to its peers. A shard's leader sends a Raft log entry's events after applying it, and only if the entry was
+proposed in the current term. An event can therefore be lost in a failover, but is never delivered twice. Clients of
+`cluster-port` receive events for the shards that their node leads, as in Redis Cluster; other clients receive them for
+all keys.
 
 Observers are attached only while some node wants events or has clients that use client-side caching.
 """
@@ -25,7 +26,10 @@ _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
 
 
 class ShardObserver(Observer):
-    """Passes the events and changed keys of one local replica to the notifier and the feed, while it is leader."""
+    """Passes a shard's keyspace events to `notifier` and its changed keys to `feed`, while this node leads it.
+
+    The feed distributes the keys as invalidations for client-side caching.
+    """
 
     def __init__(self, handle: ShardHandle, notifier: Notifier, feed: Feed) -> None:
         super().__init__()
@@ -53,7 +57,7 @@ class Notifier:
     """Delivers keyspace events from the shards that this node leads to the clients of all nodes.
 
     Args:
-        misses_wanted: called with whether any node wants key-miss events.
+        reports_misses: called with whether any node wants key-miss events.
     """
 
     def __init__(
@@ -62,17 +66,15 @@ class Notifier:
         channels: Channels,
         peer_messages: PeerMessages,
         feed: Feed,
-        misses_wanted: Callable[[bool], None],
+        reports_misses: Callable[[bool], None],
     ) -> None:
         self._channels = channels
         self._peer_messages = peer_messages
         self._feed = feed
-        self._misses_wanted = misses_wanted
+        self._reports_misses = reports_misses
         self._mask = 0
         self._peer_masks: dict[str, int] = {}
-        self._observers = [
-            (handle, ShardObserver(handle, self, feed)) for handle in handles if handle.group is not None
-        ]
+        self._observers = [(handle, ShardObserver(handle, self, feed)) for handle in handles]
         feed.wants_changed = self._wants_changed
         peer_messages.register(EventSubscription, self._on_subscription)
         peer_messages.register(Events, self._on_events)
@@ -108,13 +110,13 @@ class Notifier:
 
     def _update_observers(self) -> None:
         """Attaches the observers if any node wants events or changed keys, and detaches them otherwise."""
-        wanted = self._mask & _CLASSES
+        event_mask = self._mask & _CLASSES
         for mask in self._peer_masks.values():
-            wanted |= mask
+            event_mask |= mask
         for handle, observer in self._observers:
-            observer.wanted = wanted
-            handle.observe(observer if wanted or self._feed.active else None)
-        self._misses_wanted(bool(wanted & MISS))
+            observer.event_mask = event_mask
+            handle.observe(observer if event_mask or self._feed.active else None)
+        self._reports_misses(bool(event_mask & MISS))
 
     # -- events
 
@@ -122,9 +124,9 @@ class Notifier:
         """Delivers the events of a shard that this node leads to local clients and to the peers that want them."""
         self._deliver(events, standalone_only=False)
         for peer, mask in self._peer_masks.items():
-            wanted = [event for event in events if event[0] & mask]
-            if wanted:
-                self._peer_messages.send(peer, Events(shard, wanted))
+            matching = [event for event in events if event[0] & mask]
+            if matching:
+                self._peer_messages.send(peer, Events(shard, matching))
 
     def _on_events(self, peer: str, message: Events) -> None:
         self._deliver(message.events, standalone_only=True)

@@ -1,9 +1,9 @@
 """Peer messages for pub/sub, keyspace events, cache invalidation and CLIENT PAUSE.
 
-`shard` is 0 where it does not apply. Delivery is at most once, and in order per sender. A message is lost if the link
-is down, and is dropped if more than `PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these;
-`EventSubscription` is exempt). A `Request` goes to all connected peers. It completes when each has sent a `Response` or
-lost its link, or after a timeout, by default `RESPONSE_TIMEOUT_S`.
+Every message has a `shard` field, which is 0 if it concerns no shard. Delivery is at most once, and in order per
+sender. A message is lost if the link is down, and is dropped if more than `PEER_BYTES_MAX` are already queued for the
+peer (`dropped` counts these; `EventSubscription` is exempt). A `Request` goes to all connected peers. It completes when
+each has sent a `Response` or lost its link, or after a timeout, by default `RESPONSE_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _M = TypeVar("_M", bound=Message)
 
 
 class Response(Message, tag=RESPONSE):
-    """The response to the `Request` with the id `request`. Each type of request defines `numbers` and `names`."""
+    """The response to the `Request` with the id `request`. The request's type says what its fields hold."""
 
     request: Count
     numbers: list[Count]
@@ -68,8 +68,9 @@ class Publish(Request, tag=PUBLISH):
 class PubsubQuery(Request, tag=PUBSUB_QUERY):
     """A PUBSUB query about the receiver's subscribers.
 
-    If `query` is a subscription kind, the response has the subscribed names that match the optional pattern in `names`.
-    If it is a kind plus `respkv.server.events.pubsub.COUNTS`, the response has the subscriber count of each of `names`.
+    If `query` is a subscription kind (channel, pattern or shard channel), the response has the subscribed names that
+    match the optional pattern in `names`. If it is a kind plus `respkv.server.events.pubsub.COUNTS`, the response has
+    the subscriber count of each of `names`.
     """
 
     query: Count
@@ -97,9 +98,10 @@ class Events(Message, tag=EVENTS):
 
 
 class Changed(Message, tag=CHANGED):
-    """Cache invalidations from a shard's leader, each as (key, writer's mark). An empty one is a heartbeat.
+    """Cache invalidations from a shard's leader. A message without keys is a heartbeat.
 
-    `generation` increases when the receiver may have missed a message. `flushed` means that the shard was flushed.
+    `keys` pairs each key with the tag that identifies its writer for NOLOOP. `generation` increases when the receiver
+    may have missed a message. `flushed` means that the shard was flushed.
     """
 
     term: Count
@@ -130,7 +132,7 @@ class _PendingRequest:
 
 
 class PeerMessages:
-    """Sends and receives these messages over one node's peer links."""
+    """Sends and receives the messages of this module over one node's peer links."""
 
     def __init__(self, peers: Peers) -> None:
         self.dropped = 0
@@ -146,7 +148,7 @@ class PeerMessages:
         return list(self._peers.links)
 
     def register(self, message_type: type[_M], handler: Callable[[str, _M], Response | None]) -> None:
-        """Routes messages of this type to `handler`, which also gets the sender and responds if it is a `Request`."""
+        """Routes messages of this type to `handler(sender, message)`, which returns the response to a `Request`."""
         self._handlers[message_type] = handler
 
     def send(self, peer: str, message: Message) -> bool:
@@ -165,7 +167,10 @@ class PeerMessages:
         done: Callable[[list[Response]], None],
         timeout_s: float = RESPONSE_TIMEOUT_S,
     ) -> None:
-        """Sends `build(request id)` to all connected peers, and later calls `done` with the timely responses."""
+        """Sends `build(request id)` to all connected peers, and later calls `done` with their responses.
+
+        Responses that arrive after `timeout_s` are omitted.
+        """
         message = build(next(self._request_ids))
         waiting = {peer for peer in self.peers if self.send(peer, message)}
         if waiting:

@@ -1,10 +1,10 @@
 """Cluster-wide pub/sub: a message is delivered to this node's clients and forwarded to every connected peer.
 
 Delivery is at most once, as in Redis. Messages that one publisher sends through one node arrive in order. After
-SUBSCRIBE is acknowledged, messages published on any node arrive as long as the nodes stay connected. Replies count the
-subscribers of all nodes; a node that does not respond in time counts as having none.
+SUBSCRIBE is acknowledged, messages published on any node arrive as long as the nodes stay connected. The replies to
+PUBLISH and PUBSUB count the subscribers of all nodes; a node that does not respond in time counts as having none.
 
-In the cluster view, PUBSUB queries cover only the local node, so that clients can sum them over all nodes.
+On `cluster-port`, PUBSUB queries cover only the local node, so that clients can sum them over all nodes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Messaging:
         )
 
     def remote_names(self, kind: int, pattern: bytes | None, done: Callable[[set[bytes]], None]) -> None:
-        """Calls `done` with the names of `kind` that have subscribers on any peer and match `pattern`."""
+        """Calls `done` with the channels or patterns (`kind`) that match `pattern` and have subscribers on a peer."""
         self._peer_messages.request_all(
             lambda request: PubsubQuery(0, request, kind, [] if pattern is None else [pattern]),
             lambda responses: done({name for response in responses for name in response.names}),

@@ -2,20 +2,20 @@
 
 A key is tracked when its read is submitted, before any value can reach the client. `respkv.server.events.changes`
 reports every shard's changes to `changed`, and calls `invalidate_shard` when some may have been missed, which
-invalidates everything. Duplicate or unnecessary invalidations are harmless.
+invalidates the whole cache of each affected client. Duplicate or unnecessary invalidations are harmless.
 
 In the default mode a client gets one invalidation per key, and no more until it reads the key again. A full
 invalidation, for example after FLUSHALL, carries a null instead of keys. In broadcast mode (BCAST) a client gets every
 changed key that has one of its prefixes, batched per loop iteration. At most `keys_max` keys are tracked; beyond that
 the oldest are invalidated.
 
-For NOLOOP, a client's writes carry a mark that identifies it (`BY_OP`), which the leader reports with the changed key.
-The writer gets no invalidation, and the key stays tracked.
+For NOLOOP, a client's writes carry a *mark*, a tag that identifies the client, which the leader reports with the
+changed key. The writer gets no invalidation, and the key stays tracked.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -56,7 +56,7 @@ class Tracking:
         clients: all clients of the node, by id.
         shard_of_slot: the shard of each slot.
         shards: the number of shards.
-        incarnation: identifies this incarnation of the node, so that its marks differ from those of other processes.
+        incarnation: identifies this run of the node's process, so that its marks differ from those of other processes.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Tracking:
         self._tables: list[OrderedDict[bytes, set[int]]] = [OrderedDict() for _ in range(shards)]
         self._incarnation = incarnation.encode()
         self._prefixes: dict[bytes, dict[int, None]] = {}
-        self._prefix_lengths: list[int] = []
+        self._prefix_lengths: Counter[int] = Counter()  # the number of prefixes of each length
         self._fully_invalidated: set[int] = set()  # clients sent a full invalidation in this loop iteration
         self._broadcasts: dict[bytes, dict[bytes, bytes]] = {}  # prefix -> changed key -> writer's mark
 
@@ -92,8 +92,8 @@ class Tracking:
         tracker.connection.session.tracker = tracker
         for prefix in prefixes:
             tracker.prefixes[prefix] = None
+            self._prefix_lengths[len(prefix)] += prefix not in self._prefixes
             self._prefixes.setdefault(prefix, {})[client] = None
-        self._prefix_lengths = sorted(set(map(len, self._prefixes)))
 
     def turn_off(self, connection: Connection) -> None:
         """Disables tracking for a client. Its table entries are removed lazily, when their keys are invalidated."""
@@ -107,10 +107,15 @@ class Tracking:
             if not self._prefixes[prefix]:
                 del self._prefixes[prefix]
                 self._broadcasts.pop(prefix, None)
-        self._prefix_lengths = sorted(set(map(len, self._prefixes)))
+                self._prefix_lengths[len(prefix)] -= 1
+                if not self._prefix_lengths[len(prefix)]:
+                    del self._prefix_lengths[len(prefix)]
 
     def invalidate_client(self, connection: Connection) -> None:
-        """Invalidates the client's whole cache: a transaction's reads before tracking was enabled were not tracked."""
+        """Invalidates the client's whole cache, after it has enabled tracking inside a transaction.
+
+        The transaction's reads were not tracked.
+        """
         self._invalidate(connection.session.id, None)
 
     def keys_count(self) -> int:
@@ -157,8 +162,8 @@ class Tracking:
     def changed(self, shard: int, keys: Iterable[tuple[bytes, bytes]], *, whole: bool = False) -> None:
         """Invalidates keys that were written in `shard`.
 
-        `keys` holds pairs of a stored key and the writer's mark, which may be empty. `whole` means that the shard was
-        flushed before these writes.
+        `keys` holds pairs of a key, with its database prefix, and the writer's mark, which may be empty. `whole` means
+        that the shard was flushed before these writes.
         """
         if whole:
             self._flush(shard, everybody=True)
@@ -189,10 +194,8 @@ class Tracking:
 
     def _broadcast(self, key: bytes, mark: bytes) -> None:
         for length in self._prefix_lengths:
-            if length > len(key):
-                break
             prefix = key[:length]
-            if prefix in self._prefixes:
+            if length <= len(key) and prefix in self._prefixes:
                 changes = self._broadcasts.setdefault(prefix, {})
                 if changes.setdefault(key, mark) != mark:
                     changes[key] = b""

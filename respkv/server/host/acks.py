@@ -83,20 +83,21 @@ class Acks:
         """Makes every wait return at its next poll, because the node is stopping."""
         self._stopping = True
 
-    async def followers(self, shards: Sequence[int], wanted: int, given_up: Callable[[], bool]) -> int:
+    async def followers(self, shards: Sequence[int], required: int, should_stop: Callable[[], bool]) -> int:
         """Returns the minimum, over `shards`, of the number of followers that have the leader's current log.
 
-        Returns as soon as that number reaches `wanted`, or earlier if `given_up()` is true or the node is stopping.
+        Returns as soon as that number reaches `required`, or earlier if `should_stop()` is true or the node is
+        stopping.
         """
         index = dict.fromkeys(shards, 0)
         acked = dict.fromkeys(shards, 0)
         while True:
-            lagging = [shard for shard in shards if not index[shard] or acked[shard] < wanted]
+            lagging = [shard for shard in shards if not index[shard] or acked[shard] < required]
             answers = await asyncio.gather(*(self._query(shard, index[shard]) for shard in lagging))
             for shard, (known, count) in zip(lagging, answers, strict=True):
                 index[shard], acked[shard] = known, count
             least = min(acked.values(), default=0)
-            if least >= wanted or self._stopping or given_up():
+            if least >= required or self._stopping or should_stop():
                 return least
             await asyncio.sleep(POLL_S)
 

@@ -1,4 +1,4 @@
-"""The node addresses given to clients of the cluster view: `cluster-announce-*`, `cluster-preferred-endpoint-type`.
+"""The node addresses given to Redis Cluster clients: `cluster-announce-*`, `cluster-preferred-endpoint-type`.
 
 Each node sends its announced address to its peers when they connect and when it changes. A node that announces nothing
 is reached at its configured host and `cluster-port`. If that host is a loopback or wildcard address, a client is given
@@ -27,7 +27,7 @@ _Text = Annotated[str, msgspec.Meta(max_length=255, pattern=r"^[^\s,@]*$")]
 
 
 class Announce(Message, tag=ANNOUNCE):
-    """The address that the sender announces to clients. Unset fields are empty or 0, and `shard` is always 0."""
+    """The address that the sender announces to clients. Unset fields are empty or 0, and `shard` is unused."""
 
     ip: _Text
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
@@ -38,7 +38,7 @@ SHAPES: Final[dict[int, type[Announce]]] = {ANNOUNCE: Announce}
 
 
 class Endpoint(NamedTuple):
-    """The address of a node's cluster view, as given to one client.
+    """The address of a node's Redis Cluster listener, as given to one client.
 
     Attributes:
         port: the port for this client: the TLS port if it uses TLS.
@@ -71,15 +71,16 @@ class Endpoints:
         self._announced: dict[str, tuple[str, int, str]] = {}
         self._preferred_type = "ip"
         self._tls_port_offset: int | None = None  # TLS port minus plain cluster port, assumed equal on all nodes
-        self._own_addresses: frozenset[str] = (
-            frozenset()
-        )  # the bind addresses of a single node, which are interchangeable
+        self._bind_addresses: frozenset[str] = frozenset()
+
+    def follow(self, topology: Topology) -> None:
+        """Switches to a new topology, after the cluster's nodes or their addresses have changed."""
+        self._topology = topology
 
     def configure(self, config: Config) -> None:
         self._preferred_type = config.preferred_endpoint
         self._tls_port_offset = config.tls_cluster_port - config.cluster_port if config.tls_cluster_port else None
-        if len(self._topology.nodes) == 1:
-            self._own_addresses = frozenset(address.removeprefix("-") for address in config.bind_addresses)
+        self._bind_addresses = frozenset(address.removeprefix("-") for address in config.bind_addresses)
         own = (config.announce_ip, config.announce_port, config.announce_hostname)
         if own != self._announced.get(self._node, ("", 0, "")):
             self._announced[self._node] = own
@@ -99,11 +100,9 @@ class Endpoints:
         node = self._topology.node(node_id)
         ip, announced_port, hostname = self._announced.get(node_id, ("", 0, ""))
         if not ip:
-            ip = (
-                node.host
-                if client.is_unix
-                else _seen_from(node.host, client.local_ip, node.host in self._own_addresses)
-            )
+            # The bind addresses of a single node are interchangeable.
+            interchangeable = len(self._topology.nodes) == 1 and node.host in self._bind_addresses
+            ip = node.host if client.is_unix else _seen_from(node.host, client.local_ip, interchangeable)
         plain_port, tls_port = announced_port or node.cluster_port, 0
         if self._tls_port_offset == 0:  # TLS only
             plain_port, tls_port = 0, plain_port
@@ -124,7 +123,8 @@ def _seen_from(host: str, reached: str, interchangeable: bool) -> str:
     """Translates a node's `host` for a client that reached this node at the address `reached`.
 
     `reached` replaces a wildcard host, and a loopback host that the client cannot use: all nodes with such a host are
-    on this machine. It also replaces `host` if the two are `interchangeable`.
+    on this machine. It also replaces `host` if `interchangeable` is true, which means that both are addresses of a
+    single-node cluster.
     """
     here = ip_address(reached)
     if isinstance(here, IPv6Address) and here.ipv4_mapped is not None:

@@ -3,6 +3,9 @@
 Both are checked twice per second, and only while set. The soft limit counts the output that the client has not read;
 `maxmemory-clients` counts all of a client's buffers (`respkv.server.clients.buffers`). `Connection` enforces the hard
 limit on each write, and `respkv.server.events.outbox` enforces the limits of subscribers.
+
+The limit on all undelivered replies (`respkv.server.clients.reply_memory`) always applies. A higher
+`maxmemory-clients` raises it.
 """
 
 from __future__ import annotations
@@ -13,25 +16,37 @@ from respkv.config import Config
 from respkv.config.limits import Limit
 from respkv.raft.group import Clock
 from respkv.server.clients.registry import ClientRegistry
+from respkv.server.clients.reply_memory import LIMIT_BYTES
 
 log = structlog.get_logger()
 
 
 class ClientLimits:
-    """Disconnects clients that exceed their buffer limits. `evicted` counts those evicted by `maxmemory-clients`."""
+    """Disconnects clients that exceed their buffer limits."""
 
     def __init__(self, clients: ClientRegistry) -> None:
-        self.evicted = 0
         self._clients = clients
+        self._reply_memory = clients.reply_memory
         self._soft = Limit()
         self._over_since: dict[int, float] = {}
         self._total_limit_bytes = 0
 
+    @property
+    def evicted(self) -> int:
+        """The number of clients that were evicted by `maxmemory-clients` or by the limit on undelivered replies."""
+        return self._reply_memory.evicted
+
+    @evicted.setter
+    def evicted(self, count: int) -> None:
+        self._reply_memory.evicted = count
+
     def configure(self, config: Config) -> None:
         self._soft = config.client_output_buffer.normal
         self._total_limit_bytes = config.maxmemory_clients.of(config.maxmemory_bytes)
+        self._reply_memory.limit_bytes = max(LIMIT_BYTES, self._total_limit_bytes)
 
     def poll(self) -> None:
+        self._reply_memory.poll()
         if self._soft.soft_bytes and self._soft.soft_s:
             self._close_slow_clients()
         if self._total_limit_bytes:

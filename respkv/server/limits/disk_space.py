@@ -6,9 +6,10 @@
 | less than half                                | also writes that rewrite data: RENAME                      |
 | less than a quarter                           | all client writes, including DEL, FLUSHALL, EXPIRE and ACL |
 
-A delete writes a few bytes, and frees space only when its data files are merged. While space is low, the shards reclaim
-it one at a time: a merge copies live data before it frees anything, so there may not be space for two. Merges leave the
-last quarter free for the journal and for the removal of expired and evicted keys, which is never refused.
+A delete writes a few bytes, and frees space only when its data files are merged (Bitcask's compaction). While space is
+low, the shards reclaim it one at a time: a merge copies live data before it frees anything, so there may not be space
+for two. Merges leave the last quarter free for the journal (the Raft logs) and for the removal of expired and evicted
+keys, which is never refused.
 """
 
 from __future__ import annotations
@@ -37,11 +38,15 @@ _THRESHOLDS: Final = (
     (2, Growth.REWRITES, "half of disk-headroom-bytes ({} MiB) is free, delete keys or free disk space"),
     (1, Growth.ADDS, "disk-headroom-bytes ({} MiB) are free, delete keys or free disk space"),
 )
-"""(divisor of the headroom, smallest growth refused below that, reason), lowest threshold first."""
+"""(divisor, growth, reason), lowest threshold first.
+
+With less than `disk-headroom-bytes` / divisor free, commands whose `Growth` (how much space they can consume) is at
+least `growth` are refused.
+"""
 
 
 def restriction_for(free_bytes: int, headroom_bytes: int) -> Restriction | None:
-    """Returns the refusal that applies with `free_bytes` of free disk space, or None if all writes are admitted."""
+    """Returns which writes to refuse with `free_bytes` of free disk space, or None if all are admitted."""
     for divisor, least, reason in _THRESHOLDS:
         if free_bytes < headroom_bytes // divisor:
             return Restriction(errors.misconf("less than " + reason.format(headroom_bytes >> 20)), least)
@@ -49,7 +54,7 @@ def restriction_for(free_bytes: int, headroom_bytes: int) -> Restriction | None:
 
 
 class DiskSpaceMonitor:
-    """Polls one node's free disk space, and makes its shards refuse writes when it is low."""
+    """Polls one node's free disk space, and makes the shards with a replica on it refuse writes when it is low."""
 
     def __init__(self, live: Live, disk: Disk, handles: Iterable[ShardHandle]) -> None:
         self._live = live
@@ -62,7 +67,7 @@ class DiskSpaceMonitor:
     def poll(self) -> None:
         """Checks the free space and updates admission control.
 
-        Call several times per second: files grow by whole segments, and writes in flight still need space.
+        Call several times per second: files grow in large steps, and writes in flight still need space.
         """
         config = self._live.config
         try:
@@ -81,7 +86,7 @@ class DiskSpaceMonitor:
             self._refusing = restriction is not None
             log.warning("disk_nearly_full" if restriction else "disk_has_room_again", free_bytes=free)
         for handle in self._handles:
-            handle.refuse("disk", restriction)
+            handle.refuse("disk", None if handle.machine is None else restriction)
         if restriction is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
             engines[self._reclaimed % len(engines)].reclaim()

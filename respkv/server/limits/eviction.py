@@ -1,13 +1,14 @@
-"""Enforces `maxmemory` by evicting keys or refusing writes.
+"""Enforces `maxmemory` and `max-data-bytes` by evicting keys or refusing writes.
 
-The limit covers the keys of all replicas on this node: each key, its location on disk and its expiry
+`maxmemory` covers the keys of all replicas on this node: each key, its location on disk and its expiry
 (`respkv.keyspace.victims.keys_bytes`). Values are on disk and do not count. The read cache, the Raft log and client
-buffers have their own limits. Usage is polled ten times per second, so it can exceed the limit by the writes of one
-interval.
+buffers have their own limits. `max-data-bytes` covers the live records of the same replicas, values included
+(`Engine.measure_data`). Usage is polled ten times per second, so it can exceed a limit by the writes of one interval.
 
-In-memory collections get the memory that keys leave, up to `collection-memory`, shared between the shards.
+In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
+not use, up to `collection-memory`, shared between the shards.
 
-Above the limit, each leader chooses victims in its own shards, covering their share of the excess and of the growth
+Above a limit, each leader chooses victims in its own shards, covering their share of the excess and of the growth
 expected before the next poll, and replicates their removal. With `noeviction`, or if the policy finds no victim in the
 shards led here, commands flagged `denyoom` get `-OOM`; reads and deletes continue. A leader announces that its shard is
 full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
@@ -18,14 +19,15 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.usage import NEVER, Frequency, Recency
-from respkv.keyspace.victims import KEY_BYTES, enough, keys_bytes, victims
+from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, enough, keys_bytes, victims
 from respkv.net.schema import Message, parse_message
 from respkv.raft.group import Clock
 from respkv.reply import Reply
@@ -35,15 +37,17 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.replica.replica import Replica
+from respkv.storage.errors import Damaged
 
 SHARD_FULL: Final = 60
 ANNOUNCE_INTERVAL_S: Final = 1.0
-EMPTY_BYTES: Final = 1000  # usage counted for an empty keyspace, so that a smaller limit is always exceeded
 VICTIMS_MAX: Final = 5000  # per log entry
 COLLECTIONS_BYTES_MIN: Final = 1 << 20  # per shard
+_HEADROOM_DIVISOR: Final = 10  # at most this fraction of a limit is freed for expected growth
 
 NO_EVICTION: Final = "noeviction"
 _FULL: Final = Restriction(errors.oom(), Growth.ADDS)
+_DATA_FULL: Final = Restriction(errors.data_limit(), Growth.ADDS)
 
 
 class ShardFull(Message, tag=SHARD_FULL):
@@ -66,8 +70,47 @@ def divide_memory(available_bytes: int, shards: Sequence[Pages]) -> None:
         pages.limit(max(COLLECTIONS_BYTES_MIN, own))
 
 
+class _Share(NamedTuple):
+    """The bytes that one shard contributes to `maxmemory` or `max-data-bytes`, and how many of them it must free."""
+
+    held_bytes: int
+    excess_bytes: int
+
+    def victim_count(self, key_count: int, key_bytes_min: int) -> int:
+        """Returns how many keys of average size must be evicted to free `excess_bytes`."""
+        return -(-self.excess_bytes // max(key_bytes_min, self.held_bytes // max(1, key_count)))
+
+
+class _Limit:
+    """`maxmemory` or `max-data-bytes`, with the usage of each local shard. A `limit_bytes` of 0 disables it."""
+
+    def __init__(self, limit_bytes: int = 0, fixed_bytes: int = 0) -> None:
+        self.limit_bytes = limit_bytes
+        self.used_bytes = 0
+        self._fixed_bytes = fixed_bytes
+        self._by_shard: dict[int, int] = {}
+        self._growth_bytes = 0  # since the previous poll; it is expected to continue
+
+    @property
+    def is_exceeded(self) -> bool:
+        return 0 < self.limit_bytes < self.used_bytes
+
+    def update(self, by_shard: dict[int, int]) -> None:
+        used_bytes = sum(by_shard.values()) + self._fixed_bytes
+        self._growth_bytes = max(0, used_bytes - self.used_bytes) if self._by_shard else 0
+        self._by_shard, self.used_bytes = by_shard, used_bytes
+
+    def share_of(self, shard: int) -> _Share:
+        if not self.is_exceeded:
+            return _Share(0, 0)
+        held_bytes, over_bytes = self._by_shard[shard], self.used_bytes - self.limit_bytes
+        # A measurement can jump, for example when a replica is loaded. The cap keeps that from emptying the shard.
+        excess_bytes = over_bytes + min(self._growth_bytes, self.limit_bytes // _HEADROOM_DIVISOR)
+        return _Share(held_bytes, excess_bytes * held_bytes // max(1, self.used_bytes - self._fixed_bytes) + 1)
+
+
 class Evictor:
-    """Enforces `maxmemory` on one node.
+    """Enforces `maxmemory` and `max-data-bytes` on one node.
 
     `evicted` counts the keys removed by this node's proposals. `exceeded_s` is the time spent above the limit: in
     total, and in the current episode.
@@ -88,32 +131,41 @@ class Evictor:
         self._broadcast = broadcast
         self._record_latency = note
         self._rng = random.Random()
-        self._limit, self._policy, self._samples = 0, NO_EVICTION, 5
+        self._memory, self._data = _Limit(), _Limit()
+        self._policy, self._samples = NO_EVICTION, 5
         self._collection_bytes = 0
         self._usage: type[Recency | Frequency] | None = None
         self._log_factor, self._decay_minutes = 10, 1
         self._evicting: set[int] = set()  # shards with an eviction in flight
         self._full = False
-        self._used_before: int | None = None  # at the last poll; growth is expected to continue
         self._announced_full: dict[int, float] = {}  # shard -> when its leader last announced that it is full
         self._next_announcement_at = 0.0
         self._over_since: float | None = None
         self._was_over_s = 0.0
 
     def configure(self, config: Config) -> None:
-        self._limit, self._policy, self._samples = (
-            config.maxmemory_bytes, config.maxmemory_policy, config.maxmemory_samples
-        )  # fmt: skip
+        self._memory, self._data = _Limit(config.maxmemory_bytes, EMPTY_BYTES), _Limit(config.max_data_bytes)
+        self._policy, self._samples = config.maxmemory_policy, config.maxmemory_samples
+        for handle in self._handles:
+            handle.value_bytes_max = config.max_data_bytes
+        if not config.max_data_bytes:
+            for replica in self._replicas:
+                replica.engine.stop_measuring_data()
         self._collection_bytes = config.collection_memory.of(usable_bytes())
         self._log_factor, self._decay_minutes = config.lfu_log_factor, config.lfu_decay_minutes or NEVER
-        self._used_before = None
+        is_limited = config.maxmemory_bytes or config.max_data_bytes
         algorithm = self._policy.rpartition("-")[2]
         # OBJECT FREQ needs access frequencies even without a limit. OBJECT IDLETIME works without usage records.
-        self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and self._limit else None
+        self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and is_limited else None
         self.poll()
 
     def key_bytes(self) -> int:
         return sum(keys_bytes(replica.machine.db, self._rng) for replica in self._replicas)
+
+    def data_bytes(self) -> int:
+        """Returns the size of the live records. Without `max-data-bytes` it is an estimate, which may be too high."""
+        engines = [replica.engine for replica in self._replicas]
+        return sum(engine.measure_data() if self._data.limit_bytes else engine.live_bytes for engine in engines)
 
     def collection_bytes(self) -> int:
         """Returns the memory used by in-memory collections."""
@@ -122,15 +174,14 @@ class Evictor:
     def poll(self) -> None:
         """Measures usage, then evicts keys or refuses writes. Call ten times per second, and after a limit changes."""
         self._update_usage_tracking()
-        full, over, budget_bytes = False, False, self._collection_bytes
-        if self._limit:
-            by_shard = {replica.shard.id: keys_bytes(replica.machine.db, self._rng) for replica in self._replicas}
-            used = sum(by_shard.values()) + EMPTY_BYTES
-            growth = 0 if self._used_before is None else max(0, used - self._used_before)
-            self._used_before = used
-            over = used > self._limit
-            full = over and not self._start_evictions(by_shard, used - self._limit + growth)
-            budget_bytes = min(budget_bytes, self._limit - used)
+        memory, data, budget_bytes = self._memory, self._data, self._collection_bytes
+        if memory.limit_bytes:
+            memory.update({replica.shard.id: keys_bytes(replica.machine.db, self._rng) for replica in self._replicas})
+            budget_bytes = min(budget_bytes, memory.limit_bytes - memory.used_bytes)
+        if data.limit_bytes:
+            data.update({replica.shard.id: replica.engine.measure_data() for replica in self._replicas})
+        over = memory.is_exceeded or data.is_exceeded
+        full = over and not self._start_evictions()
         divide_memory(budget_bytes, [replica.machine.db.pages for replica in self._replicas])
         self._track_time_over_limit(over)
         self._set_full(full)
@@ -151,7 +202,7 @@ class Evictor:
         self.evicted, self._was_over_s, self._over_since = 0, 0.0, None
 
     def _update_usage_tracking(self) -> None:
-        """Enables the access tracking that the policy needs, and updates its clock."""
+        """Enables the LRU or LFU tracking that the policy needs, and gives it the shard's current time."""
         for replica in self._replicas:
             usage = replica.machine.db.usage
             if (None if usage is None else type(usage)) is not self._usage:
@@ -164,28 +215,28 @@ class Evictor:
 
     # -- eviction
 
-    def _start_evictions(self, by_shard: dict[int, int], excess: int) -> bool:
+    def _start_evictions(self) -> bool:
         """Starts evictions in the shards led here. Returns False if the policy forbids eviction or finds no victim."""
         if self._policy == NO_EVICTION:
             return False
         began_at = time.perf_counter()
         led = [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
-        total = max(1, sum(by_shard.values()))
         found = not led
         for replica in led:
-            shard = replica.shard.id
-            found = self._evict(replica, by_shard[shard], excess * by_shard[shard] // total + 1) or found
+            found = self._evict(replica) or found
         self._record_latency("eviction-cycle", time.perf_counter() - began_at)
         return found
 
-    def _evict(self, replica: Replica, held_bytes: int, excess: int) -> bool:
-        """Proposes the eviction of about `excess` bytes of keys. Returns False if there is no victim."""
+    def _evict(self, replica: Replica) -> bool:
+        """Proposes the eviction of the shard's share of the excess. Returns False if there is no victim."""
         shard, db = replica.shard.id, replica.machine.db
         if shard in self._evicting or replica.cleanup.is_removing or replica.handle.group is None:
             return True
-        bytes_per_key = max(KEY_BYTES, held_bytes // max(1, len(db.engine)))
-        keys = victims(db, self._policy, min(VICTIMS_MAX, -(-excess // bytes_per_key)), self._samples, self._rng)
-        keys = enough(db, keys, excess)
+        memory, data, key_count = self._memory.share_of(shard), self._data.share_of(shard), len(db.engine)
+        count = max(memory.victim_count(key_count, KEY_BYTES), data.victim_count(key_count, 1))
+        keys = victims(db, self._policy, min(VICTIMS_MAX, count), self._samples, self._rng)
+        with suppress(Damaged):  # a size cannot be read, so the estimated count stands
+            keys = enough(db, keys, memory.excess_bytes, data.excess_bytes)
         if keys:
             self._evicting.add(shard)
             removal = InternalBatch()
@@ -211,9 +262,10 @@ class Evictor:
                 self._broadcast(ShardFull(shard, full).wire())
         self._full = full
         own = {replica.shard.id for replica in self._replicas} if full else set()
+        restriction = _DATA_FULL if self._data.is_exceeded and not self._memory.is_exceeded else _FULL
         for handle in self._handles:
             refuse = handle.shard in own or handle.shard in self._announced_full
-            handle.refuse("memory", _FULL if refuse else None)
+            handle.refuse("memory", restriction if refuse else None)
 
     def _expire_announcements(self) -> None:
         """Expires `ShardFull` announcements that were not repeated: the leader is gone, or the shard is not full."""

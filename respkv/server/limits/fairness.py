@@ -33,7 +33,7 @@ class TimeSlices:
         self._waiting: deque[Connection] = deque()
 
     def until(self, now: float) -> float:
-        """Returns the deadline of a client that starts at `now` (`Clock.now`).
+        """Returns when the time slice of a client that starts at `now` (monotonic seconds) ends.
 
         The client gets a full time slice, or none if the iteration's budget is spent.
         """

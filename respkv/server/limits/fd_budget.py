@@ -35,42 +35,49 @@ def allowed() -> int:
     return platform.raise_descriptor_limit(DESCRIPTORS_MAX)
 
 
-def _needed(config: Config, data_files: int) -> tuple[int, int]:
+def _needed(config: Config, data_files: int, nodes: int = 0) -> tuple[int, int]:
     """Returns the numbers of descriptors that the node always needs, and that it may need in addition.
 
-    The additional ones are for unauthenticated connections to the peer port, and for snapshots, which keep every data
-    file and its hint file open.
+    The additional ones are for unauthenticated connections to the peer port, and for snapshots, which keep every
+    Bitcask data file and its hint file open. `nodes` is the size of the cluster; 0 takes it from the configuration.
     """
-    nodes = len(config.cluster.nodes)
+    nodes = nodes or len(config.cluster.nodes)
     ports = len({config.port, config.cluster_port, config.tls_port, config.tls_cluster_port} - {0}) + (nodes > 1)
     renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0) + config.tls_cluster  # open twice during a reload
+    if config.sentinel_port:
+        ports, renewed = ports + 1, renewed + (config.tls_port > 0)
     listeners = ACCEPTS_PER_ITERATION * (ports + renewed) * len(config.bind_addresses)
     journal = config.journal_keep_bytes // config.journal_segment_bytes + _EXTRA_SEGMENTS
     files = journal + _SHARD_FDS * config.cluster.shards + data_files
     return _PROCESS_FDS + SPARES + listeners + nodes + files, (HANDSHAKES_MAX + 2 * data_files if nodes > 1 else 0)
 
 
-def _available_to_clients(config: Config, data_files: int) -> int:
+def _available_to_clients(config: Config, data_files: int, nodes: int = 0) -> int:
     """Returns the most descriptors available to clients. With many files this is below `CLIENTS_MIN`, or negative."""
-    return allowed() - _needed(config, data_files)[0]
+    return allowed() - _needed(config, data_files, nodes)[0]
 
 
-def clients_max(config: Config, data_files: int) -> int:
-    """Returns the connection limit with `data_files` open. It is at least `CLIENTS_MIN`, so operators can connect."""
-    left = _available_to_clients(config, data_files)
-    return max(CLIENTS_MIN, left - min(_needed(config, data_files)[1], left // 2))
+def clients_max(config: Config, data_files: int, nodes: int = 0) -> int:
+    """Returns the connection limit when the storage engines have `data_files` data files open.
+
+    It is at least `CLIENTS_MIN`, so that operators can connect. It applies separately to the ordinary client ports and
+    to the Sentinel port, which therefore get half each.
+    """
+    left = _available_to_clients(config, data_files, nodes)
+    left -= min(_needed(config, data_files, nodes)[1], left // 2)
+    return max(CLIENTS_MIN, left // 2 if config.sentinel_port else left)
 
 
-def has_capacity(config: Config, data_files: int) -> bool:
-    """Returns whether the budget allows more data files than `data_files`."""
-    return _available_to_clients(config, data_files) >= CLIENTS_MIN
+def has_capacity(config: Config, data_files: int, nodes: int = 0) -> bool:
+    """Returns whether `data_files` open data files leave enough descriptors for `CLIENTS_MIN` clients."""
+    return _available_to_clients(config, data_files, nodes) >= CLIENTS_MIN
 
 
 def check(config: Config) -> None:
     """Checks the descriptor limit before the node starts, and raises ConfigError if it is too low.
 
-    A node with existing data may start slightly short of what writes need, as it may have been when it stopped, so that
-    the data stays readable.
+    A node with existing data may start with up to `SPARES` descriptors too few. It may have reached that state before
+    it stopped, and its data must stay readable.
     """
     data_files = count_data_files(config.dir)
     missing = CLIENTS_MIN - _available_to_clients(config, data_files)
@@ -85,15 +92,15 @@ def count_data_files(directory: Path) -> int:
     return sum(1 for _ in directory.glob("shard-*/*.data"))
 
 
-def check_maxclients(config: Config, data_files: int) -> None:
+def check_maxclients(config: Config, data_files: int, nodes: int = 0) -> None:
     """Raises ConfigError if `maxclients` exceeds the descriptor budget."""
-    limit = clients_max(config, data_files)
+    limit = clients_max(config, data_files, nodes)
     if config.maxclients > limit:
         raise ConfigError("maxclients", f"{_TOO_MANY_CLIENTS} {limit}")
 
 
 class FdReserveDisk(Disk):
-    """A disk that reserves `SPARES` descriptors, so that it can still open files when the process has run out.
+    """A file system wrapper that reserves `SPARES` descriptors, to open files after the process has run out.
 
     `on_use` is called, from any thread, when a reserved descriptor is used.
     """

@@ -1,13 +1,13 @@
 """The connection limit: lowers `maxclients` when data files use up the process's file descriptors.
 
-The limit never exceeds the configured value, and returns to it when files are merged. When data files need nearly all
-descriptors, writes that add data are refused.
+The limit never exceeds the configured value, and returns to it when compaction merges the files. When data files need
+nearly all descriptors, writes that add data are refused.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import structlog
@@ -25,11 +25,15 @@ _FULL: Final = Restriction(errors.misconf("more data files need a higher 'ulimit
 
 
 class ConnectionLimit:
-    """Adjusts one node's `maxclients` to the number of data files in its `replicas`."""
+    """Adjusts one node's `maxclients` to the number of data files in its `replicas`, which may change in place.
 
-    def __init__(self, live: Live, replicas: Iterable[Replica]) -> None:
+    `count_nodes` returns the current size of the cluster, or 0 to use the size in the configuration.
+    """
+
+    def __init__(self, live: Live, replicas: Collection[Replica], count_nodes: Callable[[], int] = lambda: 0) -> None:
         self._live = live
-        self._replicas = list(replicas)
+        self._replicas = replicas
+        self._count_nodes = count_nodes
         self._configured = self._effective = live.config.maxclients
         self._full = False
         live.guard(self._check)
@@ -41,17 +45,17 @@ class ConnectionLimit:
 
     def poll(self) -> None:
         """Recomputes the limit. Call several times per second, as data files are created and merged."""
-        config, data_files = self._live.config, self._count_data_files()
-        limit = min(self._configured, fd_budget.clients_max(config, data_files))
+        config, data_files, nodes = self._live.config, self._count_data_files(), self._count_nodes()
+        limit = min(self._configured, fd_budget.clients_max(config, data_files, nodes))
         if limit != config.maxclients:
             self._effective = limit
             self._live.adapt(dataclasses.replace(config, maxclients=limit))
-        full = not fd_budget.has_capacity(config, data_files)
+        full = not fd_budget.has_capacity(config, data_files, nodes)
         if full is not self._full:
             self._full = full
             log.warning("too_many_data_files" if full else "data_files_have_room_again", data_files=data_files)
-            for replica in self._replicas:
-                replica.handle.refuse("files", _FULL if full else None)
+        for replica in self._replicas:
+            replica.handle.refuse("files", _FULL if full else None)
 
     def _count_data_files(self) -> int:
         return sum(replica.engine.file_count for replica in self._replicas)
@@ -62,4 +66,4 @@ class ConnectionLimit:
 
     def _check(self, config: Config) -> None:
         if config.maxclients > self._live.config.maxclients:
-            fd_budget.check_maxclients(config, self._count_data_files())
+            fd_budget.check_maxclients(config, self._count_data_files(), self._count_nodes())

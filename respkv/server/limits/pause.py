@@ -1,11 +1,11 @@
 """CLIENT PAUSE: defers commands until the pause ends.
 
-A connection whose next command is paused stops executing and reading. The command stays in its backlog and runs, with
-those after it, when the pause ends. Invalid commands get their error immediately. During a pause this node does not
-propose the removal of expired keys.
+A connection whose next command is paused stops executing and reading. The command stays queued and runs, with those
+after it, when the pause ends. Invalid commands get their error immediately. During a pause this node does not propose
+the removal of expired keys.
 
-A pause requested in the standalone view applies to this node and all connected peers. In the cluster view it applies
-only to this node, as in Redis Cluster.
+A pause requested on `port` applies to this node and all connected peers. On `cluster-port` it applies only to this
+node, as in Redis Cluster.
 """
 
 from __future__ import annotations
@@ -77,7 +77,10 @@ class Pause:
         connection.flow.pause(HELD)
 
     def recheck_later(self, connection: Connection) -> None:
-        """Retries the connection at the next tick: its script may have just been loaded on another node."""
+        """Retries the connection's paused script at the next tick, because its flags are not known on this node yet.
+
+        The script may have just been loaded through another node, and may turn out to be read-only.
+        """
         self._to_recheck[connection] = None
 
     def forget(self, connection: Connection) -> None:

@@ -17,17 +17,17 @@ if TYPE_CHECKING:
     from wsgiref.types import WSGIApplication
 
 
-async def serve(server: MetricSources, fsync_seconds: Histogram) -> Callable[[], None]:
+async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[], None]:
     """Starts the HTTP server in a thread and returns the function that stops it. Raises ConfigError."""
-    config, loop = server.config.config, asyncio.get_running_loop()
+    config, loop = sources.config.config, asyncio.get_running_loop()
 
     def routes(metrics: WSGIApplication) -> WSGIApplication:
         dashboard = with_dashboard(
             metrics,
             Address.local(config.bind_addresses[0], config.port),
-            is_protected=lambda: server.access.is_protected,
-            has_password=lambda: not server.access.without_password,
+            is_protected=lambda: sources.access.is_protected,
+            has_password=lambda: not sources.access.without_password,
         )
-        return with_probes(dashboard, loop, server.readiness)
+        return with_probes(dashboard, loop, sources.readiness)
 
-    return await node_metrics(server, fsync_seconds).serve(config.metrics_port, config.bind_addresses, routes)
+    return await node_metrics(sources, fsync_seconds).serve(config.metrics_port, config.bind_addresses, routes)

@@ -2,34 +2,59 @@
 
 from __future__ import annotations
 
+import math
+import shutil
 from collections.abc import Callable
 
+from respkv.cluster.comparison import ComparisonReport
+from respkv.server.metrics.cross_shard import register_cross_shard_counters
 from respkv.server.metrics.histogram import Histogram
+from respkv.server.metrics.membership import MEMBERSHIP_GAUGES
 from respkv.server.metrics.prometheus import Metrics
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
 
 
-def node_metrics(server: MetricSources, fsync_seconds: Histogram) -> Metrics:
-    """Returns the metrics of the node that `server` describes."""
-    metrics, stats = Metrics(), server.stats
+def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
+    """Returns this node's Prometheus metrics, which read their values from `sources` at each scrape."""
+    metrics, stats = Metrics(), sources.stats
     metrics.register("commands_total", "Commands received from clients.", lambda: stats.commands, kind="counter")
     metrics.register("errors_total", "Error replies to clients.", lambda: stats.errors, kind="counter")
     metrics.register(
-        "keyspace_hits_total", "Key lookups that found the key.", lambda: server.lookups[0], kind="counter"
+        "keyspace_hits_total", "Key lookups that found the key.", lambda: sources.lookups[0], kind="counter"
     )
-    metrics.register("keyspace_misses_total", "Key lookups that missed.", lambda: server.lookups[1], kind="counter")
+    metrics.register("keyspace_misses_total", "Key lookups that missed.", lambda: sources.lookups[1], kind="counter")
     metrics.register("connections_total", "Connections accepted.", lambda: stats.connections, kind="counter")
-    metrics.register("connected_clients", "Open client connections.", lambda: len(server.clients))
-    metrics.register("peers_connected", "Connected peers.", lambda: len(server.peers.links))
-    metrics.register("journal_bytes", "Size of the journal's files.", lambda: server.journal.file_bytes)
+    metrics.register("connected_clients", "Open client connections.", lambda: len(sources.clients))
+    metrics.register("peers_connected", "Connected peers.", lambda: len(sources.peers.links))
+    metrics.register("journal_bytes", "Size of the journal's files.", lambda: sources.journal.file_bytes)
+    metrics.register("disk_free_bytes", "Free space on the data directory's disk.", lambda: _free_bytes(sources))
+    metrics.register(
+        "disk_headroom_bytes",
+        "Free space below which writes are rejected.",
+        lambda: sources.config.config.disk_headroom_bytes,
+    )
+    register_cross_shard_counters(metrics, sources.cross_shard)
     for name, about, read in _SHARD:
-        metrics.register(name, about, _by_shard(server, read), labels=("shard",))
+        metrics.register(name, about, _by_shard(sources, read), labels=("shard",))
+    metrics.register_gauges(sources.changes.status, MEMBERSHIP_GAUGES)
+    metrics.register(
+        "replica_mismatch",
+        "1 if the replicas of the shard are known to differ.",
+        _by_report(sources, lambda report: int(report.mismatch is not None)),
+        labels=("shard",),
+    )
+    metrics.register(
+        "replica_compared_timestamp_seconds",
+        "Unix time of the last completed comparison of all replicas of the shard; 0 if none is known.",
+        _by_report(sources, lambda report: report.compared_ms // 1000),
+        labels=("shard",),
+    )
     metrics.register_histogram("fsync_seconds", "Duration of each fdatasync of the journal.", fsync_seconds)
     return metrics
 
 
-_SHARD: tuple[tuple[str, str, Callable[[Replica], int]], ...] = (
+_SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
     ("shard_is_leader", "1 if this replica leads its shard.", lambda replica: int(replica.group.leader)),
     (
         "shard_is_learner",
@@ -52,8 +77,31 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], int]], ...] = (
     ("shard_keys", "Keys, including expired keys not yet removed.", lambda replica: len(replica.engine)),
     ("shard_bytes", "Size of the data files.", lambda replica: replica.engine.file_bytes),
     ("shard_pending_bytes", "Bytes of client writes in flight.", lambda replica: replica.handle.pending_bytes),
+    (
+        "shard_prepared",
+        "1 if this replica has prepared a cross-shard transaction and awaits its outcome.",
+        lambda replica: int(replica.machine.locks.are_held),
+    ),
+    (
+        "shard_prepared_seconds",
+        "Time for which this replica has awaited the outcome of a cross-shard transaction; 0 if it awaits none.",
+        lambda replica: replica.machine.locks.held_s,
+    ),
 )
 
 
-def _by_shard(server: MetricSources, read: Callable[[Replica], int]) -> Callable[[], dict[tuple[str, ...], int]]:
-    return lambda: {(str(replica.shard.id),): read(replica) for replica in server.replicas}
+def _free_bytes(sources: MetricSources) -> float:
+    try:
+        return shutil.disk_usage(sources.config.config.dir).free
+    except OSError:  # the other metrics must still be served
+        return math.nan
+
+
+def _by_shard(sources: MetricSources, read: Callable[[Replica], float]) -> Callable[[], dict[tuple[str, ...], float]]:
+    return lambda: {(str(replica.shard.id),): read(replica) for replica in list(sources.replicas)}
+
+
+def _by_report(
+    sources: MetricSources, read: Callable[[ComparisonReport], int]
+) -> Callable[[], dict[tuple[str, ...], int]]:
+    return lambda: {(str(shard),): read(report) for shard, report in enumerate(sources.verifier.reports)}

@@ -39,11 +39,11 @@ class LatencyHistogram:
         self._counts[bucket] = self._counts.get(bucket, 0) + times
         self.count += times
 
-    def percentiles(self, wanted: Sequence[float]) -> list[float]:
-        """Returns the duration, in microseconds, at each of the `wanted` percentiles."""
+    def percentiles(self, requested: Sequence[float]) -> list[float]:
+        """Returns the duration, in microseconds, at each of the `requested` percentiles."""
         found = []
         ordered = sorted(self._counts.items())
-        for percent in wanted:
+        for percent in requested:
             left, bound = max(1, round(self.count * percent / 100)), 0
             for bucket, count in ordered:
                 bound = _bound_ns(bucket)
@@ -54,7 +54,10 @@ class LatencyHistogram:
         return found
 
     def histogram(self) -> dict[int, int]:
-        """Returns cumulative counts by upper bound in microseconds. Bounds double, and empty buckets are omitted."""
+        """Returns the cumulative counts for LATENCY HISTOGRAM, by upper bound in microseconds.
+
+        Each bound is twice the previous one, and empty buckets are omitted.
+        """
         found: dict[int, int] = {}
         bound_ns, seen, shown = _FIRST_NS, 0, 0
         for bucket, count in sorted(self._counts.items()):

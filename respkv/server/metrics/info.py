@@ -29,9 +29,9 @@ Fields = dict[str, Any]
 _LRU_CLOCK_MAX: Final = (1 << 24) - 1
 
 
-def server(server: MetricSources, *, cluster_view: bool) -> Fields:
-    config, uptime_s = server.config.config, int(time.time() - server.started_at)
-    hz = server.config.parameters()["hz"].value
+def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
+    config, uptime_s = sources.config.config, int(time.time() - sources.process.started_at)
+    hz = sources.config.number("hz")
     return {
         "redis_version": REDIS_VERSION,
         "redis_git_sha1": "00000000",
@@ -48,7 +48,7 @@ def server(server: MetricSources, *, cluster_view: bool) -> Fields:
         "python_version": platform.python_version(),
         "process_id": os.getpid(),
         "process_supervised": "no",
-        "run_id": server.run_id,
+        "run_id": sources.process.run_id,
         "tcp_port": config.cluster_port if cluster_view else config.port,
         "server_time_usec": time.time_ns() // 1000,
         "uptime_in_seconds": uptime_s,
@@ -69,35 +69,36 @@ def _compiler_version() -> str:
     return found[0] if found else "0.0.0"
 
 
-def clients(server: MetricSources) -> Fields:
-    held = server.clients.buffers()
+def clients(sources: MetricSources) -> Fields:
+    held = sources.clients.buffers()
     return {
         "connected_clients": len(held),
-        "cluster_connections": len(server.peers.links),
-        "maxclients": server.config.config.maxclients,
+        "cluster_connections": len(sources.peers.links),
+        "maxclients": sources.config.config.maxclients,
         "client_recent_max_input_buffer": max((each.query + each.arguments for each in held), default=0),
         "client_recent_max_output_buffer": max((each.replies + each.output for each in held), default=0),
-        "blocked_clients": server.clients.blocked_count + server.acks.waiting + len(server.pause.held),
-        "tracking_clients": len(server.tracking.trackers),
+        "blocked_clients": sources.clients.blocked_count + sources.acks.waiting + len(sources.pause.held),
+        "tracking_clients": len(sources.tracking.trackers),
         "clients_in_timeout_table": 0,
     }
 
 
-def memory(server: MetricSources) -> Fields:
+def memory(sources: MetricSources) -> Fields:
     """Returns the memory section.
 
-    `used_memory` is the resident size without mapped files, whose pages the kernel can reclaim. `maxmemory` is compared
-    with `used_memory` minus `mem_not_counted_for_evict`, which is the memory of keys and in-memory collections.
+    `used_memory` is the resident size without mapped files, whose pages the kernel can reclaim. `maxmemory` applies to
+    the memory of keys and of the cached elements of hashes, lists and similar types, which is `used_memory` minus
+    `mem_not_counted_for_evict`.
     """
-    found, config = process_memory(), server.config.config
+    found, config = process_memory(), sources.config.config
     resident, used, peak = found.resident, found.used, found.peak
-    total, keys_bytes = usable_bytes(), server.evictor.key_bytes()
-    collection_bytes = server.evictor.collection_bytes()
-    log_bytes = sum(replica.group.log.bytes for replica in server.replicas)
-    clients_bytes = sum(each.total for each in server.clients.buffers())
-    links_bytes = sum(link.waiting_bytes for link in server.peers.links.values())
-    overhead = min(used, server.startup_bytes + log_bytes + clients_bytes + links_bytes)
-    counts = [replica.machine.scripts.counts() for replica in server.replicas]
+    total, keys_bytes = usable_bytes(), sources.evictor.key_bytes()
+    collection_bytes = sources.evictor.collection_bytes()
+    log_bytes = sum(replica.group.log.bytes for replica in sources.replicas)
+    clients_bytes = sum(each.total for each in sources.clients.buffers())
+    links_bytes = sum(link.waiting_bytes for link in sources.peers.links.values())
+    overhead = min(used, sources.process.startup_bytes + log_bytes + clients_bytes + links_bytes)
+    counts = [replica.machine.scripts.counts() for replica in sources.replicas]
     scripts, functions, libraries = max(counts, default=(0, 0, 0))
     return {
         "used_memory": used,
@@ -108,9 +109,9 @@ def memory(server: MetricSources) -> Fields:
         "used_memory_peak_human": human(peak),
         "used_memory_peak_perc": f"{100 * used / max(1, peak):.2f}%",
         "used_memory_overhead": overhead,
-        "used_memory_startup": server.startup_bytes,
+        "used_memory_startup": sources.process.startup_bytes,
         "used_memory_dataset": used - overhead,
-        "used_memory_dataset_perc": f"{100 * (used - overhead) / max(1, used - server.startup_bytes):.2f}%",
+        "used_memory_dataset_perc": f"{100 * (used - overhead) / max(1, used - sources.process.startup_bytes):.2f}%",
         "used_memory_mapped_files": found.mapped,
         "used_memory_keys": keys_bytes,
         "used_memory_collections": collection_bytes,
@@ -135,6 +136,8 @@ def memory(server: MetricSources) -> Fields:
         "maxmemory": config.maxmemory_bytes,
         "maxmemory_human": human(config.maxmemory_bytes),
         "maxmemory_policy": config.maxmemory_policy,
+        "used_data_bytes": sources.evictor.data_bytes(),
+        "max_data_bytes": config.max_data_bytes,
         "allocator_frag_ratio": f"{resident / max(1, used):.2f}",
         "allocator_frag_bytes": found.mapped,
         "allocator_rss_ratio": "1.00",
@@ -169,9 +172,9 @@ def human(count: int) -> str:
     return f"{value / 1024:.2f}P"
 
 
-def persistence(server: MetricSources) -> Fields:
-    """Returns the persistence section. The AOF fields describe the journal; the RDB fields report nothing unsaved."""
-    journal = server.journal
+def persistence(sources: MetricSources) -> Fields:
+    """Returns the persistence section. AOF fields describe the Raft journal; RDB fields report nothing unsaved."""
+    journal = sources.journal
     return {
         "loading": 0,
         "async_loading": 0,
@@ -192,7 +195,7 @@ def persistence(server: MetricSources) -> Fields:
         "rdb_last_load_keys_expired": 0,
         "rdb_last_load_keys_loaded": 0,
         "aof_enabled": 1,
-        "aof_rewrite_in_progress": int(any(replica.machine.engine.reclaiming for replica in server.replicas)),
+        "aof_rewrite_in_progress": int(any(replica.machine.engine.reclaiming for replica in sources.replicas)),
         "aof_rewrite_scheduled": 0,
         "aof_last_rewrite_time_sec": -1,
         "aof_current_rewrite_time_sec": -1,
@@ -212,10 +215,10 @@ def persistence(server: MetricSources) -> Fields:
     }
 
 
-def stats(server: MetricSources) -> Fields:
-    counted, (hits, misses) = server.stats, server.lookups
-    total, kib_per_s = server.traffic.total(), server.traffic.kib_per_s
-    exceeded_s, exceeding_s = server.evictor.exceeded_s
+def stats(sources: MetricSources) -> Fields:
+    counted, (hits, misses) = sources.stats, sources.lookups
+    total, kib_per_s = sources.traffic.total(), sources.traffic.kib_per_s
+    exceeded_s, exceeding_s = sources.evictor.exceeded_s
     return {
         "total_connections_received": counted.connections,
         "total_commands_processed": counted.commands,
@@ -232,19 +235,19 @@ def stats(server: MetricSources) -> Fields:
         "sync_full": 0,
         "sync_partial_ok": 0,
         "sync_partial_err": 0,
-        "expired_keys": sum(handle.expired for handle in server.handles),
-        "expired_stale_perc": f"{_stale_percent(server):.2f}",
-        "expired_time_cap_reached_count": sum(handle.expiry_limit_hits for handle in server.handles),
+        "expired_keys": sum(handle.expired for handle in sources.handles),
+        "expired_stale_perc": f"{_stale_percent(sources):.2f}",
+        "expired_time_cap_reached_count": sum(handle.expiry_limit_hits for handle in sources.handles),
         "expire_cycle_cpu_milliseconds": int(counted.expire_s * 1000),
-        "evicted_keys": server.evictor.evicted,
-        "evicted_clients": server.client_limits.evicted,
+        "evicted_keys": sources.evictor.evicted,
+        "evicted_clients": sources.client_limits.evicted,
         "total_eviction_exceeded_time": int(exceeded_s * 1000),
         "current_eviction_exceeded_time": int(exceeding_s * 1000),
         "keyspace_hits": hits,
         "keyspace_misses": misses,
-        "pubsub_channels": len(server.channels.active(CHANNEL)),
-        "pubsub_patterns": len(server.channels.active(PATTERN)),
-        "pubsubshard_channels": len(server.channels.active(SHARD_CHANNEL)),
+        "pubsub_channels": sources.channels.active_count(CHANNEL),
+        "pubsub_patterns": sources.channels.active_count(PATTERN),
+        "pubsubshard_channels": sources.channels.active_count(SHARD_CHANNEL),
         "latest_fork_usec": 0,
         "total_forks": 0,
         "migrate_cached_sockets": 0,
@@ -255,9 +258,9 @@ def stats(server: MetricSources) -> Fields:
         "active_defrag_key_misses": 0,
         "total_active_defrag_time": 0,
         "current_active_defrag_time": 0,
-        "tracking_total_keys": server.tracking.keys_count(),
-        "tracking_total_items": server.tracking.items,
-        "tracking_total_prefixes": server.tracking.prefixes_count(),
+        "tracking_total_keys": sources.tracking.keys_count(),
+        "tracking_total_items": sources.tracking.items,
+        "tracking_total_prefixes": sources.tracking.prefixes_count(),
         "unexpected_error_replies": 0,
         "total_error_replies": counted.errors,
         "dump_payload_sanitizations": 0,
@@ -270,33 +273,34 @@ def stats(server: MetricSources) -> Fields:
     }
 
 
-def _stale_percent(server: MetricSources) -> float:
+def _stale_percent(sources: MetricSources) -> float:
     """Returns the percentage of keys with an expiry that have expired but are not yet removed."""
     stale = expiring = 0
-    for replica in server.replicas:
-        stale += len(list(replica.machine.db.deadlines.due_keys(replica.machine.time.now_ms())))
-        expiring += replica.engine.expiring_count
+    for replica in sources.replicas:
+        engine = replica.engine
+        stale += engine.deadlines.estimate_due(range(engine.bucket_count), replica.machine.time.now_ms())
+        expiring += engine.expiring_count
     return 100 * stale / max(1, expiring)
 
 
-def replication(server: MetricSources) -> Fields:
+def replication(sources: MetricSources) -> Fields:
     """Returns the replication section. Raft replicates the shards, so every node reports a master without replicas."""
     return {
         "role": "master",
         "connected_slaves": 0,
         "master_failover_state": "no-failover",
-        "master_replid": server.run_id,
+        "master_replid": sources.process.run_id,
         "master_replid2": "0" * 40,
-        "master_repl_offset": sum(replica.group.applied for replica in server.replicas),
+        "master_repl_offset": sum(replica.group.applied for replica in sources.replicas),
         "second_repl_offset": -1,
         "repl_backlog_active": 0,
-        "repl_backlog_size": server.config.config.journal_keep_bytes,
+        "repl_backlog_size": sources.config.config.journal_keep_bytes,
         "repl_backlog_first_byte_offset": 0,
         "repl_backlog_histlen": 0,
     }
 
 
-def cpu(server: MetricSources) -> Fields:
+def cpu(sources: MetricSources) -> Fields:
     own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
     fields = {
         "used_cpu_sys": own.ru_stime,
@@ -310,7 +314,7 @@ def cpu(server: MetricSources) -> Fields:
     return {name: f"{seconds:.6f}" for name, seconds in fields.items()}
 
 
-def commandstats(server: MetricSources) -> Fields:
+def commandstats(sources: MetricSources) -> Fields:
     """Returns the commandstats section. Times are event loop time, excluding waits for the disk or other nodes."""
     return {
         f"cmdstat_{spec.name}": (
@@ -318,37 +322,37 @@ def commandstats(server: MetricSources) -> Fields:
             f"usec_per_call={found.seconds * 1e6 / max(1, found.calls):.2f},"
             f"rejected_calls={found.rejected},failed_calls={found.failed}"
         )
-        for spec, found in server.stats.commands_called().items()
+        for spec, found in sources.stats.commands_called().items()
     }
 
 
-def errorstats(server: MetricSources) -> Fields:
-    return {f"errorstat_{code}": f"count={count}" for code, count in sorted(server.stats.error_codes.items())}
+def errorstats(sources: MetricSources) -> Fields:
+    return {f"errorstat_{code}": f"count={count}" for code, count in sorted(sources.stats.error_codes.items())}
 
 
-def latencystats(server: MetricSources) -> Fields:
-    if not server.stats.tracking:
+def latencystats(sources: MetricSources) -> Fields:
+    if not sources.stats.tracking:
         return {}
-    wanted = server.config.config.latency_percentiles
+    requested = sources.config.config.latency_percentiles
     return {
         f"latency_percentiles_usec_{spec.name}": ",".join(
             f"p{percent:g}={micros:.3f}"
-            for percent, micros in zip(wanted, found.times.percentiles(wanted), strict=True)
+            for percent, micros in zip(requested, found.times.percentiles(requested), strict=True)
         )
-        for spec, found in server.stats.commands_called().items()
+        for spec, found in sources.stats.commands_called().items()
         if found.times.count
     }
 
 
-def keyspace(server: MetricSources, *, cluster_view: bool) -> Fields:
-    led = [replica for replica in server.replicas if replica.handle.leads]
-    replicas = led if cluster_view and led else server.replicas
+def keyspace(sources: MetricSources, *, cluster_view: bool) -> Fields:
+    led = [replica for replica in sources.replicas if replica.handle.leads]
+    replicas = led if cluster_view and led else sources.replicas
     for replica in replicas:
         replica.machine.update_read_time()
     found: Fields = {}
     for number in range(DATABASES_MAX):
         held = [replica.machine.db.database(number).keys for replica in replicas]
-        count = sum(map(len, held))
+        count = sum(keys.estimate_count() for keys in held)
         if count:
             figures = [keys.expiry_figures() for keys in held]
             expires = sum(each for each, _ in figures)

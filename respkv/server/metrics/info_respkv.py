@@ -1,4 +1,7 @@
-"""The INFO sections specific to respkv: `raft`, with one line per replica on this node, and `respkv`.
+"""The INFO sections specific to respkv: `raft`, `respkv` and `membership`.
+
+`raft` has one line per replica on this node. The journal is the Raft log on disk. The voter status says what Raft state
+a replica has lost: nothing (voter), entries (learner), also its term (stranger), or not known yet (new).
 
 | field of `raft`               | meaning                                                                            |
 | ----------------------------- | ---------------------------------------------------------------------------------- |
@@ -11,6 +14,7 @@
 | `pending_bytes`               | client writes in flight                                                            |
 | `standing`                    | voter status: voter, learner, stranger or new; see `respkv.raft.rejoin`            |
 | `repairs`                     | times this replica was rebuilt because of corruption since the node started        |
+| `prepared`, `prepared_ms`     | 1 if it awaits the outcome of a cross-shard transaction, and for how long it has   |
 | `lag`, `lag_<node>`           | on a leader, the entries not yet acknowledged by the slowest and by each follower  |
 """
 
@@ -18,22 +22,25 @@ from __future__ import annotations
 
 from typing import Any
 
+from respkv.cluster.comparison import ComparisonReport
+from respkv.cluster.status_info import to_info
 from respkv.config.example import is_example_secret
+from respkv.server.metrics.cross_shard import cross_shard_fields
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
 
 Fields = dict[str, Any]
 
 
-def raft(server: MetricSources) -> Fields:
+def raft(sources: MetricSources) -> Fields:
     return {
         f"shard{replica.shard.id}": ",".join(f"{name}={value}" for name, value in _replica_fields(replica).items())
-        for replica in server.replicas
+        for replica in sources.replicas
     }
 
 
 def _replica_fields(replica: Replica) -> Fields:
-    group, engine = replica.group, replica.engine
+    group, engine, locks = replica.group, replica.engine, replica.machine.locks
     fields = {
         "role": "leader" if group.leader else "follower" if group.votes else "learner",
         "term": group.term,
@@ -51,6 +58,8 @@ def _replica_fields(replica: Replica) -> Fields:
         "pending_bytes": replica.handle.pending_bytes,
         "standing": group.log.voter_status.name.lower(),
         "repairs": replica.repairs,
+        "prepared": int(locks.are_held),
+        "prepared_ms": int(locks.held_s * 1000),
     }
     lag = group.lag()
     if lag:
@@ -59,29 +68,50 @@ def _replica_fields(replica: Replica) -> Fields:
     return fields
 
 
-def respkv(server: MetricSources) -> Fields:
-    topology, config = server.router.topology, server.config.config
-    leads = sum(replica.group.leader for replica in server.replicas)
-    problem = server.readiness.problem()
+def membership(sources: MetricSources) -> Fields:
+    return {"metrics_port": sources.config.config.metrics_port} | to_info(sources.changes.status())
+
+
+def respkv(sources: MetricSources) -> Fields:
+    topology, config = sources.router.topology, sources.config.config
+    leads = sum(replica.group.leader for replica in sources.replicas)
+    problem = sources.readiness.problem()
     return {
-        "node": server.node,
+        "node": sources.node,
         "cluster_id": topology.cluster_id,
         "epoch": topology.epoch,
         "topology": topology.fingerprint,
         "nodes": len(topology.nodes),
         "shards": len(topology.shards),
-        "replicas_held": len(server.replicas),
+        "replicas_held": len(sources.replicas),
         "shards_led": leads,
-        "peers_connected": len(server.peers.links),
+        "peers_connected": len(sources.peers.links),
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,
-        "journal_bytes": server.journal.file_bytes,
-        "journal_sequence": server.journal.sequence,
-        "journal_synced": server.journal.synced,
-        "entries_proposed": sum(replica.leader_role.proposed for replica in server.replicas),
-        "writes_refused": int(any(replica.handle.restriction is not None for replica in server.replicas)),
-        "replication_factor": config.cluster.replicas,
+        "journal_bytes": sources.journal.file_bytes,
+        "journal_sequence": sources.journal.sequence,
+        "journal_synced": sources.journal.synced,
+        "entries_proposed": sum(replica.leader_role.proposed for replica in sources.replicas),
+        "writes_refused": int(any(replica.handle.restriction is not None for replica in sources.replicas)),
+        "replication_factor": min(len(shard.replicas) for shard in topology.shards),
         "example_secret": int(is_example_secret(config.cluster.secret)),
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
+        **cross_shard_fields(sources.cross_shard, sources.stats.commands),
+        **_comparison_fields(sources.verifier.reports),
     }
+
+
+def _comparison_fields(reports: list[ComparisonReport]) -> Fields:
+    """Returns the results of comparing replicas' checksums.
+
+    `differs` lists the replicas that disagree with a majority, and is empty if no checksum has a majority.
+    """
+    mismatches = {shard: report.mismatch for shard, report in enumerate(reports) if report.mismatch is not None}
+    fields: Fields = {
+        "replica_mismatches": len(mismatches),
+        "replicas_compared_time": min(report.compared_ms for report in reports) // 1000,
+    }
+    for shard, mismatch in mismatches.items():
+        fields[f"mismatch_shard{shard}"] = "differs=" + "+".join(mismatch.suspects if mismatch.has_majority else ())
+    return fields

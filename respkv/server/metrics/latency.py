@@ -5,8 +5,8 @@ only the longest spike of any one second.
 
 | event                            | cause                                                                      |
 | -------------------------------- | -------------------------------------------------------------------------- |
-| `command`, `fast-command`        | one command or a batch of plain GETs; `fast` commands should never be slow |
-| `aof-fsync-always`               | an fdatasync of the journal, which delays writes but not reads             |
+| `command`, `fast-command`        | one command or transaction; `fast` commands should never be slow           |
+| `aof-fsync-always`               | an fdatasync of the Raft journal, which delays writes but not reads        |
 | `expire-cycle`                   | removing expired keys                                                      |
 | `eviction-cycle`, `eviction-del` | choosing keys to evict; removing them                                      |
 | `loop-stall`                     | anything else that made a timer of the event loop fire late                |

@@ -57,7 +57,10 @@ def response_to(args: Sequence[bytes], readiness: Readiness) -> bytes | None:
 
 
 def with_probes(other: WSGIApplication, loop: asyncio.AbstractEventLoop, readiness: Readiness) -> WSGIApplication:
-    """Returns a WSGI application, for a thread other than that of `loop`, that passes all other paths to `other`."""
+    """Returns a WSGI application that serves the probes and passes all other paths to `other`.
+
+    It must not run on the thread of `loop`, because it waits for the loop to evaluate each probe.
+    """
 
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         path = environ.get("PATH_INFO", "/")

@@ -8,8 +8,9 @@ copy any dict that the event loop may modify.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from threading import Thread
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Generic, Literal, TypeVar
 from wsgiref.simple_server import WSGIServer
 
 from prometheus_client import CollectorRegistry, make_wsgi_app, start_http_server
@@ -24,13 +25,24 @@ if TYPE_CHECKING:
 
 Number = int | float
 Labelled = Mapping[tuple[str, ...], Number]  # label values -> number
+_State = TypeVar("_State")
+
+
+@dataclass(frozen=True)
+class Gauge(Generic[_State]):
+    """A Prometheus gauge. `read` computes its value from a state object that a group of gauges shares."""
+
+    name: str
+    about: str
+    read: Callable[[_State], Number | Labelled]
+    labels: tuple[str, ...] = ()
 
 
 class Metrics(Collector):
     """The metrics of one node; all names begin with `respkv_`."""
 
     def __init__(self) -> None:
-        self._read: list[Callable[[], Metric]] = []
+        self._read: list[Callable[[], list[Metric]]] = []
 
     def register(
         self,
@@ -41,31 +53,31 @@ class Metrics(Collector):
         kind: Literal["counter", "gauge"] = "gauge",
         labels: tuple[str, ...] = (),
     ) -> None:
-        """Adds `respkv_<name>`. With `labels`, `read` returns a mapping from label values to numbers."""
+        """Adds the metric `respkv_<name>`. With `labels`, `read` returns a mapping from label values to numbers."""
         family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
+        self._read.append(lambda: [_metric(family, name, about, labels, read())])
 
-        def collect() -> Metric:
-            value = read()
-            metric = family(f"respkv_{name}", about, labels=labels)
-            for values, number in value.items() if isinstance(value, Mapping) else (((), value),):
-                metric.add_metric(values, number)
-            return metric
+    def register_gauges(self, read_state: Callable[[], _State], gauges: Sequence[Gauge[_State]]) -> None:
+        """Adds gauges that are consistent with each other, because each scrape calls `read_state` once."""
+
+        def collect() -> list[Metric]:
+            state = read_state()
+            return [_metric(GaugeMetricFamily, each.name, each.about, each.labels, each.read(state)) for each in gauges]
 
         self._read.append(collect)
 
     def register_histogram(self, name: str, about: str, histogram: Histogram) -> None:
-        """Adds `respkv_<name>` (in seconds)."""
+        """Adds the histogram `respkv_<name>`, whose values are durations in seconds."""
 
-        def collect() -> Metric:
-            return HistogramMetricFamily(
-                f"respkv_{name}", about, buckets=histogram.buckets(), sum_value=histogram.sum_seconds
-            )
+        def collect() -> list[Metric]:
+            buckets, sum_seconds = histogram.buckets(), histogram.sum_seconds
+            return [HistogramMetricFamily(f"respkv_{name}", about, buckets=buckets, sum_value=sum_seconds)]
 
         self._read.append(collect)
 
     def collect(self) -> Iterator[Metric]:
         for read in self._read:
-            yield read()
+            yield from read()
 
     async def serve(
         self,
@@ -92,3 +104,16 @@ class Metrics(Collector):
             thread.join()
 
         return stop
+
+
+def _metric(
+    family: type[CounterMetricFamily | GaugeMetricFamily],
+    name: str,
+    about: str,
+    labels: tuple[str, ...],
+    value: Number | Labelled,
+) -> Metric:
+    metric = family(f"respkv_{name}", about, labels=labels)
+    for values, number in value.items() if isinstance(value, Mapping) else (((), value),):
+        metric.add_metric(values, number)
+    return metric

@@ -7,11 +7,15 @@ when no majority answers it, so contact with a leader implies a majority. The ev
 | --------------------- | ----------------------------------------------------------------------- |
 | leader                | it has committed an entry of its term and has not stepped down          |
 | follower              | it has a link to the leader and its election timer has not expired      |
-| learner, or none      | the leader has answered a read that this node forwards periodically     |
+| any other, or none    | the leader has answered a read that this node forwards periodically     |
 
 A shard may be without a leader for `GRACE_TIMEOUTS` election timeouts before the node reports it. Commands wait for the
 election meanwhile, and a load balancer must not drop every node because one leader failed. There is no grace period
 when the node has no link to a majority of the replicas, because no election can help then.
+
+A node that starts without its data becomes ready only when its replicas vote again. A rolling restart that stopped the
+next node earlier would lose the majority. Replicas that are added or repaired later do not affect readiness, because
+the node keeps serving by forwarding.
 
 A node that refuses writes because its disk or memory is full is still ready: it serves reads and deletes.
 """
@@ -22,9 +26,11 @@ from collections.abc import Container, Sequence
 from typing import Final
 
 from respkv import errors
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.raft.clock import NEVER, Clock
+from respkv.raft.rejoin import is_voting
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle
@@ -35,11 +41,11 @@ _CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]
 
 
 class _LeaderContact(DiscardingCaller):
-    """Tracks when this node last had evidence of one shard's leader. It is the caller of its own probe reads."""
+    """Tracks when this node last had evidence of one shard's leader. `put` receives the replies to its probes."""
 
     def __init__(self, shard: Shard, handle: ShardHandle, node: str, links: Container[str], timeout_s: float) -> None:
         super().__init__()
-        self._shard = shard
+        self.shard = shard
         self._handle = handle
         self._node = node
         self._links = links
@@ -64,14 +70,25 @@ class _LeaderContact(DiscardingCaller):
             self._seen_at = now
         if now - self._seen_at < GRACE_TIMEOUTS * self._timeout_s:
             return None
-        return f"no contact with a leader of shard {self._shard.id}"
+        return f"no contact with a leader of shard {self.shard.id}"
+
+    @property
+    def is_refilling(self) -> bool:
+        """Whether the local replica has yet to regain its data and its vote, so that the shard lacks redundancy.
+
+        Always false for a shard with a single voter, which has no redundancy to protect. That is the state after
+        `respkv recover`, when every node may be copying a shard's data, and clients must be able to reach them.
+        """
+        group = self._handle.group
+        return not is_voting(group) and (group is None or len(group.configuration.voters) != 1)
 
     def _check_links(self) -> str | None:
-        """Returns the reason if there is a link neither to the leader nor to a majority, and ends the grace period.
+        """Returns why the node is not ready if it has a link neither to the leader nor to a majority, or else None.
 
-        A node without a replica only guesses the leader. Its next guess must not make it ready without new evidence.
+        Losing both also ends the grace period: a node without a replica only guesses the leader, and its next guess
+        must not make it ready without new evidence.
         """
-        shard, leader = self._shard, self._handle.leader()
+        shard, leader = self.shard, self._handle.leader()
         reachable = sum(name == self._node or name in self._links for name in shard.replicas)
         if 2 * reachable > len(shard.replicas) or (leader is not None and leader[0] in self._links):
             return None
@@ -80,16 +97,18 @@ class _LeaderContact(DiscardingCaller):
 
     def _replica_has_leader(self) -> bool:
         group = self._handle.group
-        if group is None or not group.votes:
+        if group is None or not group.votes or not self._handle.leadership.follows_log:
             return False
         if group.leader:
             return group.readable
         return group.leader_id in self._links and group.elections.prevotes is None
 
     def _needs_probe(self) -> bool:
-        """Only voters run an election timer, so other nodes have to ask the leader."""
+        """Returns whether this node must probe the leader with a read, because only voters run an election timer."""
         group = self._handle.group
-        return group is None or (not group.votes and group.leader_id is not None)
+        if group is None or not self._handle.leadership.follows_log:
+            return True
+        return not group.votes and group.leader_id is not None
 
 
 class Readiness:
@@ -112,14 +131,25 @@ class Readiness:
     ) -> None:
         self.phase: str | None = "starting"
         self._access = access
+        self._node = config.node
+        self._has_been_ready = False
+        self._own_shards = tuple(shard.id for shard in shards if config.node in shard.replicas)
         timeout_s = config.election_timeout_ms / 1000
         self._contacts = [_LeaderContact(shard, handles[shard.id], config.node, links, timeout_s) for shard in shards]
+
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Adopts the assignment of replicas to nodes in `cluster_map`, after a membership change."""
+        self._own_shards = cluster_map.established_shards(self._node)
+        for contact, shard in zip(self._contacts, cluster_map.topology.shards, strict=True):
+            contact.shard = shard
 
     def tick(self) -> None:
         """Collects evidence of leaders; to be called about ten times per second."""
         now = Clock.now()
         for contact in self._contacts:
             contact.tick(now)
+        if not self._has_been_ready:
+            self._has_been_ready = self.problem() is None
 
     def problem(self) -> str | None:
         """Returns why the node is not ready, or None if it is."""
@@ -129,4 +159,9 @@ class Readiness:
         for contact in self._contacts:
             if reason := contact.problem(now):
                 return reason
-        return None if self._access.known else "starting: waiting for the cluster's ACL users"
+        if not self._access.known:
+            return "starting: waiting for the cluster's ACL users"
+        for shard in () if self._has_been_ready else self._own_shards:
+            if self._contacts[shard].is_refilling:
+                return f"starting: the replica of shard {shard} is being refilled"
+        return None

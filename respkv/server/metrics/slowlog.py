@@ -1,7 +1,6 @@
 """The slow log: the latest commands that blocked the event loop for longer than `slowlog-log-slower-than`.
 
-As in Redis, an entry has at most 32 arguments of at most 128 bytes each, with secrets redacted. A batch of plain GETs
-is one entry that shows the first GET, the number of others, and their total time.
+As in Redis, an entry has at most 32 arguments of at most 128 bytes each, with secrets redacted.
 """
 
 from __future__ import annotations

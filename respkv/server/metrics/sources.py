@@ -1,8 +1,8 @@
-"""The interface through which INFO and the Prometheus endpoint read a node's state."""
+"""The components that INFO and the Prometheus endpoint report on."""
 
 from __future__ import annotations
 
-from typing import Protocol
+from dataclasses import dataclass
 
 from respkv.cluster.peers import Peers
 from respkv.config.live import Live
@@ -12,42 +12,63 @@ from respkv.server.clients.registry import ClientRegistry
 from respkv.server.events.channels import Channels
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
+from respkv.server.host.process import ProcessInfo
+from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
+from respkv.server.membership.changes import Changes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
+from respkv.server.verification.verifier import Verifier
+from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
-from respkv.shard.replica.replica import Replica
 
 
-class MetricSources(Protocol):
-    """The components and values that a node reports on."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MetricSources:
+    """The components of a node that hold the counters and gauges of INFO and of the Prometheus metrics."""
 
     access: Access
     acks: Acks
+    changes: Changes
     channels: Channels
     client_limits: ClientLimits
     clients: ClientRegistry
     config: Live
+    cross_shard: CrossShardStats
     evictor: Evictor
     journal: Journal
     pause: Pause
     peers: Peers
     handles: list[ShardHandle]
     readiness: Readiness
-    replicas: list[Replica]
+    replicas: LocalReplicas
     router: SlotRouter
     stats: Stats
     tracking: Tracking
     traffic: Traffic
+    verifier: Verifier
     node: str
-    run_id: str
-    started_at: float
-    startup_bytes: int
+    process: ProcessInfo
 
     @property
     def lookups(self) -> tuple[int, int]:
         """The numbers of keyspace hits and misses."""
+        counts = [replica.machine.lookups for replica in self.replicas]
+        hits, misses = sum(each.hits for each in counts), sum(each.misses for each in counts)
+        return self.stats.hits + hits, self.stats.misses + misses
+
+    def reset_stats(self) -> None:
+        """Resets the counters, as CONFIG RESETSTAT does."""
+        self.stats.reset()
+        self.traffic.reset()
+        self.cross_shard.reset()
+        self.evictor.reset_stats()
+        self.client_limits.evicted = 0
+        for handle in self.handles:
+            handle.expired = handle.expiry_limit_hits = 0
+        for replica in self.replicas:
+            replica.machine.lookups.hits = replica.machine.lookups.misses = 0

@@ -1,8 +1,9 @@
 """Passes command timings to the statistics, the slow log and the latency monitor.
 
-Commands on the general path are timed individually. Those on the batched path are too cheap for that, except reads that
-miss the cache: they are counted, and share their total time every `SHARE_S`. If the slow log's threshold is below
-`EXACT_BELOW_US`, all commands take the general path (`exact`).
+Commands on the general route, which executes them one at a time, are timed individually. Those on the batched route,
+which executes simple key commands in bulk, are too cheap for that: they are counted, and every `SHARE_S` their total
+time is divided equally among them. Batched reads that miss the cache are timed as well. If the slow log's threshold is
+below `EXACT_BELOW_US`, all commands take the general route (`exact`).
 
 A write is executed and timed by its shard's leader, which adds it to its own slow log if it is slow. For a forwarded
 command, this node times only its own work. A transaction is timed as a whole.
@@ -28,9 +29,10 @@ from respkv.server.metrics.latency import LatencyMonitor
 from respkv.server.metrics.slowlog import Slowlog
 from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import command_name
+from respkv.shard.protocol.cross_shard import CROSS_OP
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP
 from respkv.shard.protocol.runs import command_of
-from respkv.shard.protocol.transaction import EXEC_OP
+from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
 
 EXACT_BELOW_US: Final = 1000
 COSTLY_S: Final = 0.00005
@@ -55,8 +57,8 @@ class Timekeeper:
         self.latency = LatencyMonitor()
         self.exact = False
         self.slow_s = 0.0
-        self.running: Spec | None = None  # the admitted command that the general path is executing
-        self.is_remote = False  # whether that is a data command that involves a shard led by another node
+        self.running: Spec | None = None  # the admitted command that the general route is executing
+        self.is_remote = False  # whether that command involves a shard led by another node
         self._slowlog_s = _NEVER
         self._latency_s = _NEVER
         self._logged_at = -_NEVER
@@ -73,7 +75,10 @@ class Timekeeper:
         self.stats.tracking = config.latency_tracking
 
     def tick(self, late_s: float) -> None:
-        """Divides batched time and detects event loop stalls. Call every `SHARE_S`; `late_s` is the timer's delay."""
+        """Divides the total time of the batched commands among them, and detects event loop stalls.
+
+        Call it every `SHARE_S`. `late_s` is how late the timer fired.
+        """
         self.stats.share_time()
         explained = self.latency.explains(late_s)
         if late_s >= self._latency_s and not explained:
@@ -82,7 +87,10 @@ class Timekeeper:
     # -- commands
 
     def ran(self, connection: Connection, args: Sequence[bytes], seconds: float, *, later: bool) -> None:
-        """Records the dispatch time of the `running` command. `later` means that its shard has yet to complete it."""
+        """Records the time that the general route spent on its current command, `self.running`.
+
+        `later` means that its reply is deferred, for example until its shard has completed it.
+        """
         spec = self.running
         if spec is None:
             return
@@ -119,6 +127,8 @@ class Timekeeper:
     def applied_slowly(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
         """Records a write from `client` that was slow to execute on the shard's leader."""
         args = command_of(list(args))[1]
+        if args[0] == CROSS_OP and len(commands := transaction_of(args).commands) == 1:
+            args = command_of(commands[0])[1]
         spec = COMMANDS.get(args[0])
         if spec is None:
             self._record_slow_operation(client, args, seconds)
@@ -128,7 +138,7 @@ class Timekeeper:
 
     def _record_slow_operation(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
         """Records a slow internal operation: a whole transaction, or the removal of expired or evicted keys."""
-        if args[0] == EXEC_OP:
+        if args[0] in (EXEC_OP, CROSS_OP):
             self.log(client, TRANSACTION, seconds)
             self._record_slow(client, COMMANDS[b"EXEC"], TRANSACTION, seconds)
         elif args[0] in _REMOVALS:

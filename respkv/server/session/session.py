@@ -1,6 +1,6 @@
 """The state of one client: protocol, authentication, options and the fields that CLIENT LIST reports.
 
-Times are `Clock.now()` values, in seconds.
+Times are in seconds on the monotonic clock (`Clock.now`).
 """
 
 from __future__ import annotations

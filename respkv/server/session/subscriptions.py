@@ -21,7 +21,7 @@ class Subscriptions:
         return any(self.names)
 
     def count(self, kind: int) -> int:
-        """Returns the count that a subscription confirmation reports. Shard channels are counted separately."""
+        """Returns the count in a reply to (P|S)SUBSCRIBE: of shard channels, or of channels plus patterns."""
         channels, patterns, shard_channels = self.names
         return len(shard_channels) if kind == SHARD_CHANNEL else len(channels) + len(patterns)
 

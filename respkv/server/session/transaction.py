@@ -20,9 +20,11 @@ class Transaction:
         count: how many commands were queued, including those that `abort` has discarded.
         bytes: the approximate memory that the commands use.
         aborted: a command was rejected, so EXEC will execute nothing.
+        database: the database that will be selected after the commands queued so far.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, database: int) -> None:
+        self.database = database
         self.requests: list[Request] = []
         self.count = 0
         self.bytes = 0

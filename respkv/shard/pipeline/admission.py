@@ -1,7 +1,9 @@
 """Admission control: decides which writes a shard refuses when memory or disk space is short.
 
 Reaching `maxmemory` refuses commands that add data. A filling disk refuses more and more kinds of command, and those
-that remove data last (`respkv.server.limits.disk_space`). `Growth` classifies commands by the space that they need.
+that remove data last (`respkv.server.limits.disk_space`). A command's *growth* (`Growth`) ranks how much space it can
+consume, from none to new data. A batch consists of *runs*: sequences of commands, or of SETs without options that are
+already encoded as records.
 """
 
 from __future__ import annotations
@@ -19,11 +21,13 @@ from respkv.shard.state.restriction import Restriction
 __all__ = ["Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
 
 Resource = Literal["disk", "files", "memory", "shard"]
-"""What can cause writes to be refused. "shard" means that a script keeps the shard busy."""
+"""What can cause writes to be refused. "files" means that the data files use too many file descriptors, and "shard"
+that a script keeps the shard busy.
+"""
 
 
 def strictest(restrictions: Iterable[Restriction | None]) -> Restriction | None:
-    """Returns the refusal that rejects the most commands. The first one wins a tie."""
+    """Returns the restriction that rejects the most commands. The first one wins a tie."""
     return min(filter(None, restrictions), key=lambda restriction: restriction.least, default=None)
 
 

@@ -1,4 +1,8 @@
-"""Applies committed entries to a replica's state, and delivers the outcomes in them to this node's clients."""
+"""Applies committed Raft entries to a replica's state, and delivers the replies in them to this node's clients.
+
+An entry carries the replies to the commands that were forwarded to the leader. A *chunked* entry is a large one that
+was replicated in pieces; it is written to storage in slices, on another thread.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class Applier:
         self._decoded: dict[int, tuple[bytes, Entry]] = {}
 
     def keep_decoded(self, index: int, command: bytes, entry: Entry) -> None:
-        """Caches a decoded entry, so that `command` is not decoded again if it is applied at `index`."""
+        """Caches `entry`, decoded from `command` when the leader's message was validated, until `index` is applied."""
         if len(self._decoded) >= DECODED_MAX:
             self._decoded.clear()
         self._decoded[index] = command, entry
@@ -54,10 +58,10 @@ class Applier:
         proposal = self._inflight.proposal_at(index, term)
         cached = self._decoded.pop(index, None)
         if command[0] != 0:
-            machine.apply_nothing(index, term)
+            machine.apply_noop(index, term)
         elif proposal is not None and proposal.columns is not None:
             machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result)
-            self._inflight.settle_proposal(proposal)
+            self._inflight.complete_proposal(proposal)
             self._blocked.applied(proposal.result)
         elif is_entry(command):
             known = cached is not None and cached[0] is command
@@ -92,14 +96,14 @@ class Applier:
     def _applied(self, entry: Entry, proposal: Proposal | None) -> None:
         """Delivers the outcomes in an applied entry to the clients of this node that wait for them."""
         if proposal is not None:
-            self._inflight.settle_proposal(proposal)
+            self._inflight.complete_proposal(proposal)
             self._blocked.applied(proposal.result)
             return
         for origin in entry.origins:
             if origin.request < 0:
                 self._blocked.record_served(origin)
             elif origin.node == self._node and origin.request in self._inflight.forwards:
-                self._inflight.settle_forwarded(origin.request, origin.replies)
+                self._inflight.complete_forwarded(origin.request, origin.replies)
 
     def _note_term(self, term: int) -> None:
         if term > self._term:

@@ -1,10 +1,13 @@
-"""Limits the large replies that a node holds for a client that reads them slowly."""
+"""Limits the memory that a node spends on large replies for a client that reads them slowly.
+
+A batch is a group of commands, possibly of several clients, that the shard's leader executes together.
+"""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from respkv.reply_limit import backlog_full, overflows
+from respkv.reply_limit import ALLOWANCE_BYTES, backlog_full, overflows
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP
 from respkv.shard.protocol.operations import REFUSED_OP
@@ -23,35 +26,48 @@ class Backlog:
         """Returns the size of all replies that the node holds for `client`."""
         return 0
 
+    def make_room(self, client: Any, size: int, reserved_bytes: int) -> bool:
+        """Returns whether the node can hold a reply of `size` bytes for `client`.
+
+        `reserved_bytes` is the size of the replies that were already admitted, but are not yet queued for their
+        clients.
+        """
+        return True
+
     def is_congested(self, client: Any) -> bool:
         """Whether `client` has to read from its socket before more replies are fetched for it."""
         return False
 
 
 class RunBudget:
-    """Limits the large replies that each client gets from one execution of `batches`, counting its backlog too."""
+    """Limits the large replies that each client gets from one execution of `batches`, counting its undelivered ones."""
 
     def __init__(self, batches: list[ClientBatch], backlog: Backlog) -> None:
         self._batches = batches
         self._backlog = backlog
         self._clients: list[Any] = []  # of each command; filled at the first large reply
         self._held_bytes: dict[Any, int] = {}
+        self._admitted_bytes = 0
 
     def admit(self, position: int, size: int) -> bool:
-        """Returns whether the command at `position` may have a reply of `size` bytes.
+        """Returns whether the command at `position`, counted across the batches, may have a reply of `size` bytes.
 
         If it may not, the client's later commands in the batches are refused too, without being executed. Otherwise
-        each of them could build a large reply in vain and restart the execution.
+        each of them could build a large reply only to be refused, which makes the leader execute the batches again.
         """
         if not self._clients:
             self._clients = [caller.client_of(token) for batch in self._batches for caller, token in batch.sinks]
         client = self._clients[position]
         if client not in self._held_bytes:
             self._held_bytes[client] = self._backlog.undelivered_bytes(client)
-        if overflows(self._held_bytes[client], size):
+        held_bytes = self._held_bytes[client]
+        if overflows(held_bytes, size) or not (
+            held_bytes + size <= ALLOWANCE_BYTES or self._backlog.make_room(client, size, self._admitted_bytes)
+        ):
             self._refuse_after(position)
             return False
         self._held_bytes[client] += size
+        self._admitted_bytes += size
         return True
 
     def _refuse_after(self, position: int) -> None:

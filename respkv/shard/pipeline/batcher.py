@@ -1,7 +1,11 @@
 """Collects the writes of a node's clients to one shard into batches, which are proposed or forwarded as a unit.
 
-A `Caller` waits for replies. A `ClientBatch` holds commands of several callers, which share one outcome. The `Batcher`
-builds the next batch.
+A `Caller` waits for replies. A `ClientBatch` holds commands of several callers, which are applied or fail together. The
+`Batcher` builds the next batch, called the *open* batch. A *token* is the number by which a caller matches a reply to
+its command.
+
+A *plain SET* has no options. It is encoded as a storage record here, and gets a provisional `+OK` that is replaced with
+an error if the batch fails. A batch stores its commands as *runs*: sequences of plain SETs, or of other commands.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ class Caller:
 
     Attributes:
         pending: the number of unfinished batches and reads. `done` is called when it reaches zero.
-        handles: the handles of the shards that hold writes of this caller.
+        handles: the shards that hold writes of this caller.
         size: the size of its commands in bytes, for back-pressure.
     """
 
@@ -53,7 +57,7 @@ class Caller:
         self.put(token, error)
 
     def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
-        """Does the slow work on a possibly large reply in advance, and returns the value to pass to `put`.
+        """Does slow work on a possibly large reply, such as encoding it, in advance. Returns the value for `put`.
 
         An implementation calls `check` regularly, which lets the event loop run.
         """
@@ -67,10 +71,10 @@ class Caller:
         raise NotImplementedError
 
     def expect(self, value_bytes: int) -> None:
-        """Announces a large value, which will take time to read and transfer."""
+        """Tells the caller that a reply will hold a value of `value_bytes`, which takes time to read and transfer."""
 
     def postpone(self) -> None:
-        """Announces that the replies will take at least another second."""
+        """Tells the caller that its replies will take at least another second, so that it can extend its timeout."""
 
 
 class DiscardingCaller(Caller):
@@ -83,6 +87,39 @@ class DiscardingCaller(Caller):
     def fail(self, ok: bytes, error: RespError) -> None: ...
 
     def done(self) -> None: ...
+
+
+class SingleCaller(Caller):
+    """Receives the outcome of one command of `client`: `on_reply` gets its reply, or `on_failure` the shard's error."""
+
+    __slots__ = ("_client", "_error", "_on_failure", "_on_reply", "_reply")
+
+    def __init__(self, client: Any, on_reply: Callable[[Any], None], on_failure: Callable[[RespError], None]) -> None:
+        super().__init__()
+        self._client = client
+        self._on_reply = on_reply
+        self._on_failure = on_failure
+        self._reply: Any = None
+        self._error: RespError | None = None
+
+    @property
+    def client(self) -> Any:
+        return self._client
+
+    def put(self, token: int, value: Any) -> None:
+        self._reply = value
+
+    def fail_command(self, token: int, error: RespError) -> None:
+        self._error = error
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Does nothing: this caller has no plain SETs, and its command's errors arrive through `fail_command`."""
+
+    def done(self) -> None:
+        if self._error is None:
+            self._on_reply(self._reply)
+        else:
+            self._on_failure(self._error)
 
 
 Sink = tuple[Caller, int]
@@ -112,6 +149,7 @@ class ClientBatch:
     term: int = -1  # the term in which it was proposed, forwarded, or accepted from another node
     origin: str | None = None  # the node that forwarded it here, under the number `request`
     request: int = 0
+    origin_follows_log: bool = False  # `origin` finds the outcome in its own log
     target: str = ""  # the node it was forwarded to
     link_lost: bool = False  # the link to `target` broke after it was forwarded
     is_delayed: bool = False  # `target` has reported a delay
@@ -127,15 +165,18 @@ class ClientBatch:
 
     @property
     def delays_later_writes(self) -> bool:
-        """Whether later writes wait for this batch's outcome to be forwarded together; not if it may be slow."""
+        """Whether this forwarded batch counts towards the limit on batches in flight, and so holds back later writes.
+
+        It does not once the link to the leader has broken or the leader has reported a delay.
+        """
         return not (self.link_lost or self.is_delayed)
 
     @property
     def is_divisible(self) -> bool:
         """Whether the batch may be split with `cut`.
 
-        A forwarded batch may not, because its node expects one response. Neither may one with plain SETs, because those
-        of one caller fail together.
+        A forwarded batch may not, because its node expects one response. Neither may one with plain SETs, because a
+        caller's plain SETs can only fail together.
         """
         return self.origin is None and all(type(run) is Ops for run in self.runs)
 
@@ -182,7 +223,7 @@ def replace_command(batches: list[ClientBatch], position: int, args: list[bytes]
 class Batcher:
     """Collects the writes of this node's clients to one shard, in order.
 
-    Plain SETs (without options) are stored as columns: call `join`, then `put`, or extend `slots`, `keys` and `values`
+    Plain SETs are stored in parallel lists: call `join`, then `put`, or extend `slots`, `keys` and `values`
     directly. Their provisional reply is the object `ok`. All other commands go through `write`.
 
     `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
@@ -289,7 +330,10 @@ class Batcher:
     def batch(
         self, runs: list[Any], sinks: list[Sink], callers: list[Caller], body: list[bytes], size: int, since: float
     ) -> ClientBatch:
-        """Creates a batch whose timeout starts at `since`, the arrival time of its first command."""
+        """Creates a batch whose timeout starts at `since`, the arrival time of its first command.
+
+        `sinks` has the caller and token of each command other than a plain SET. `body` holds the large values.
+        """
         batch = ClientBatch(runs, sinks, callers, self.ok, since + self.timeout_s + size / TRANSFER_BYTES_PER_S, size)
         batch.body = body
         return batch

@@ -1,14 +1,22 @@
 """Tracks this node's clients that are blocked on keys of one shard, in BLPOP and similar commands.
 
+A client is *served* when a Raft log entry executes its command, for example by popping an element for it. To *register*
+a client is to send its command to the leader as a `Block` operation, which serves the client or queues it as a
+*waiter*.
+
 The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken link,
 this node therefore registers its unserved clients again. It knows which clients were served from its own log, or
 otherwise from a leader's last reply. A node without a replica registers its clients again every few seconds.
 
+A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
+over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
+served (`SteppedDown`).
+
 A client that times out is answered once the leader confirms that it was not served. A client that gets an error or
 disconnects is still withdrawn from the wait queues, and any element popped for it is pushed back.
 
-A busy script can still serve a blocked client. As in Redis, a client that times out meanwhile is answered when the
-script ends.
+A script that has run past the BUSY threshold can still serve a blocked client. As in Redis, a client that times out
+meanwhile is answered when the script ends.
 """
 
 from __future__ import annotations
@@ -20,8 +28,9 @@ from typing import Any, Final
 from respkv import errors
 from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
-from respkv.shard.pipeline.batcher import Batcher, Caller
-from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw
+from respkv.shard.pipeline.batcher import Batcher, SingleCaller
+from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.protocol.blocking import PEEK_OP, UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
 from respkv.shard.protocol.runs import command_of, wrap_like
@@ -66,44 +75,12 @@ class BlockedClient:
         self.is_withdrawing = self.is_abandoned = False
 
 
-class _Request(Caller):
-    """Receives the outcome of one operation for a blocked client, and passes it to `on_reply` or `on_failure`."""
-
-    __slots__ = ("_client", "_error", "_on_failure", "_on_reply", "_reply")
-
-    def __init__(self, client: Any, on_reply: Callable[[Any], None], on_failure: Callable[[RespError], None]) -> None:
-        super().__init__()
-        self._client = client
-        self._on_reply = on_reply
-        self._on_failure = on_failure
-        self._reply: Any = None
-        self._error: RespError | None = None
-
-    @property
-    def client(self) -> Any:
-        return self._client
-
-    def put(self, token: int, value: Any) -> None:
-        self._reply = value
-
-    def fail_command(self, token: int, error: RespError) -> None:
-        self._error = error
-
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing: plain SETs of other callers can fail while this command stays in the batch and is executed."""
-
-    def done(self) -> None:
-        if self._error is None:
-            self._on_reply(self._reply)
-        else:
-            self._on_failure(self._error)
-
-
 class BlockedClients:
     """The clients of `node` that are blocked on keys of one shard."""
 
-    def __init__(self, shard: int, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
-        self._shard = shard
+    def __init__(self, leadership: LeaderHint, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
+        self._shard = leadership.shard
+        self._leadership = leadership
         self._batcher = batcher
         self._state = state
         self._send = send
@@ -144,13 +121,13 @@ class BlockedClients:
     # -- requests to the leader
 
     def _register(self, blocked: BlockedClient) -> None:
-        changes = self._changes
-        request = _Request(
+        changes, known = self._changes, self._known(blocked)
+        request = SingleCaller(
             blocked.client,
-            lambda reply: self._on_registered(blocked, reply, is_stale=changes != self._changes),
+            lambda reply: self._on_registered(blocked, reply, known, is_stale=changes != self._changes),
             lambda error: self._on_register_failed(blocked, error),
         )
-        block = Block(self._node, blocked.number, blocked.arrived_ms, self._known(blocked), blocked.command)
+        block = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command)
         self._batcher.write(request, 0, block.encode())
 
     def _known(self, blocked: BlockedClient) -> int:
@@ -160,15 +137,15 @@ class BlockedClients:
             return blocked.known
         return machine.applied
 
-    def _on_registered(self, blocked: BlockedClient, reply: Any, *, is_stale: bool) -> None:
-        """Handles the reply to a `Block` operation. `is_stale` means that its leader may have lost the waiter since."""
+    def _on_registered(self, blocked: BlockedClient, reply: Any, known: int, *, is_stale: bool) -> None:
+        """Handles the reply to a `Block` operation. With `is_stale`, its leader may have lost the waiter since."""
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
             if is_stale and not blocked.is_withdrawing:
                 self._register(blocked)
         elif reply != UNKNOWN:
             self._end(blocked, reply)
-        elif not blocked.is_withdrawing and not self._retry_from_log(blocked, self._register):
+        elif not blocked.is_withdrawing and not self._retry_from_log(blocked, known, self._register):
             self._end(blocked, errors.timeout("an earlier leader may have served this client"))
 
     def _on_register_failed(self, blocked: BlockedClient, error: RespError) -> None:
@@ -180,26 +157,31 @@ class BlockedClients:
     def _withdraw(self, blocked: BlockedClient) -> None:
         if blocked.number not in self._clients:
             return
-        blocked.is_withdrawing = True
-        request = _Request(
+        blocked.is_withdrawing, known = True, self._known(blocked)
+        request = SingleCaller(
             blocked.client,
-            lambda reply: self._on_withdrawn(blocked, reply),
+            lambda reply: self._on_withdrawn(blocked, reply, known),
             lambda error: self._on_withdraw_failed(blocked, error),
         )
-        self._batcher.write(request, 0, Withdraw(self._node, blocked.number, self._known(blocked)).encode())
+        self._batcher.write(request, 0, Withdraw(self._node, blocked.number, known).encode())
 
-    def _on_withdrawn(self, blocked: BlockedClient, reply: Any) -> None:
+    def _on_withdrawn(self, blocked: BlockedClient, reply: Any, known: int) -> None:
         if reply is None:
             self._end(blocked, blocked.timeout_reply)
         elif reply != UNKNOWN:
             self._end(blocked, reply[0])
-        elif not self._retry_from_log(blocked, self._withdraw):
+        elif not self._retry_from_log(blocked, known, self._withdraw):
             self._end(blocked, errors.timeout("an earlier leader may have served this client"))
 
-    def _retry_from_log(self, blocked: BlockedClient, retry: Callable[[BlockedClient], None]) -> bool:
-        """Repeats a request that got `UNKNOWN` if this node's own log can supply the answer. Returns whether it did."""
+    def _retry_from_log(self, blocked: BlockedClient, known: int, retry: Callable[[BlockedClient], None]) -> bool:
+        """Retries a request after the leader could not tell whether an entry after index `known` served the client.
+
+        It retries, and returns True, only if this node's own log can supply the answer, or if a leader has reported a
+        later index meanwhile.
+        """
         machine = self._state.reader
-        if machine is None or self._known(blocked) < machine.applied:
+        is_in_log = machine is not None and self._leadership.follows_log and self._known(blocked) >= machine.applied
+        if not is_in_log and self._known(blocked) <= known:
             return False
         retry(blocked)
         return True
@@ -212,8 +194,9 @@ class BlockedClients:
         self._dismiss(blocked, errors.timeout())
 
     def _dismiss(self, blocked: BlockedClient, error: RespError) -> None:
-        """Fails the client because no leader is reachable, and withdraws it: a leader may still queue or have served
-        it.
+        """Fails the client with `error` because no leader is reachable.
+
+        The client is also withdrawn from the wait queues, because a leader may still queue it or may have served it.
         """
         if blocked.number not in self._clients:
             return
@@ -237,23 +220,27 @@ class BlockedClients:
         if not blocked.is_abandoned:
             blocked.answer(reply)
             return
-        back = undo_pop_command(command_of(blocked.command)[1], reply)
+        words = command_of(blocked.command)[1]
+        back = None if words[0] == PEEK_OP else undo_pop_command(words, reply)
         if back is not None:
-            self._restore(wrap_like(blocked.command, back))
+            self.restore(wrap_like(blocked.command, back))
 
-    def _restore(self, command: list[bytes]) -> None:
-        """Restores elements that were popped for an abandoned client. Retries if that was certainly not applied."""
+    def restore(self, command: list[bytes]) -> None:
+        """Pushes back elements that were popped for a client that has disconnected or received an error.
+
+        The push is retried only if it was certainly not applied.
+        """
 
         def on_failure(error: RespError) -> None:
             if errors.is_admission_error(error):  # this can last for hours, and retrying at once would be a busy loop
                 self._refused_restores.append(command)
             elif error.text.startswith("CLUSTERDOWN "):
-                self._restore(command)
+                self.restore(command)
 
-        self._batcher.write(_Request(None, lambda _reply: None, on_failure), 0, command)
+        self._batcher.write(SingleCaller(None, lambda _reply: None, on_failure), 0, command)
 
     def applied(self, result: Result | None) -> None:
-        """Delivers the replies of the blocked clients that an applied entry of this leader has served."""
+        """Answers the blocked clients that an entry proposed by this node has served, once that entry is applied."""
         machine = self._state.reader
         if result is None or machine is None:
             return
@@ -275,10 +262,10 @@ class BlockedClients:
                 self.served(-origin.request, replies[0])
 
     def retry_restores(self) -> None:
-        """Resubmits the restoring commands that admission control has refused. Call it periodically."""
+        """Retries the pushes of `restore` that were refused, for example with OOM or MISCONF. Call it periodically."""
         commands, self._refused_restores = self._refused_restores, []
         for command in commands:
-            self._restore(command)
+            self.restore(command)
 
     def register_again(self) -> None:
         """Registers all waiting clients again, after a leader change or a broken link."""
@@ -288,8 +275,20 @@ class BlockedClients:
         ]:
             self._register(blocked)
 
+    def confirm_unserved(self, numbers: list[int], index: int) -> None:
+        """Records a former leader's report that these clients were not served up to entry `index`."""
+        for number in numbers:
+            blocked = self._clients.get(number)
+            if blocked is not None and blocked.known >= 0:
+                blocked.known = max(blocked.known, index)
+
+    def keep_log_evidence(self) -> None:
+        """Remembers how far the local log shows each client as unserved. Call it before the replica is detached."""
+        for blocked in self._clients.values():
+            blocked.known = self._known(blocked)
+
     def tick(self, now: float) -> None:
-        """Registers all waiting clients again periodically, on a node that has no replica to notice leader changes."""
+        """Periodically registers all waiting clients again, on a node with no current replica to see leader changes."""
         if self._clients and now - self._registered_at >= REGISTER_EVERY_S:
             self._registered_at = now
             self.register_again()

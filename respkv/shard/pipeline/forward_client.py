@@ -1,8 +1,8 @@
 """Forwards the writes and reads of this node's clients to the shard's leader, and handles the responses.
 
-Each batch is one message, and so are all reads of a loop iteration. A batch names the term that it is meant for, and is
-refused in any other term. So no later batch of the same term can overtake a refused one.
-`respkv.shard.pipeline.forward_server` is the leader's side.
+Writes are forwarded in batches. Each batch is one message, and so are all reads of a loop iteration. A batch names the
+Raft term that it is meant for, and is refused in any other term. So no later batch of the same term can overtake a
+refused one. `respkv.shard.pipeline.forward_server` is the leader's side.
 """
 
 from __future__ import annotations
@@ -72,8 +72,10 @@ class ForwardClient:
                 self._leadership.no_leader_at(name)
 
     def _may_forward(self, term: int) -> bool:
-        """Whether another batch may be sent. A full leader gets one at a time, so none overtakes a reduced batch's
-        retry.
+        """Whether another batch may be sent.
+
+        A leader whose disk is full gets one at a time. A batch that it rejects is retried without the commands that
+        need the most space, and no later batch may overtake that retry.
         """
         in_flight = sum([batch.delays_later_writes for batch in self._inflight.forwards.values()])
         if in_flight and self._leader_is_full:
@@ -94,18 +96,26 @@ class ForwardClient:
             return False
         del inflight.queue[0]
         batch.term, batch.target = term, name
-        batch.outcome_only_at_target = not self._leadership.has_replica
+        batch.outcome_only_at_target = not self._leadership.follows_log
         inflight.forwards[self._request] = batch
         return True
 
     def _limit_scripts(self, batch: ClientBatch) -> None:
-        """Splits a batch with many scripts, because the leader cannot split it and does nothing else while it runs."""
+        """Splits a batch after `SCRIPTS_MAX` scripts, because the leader cannot split a slow forwarded batch."""
         if len(batch.sinks) > SCRIPTS_MAX and batch.is_divisible:
             commands = [args for run in batch.runs for args in run.commands]
             positions = [position for position, args in enumerate(commands) if runs_scripts(args)]
             if len(positions) > SCRIPTS_MAX:
                 deadline = batch.deadline + self._batcher.timeout_s
                 self._inflight.queue.insert(1, batch.cut(positions[SCRIPTS_MAX], deadline))
+
+    def client_of(self, request: int, position: int) -> object:
+        """Returns the sender of the command at `position` of a forwarded request; None unless it is in flight."""
+        batch = self._inflight.forwards.get(request)
+        if batch is None or position >= len(batch.sinks):
+            return None
+        caller, token = batch.sinks[position]
+        return caller.client_of(token)
 
     def on_response(self, response: ForwardResponse) -> None:
         """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""
@@ -123,7 +133,7 @@ class ForwardClient:
         if status == APPLIED:
             if self._leader_is_full:
                 self._leader_is_full = growth_of_runs(batch.runs) is not Growth.ADDS
-            inflight.settle(batch, content)
+            inflight.complete(batch, content)
         elif status == REFUSED:
             self._leadership.refused(batch.target, content)
             inflight.requeue([batch])
@@ -155,5 +165,5 @@ class ForwardClient:
         self._reads.link_lost(peer)
         for batch in self._inflight.forwards.values():
             batch.link_lost = batch.link_lost or batch.target == peer
-        self._inflight.fail_unknowable()
+        self._inflight.fail_forwarded_on_link_loss()
         self._leadership.no_leader_at(peer)

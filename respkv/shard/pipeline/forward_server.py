@@ -1,4 +1,4 @@
-"""Handles, on the leader, the batches and reads that other nodes forward for their clients.
+"""Handles, on a shard's leader, the batches of writes and the reads that other nodes forward for their clients.
 
 `respkv.shard.pipeline.forward_client` is the sending side.
 """
@@ -39,6 +39,7 @@ from respkv.shard.state.local import LocalState
 from respkv.storage.errors import Damaged
 
 REPLY_BYTES_MAX = 4 << 20  # a response takes no further reads once its replies exceed this size
+SLOW_RESPONSE_BYTES = 32 << 20  # encoding a response of this size blocks the event loop noticeably
 
 
 class Responder(NamedTuple):
@@ -110,7 +111,10 @@ class Forwarded(Caller):
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
-        """Drops the replies from the first read that exceeded the backlog limit, so that they are sent again."""
+        """Truncates the response at the first read that was refused because too many reply bytes await the peer.
+
+        The forwarding node sends the unanswered reads again. At least one reply is kept.
+        """
         error = backlog_full()
         for token, value in enumerate(self._values):
             if type(value) is RespError and value == error:
@@ -125,6 +129,12 @@ class Forwarded(Caller):
         if self.failed is None:
             parts = Parts(part for value in values if isinstance(value, LargeBulk) for part in value.parts)
             response = self._kind(shard, request, APPLIED, values, parts)
+            if self.value_bytes - sum(map(len, parts)) >= SLOW_RESPONSE_BYTES:
+                leadership.extend_election_timeout()
+                self._send_delay(self.value_bytes)
+                # Even empty `Parts` mark the message as large, so the link sends these notices before it encodes it.
+                send(self._peer, (*self._kind(shard, request, APPLIED, values).wire(), parts))
+                return
         elif self._kind is ReadResponse:
             response = self._kind(shard, request, REFUSED, leadership.leader())
         else:
@@ -133,7 +143,7 @@ class Forwarded(Caller):
 
 
 class ForwardServer:
-    """Accepts the requests that other nodes forward for one shard. `counts` has the number of commands per node."""
+    """Accepts the requests that other nodes forward for one shard. `counts` has how many commands each node sent."""
 
     def __init__(
         self,
@@ -178,6 +188,7 @@ class ForwardServer:
         sinks: list[Sink] = [(caller, token) for token in range(count)]
         batch = batcher.batch(runs, sinks, [caller], body, size, batcher.now())
         batch.origin, batch.request, batch.term = peer, request, self._leadership.term
+        batch.origin_follows_log = message.term >= 0
         self._inflight.close(batcher)
         self._inflight.add(batch)
 
@@ -205,7 +216,7 @@ class ForwardServer:
         finish(caller)
 
     def _plain_value(self, args: list[bytes]) -> bytes | Literal[False] | None:
-        """Returns the value for a plain GET, or False if the command has to take the slow path."""
+        """Answers a GET straight from storage: the value, None for a missing key, or False if it must be executed."""
         machine = self._state.reader
         if machine is None or machine.db.observer is not None or args[0] != b"GET":
             return False

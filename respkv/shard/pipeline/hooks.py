@@ -4,10 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.state.executor import ScriptFlush
+
+
+class RoundParticipant(Protocol):
+    """Takes part in cross-shard transactions for a shard's leader (`respkv.shard.cross_shard.participant`)."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a cross-shard transaction holds the shard or waits for it."""
+
+    def advance(self) -> bool:
+        """Advances the shard's two-phase commit, if any. Returns whether it blocks the proposal of other writes."""
+
+    def reset(self) -> None:
+        """Discards the in-memory state, after this node's role or term has changed."""
 
 
 @dataclass(slots=True)
@@ -17,5 +31,15 @@ class ServerHooks:
     on_slow: Callable[[Any, list[bytes], float], None] = lambda _client, _args, _seconds: None
     """Called on the leader for each command that took long enough for the slow log."""
     on_script_flush: Callable[[Any, ScriptFlush], None] = lambda _client, _flush: None
-    """Called on the leader for each FLUSHALL or FLUSHDB that a script called."""
+    """Called on the leader for each FLUSHALL or FLUSHDB that a local client's script called."""
+    on_forwarded_flush: Callable[[str, int, ScriptFlush], None] = lambda _node, _request, _flush: None
+    """Called on the leader for each FLUSHALL or FLUSHDB that a forwarded script called.
+
+    The arguments are the forwarding node, its request number and the flush, whose `position` is the script's index in
+    that request.
+    """
+    participant: RoundParticipant | None = None
+    """None for the shard that coordinates cross-shard transactions, which is also the case with only one shard."""
     backlog: Backlog = field(default_factory=Backlog)
+    step_down_recipients: Callable[[], list[str]] = list
+    """Returns the peers that a leader notifies when it steps down (`SteppedDown`)."""

@@ -1,4 +1,4 @@
-"""Tracks each batch of one shard until it has an outcome. There are three:
+"""Tracks each batch of client commands for one shard until it has one of three outcomes:
 
 - *Applied*: its entry was applied on this node, or the leader reports that it was.
 - *Not applied*: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
@@ -61,7 +61,7 @@ class InFlightBatches:
     """Holds the batches of one shard that have no outcome yet.
 
     Attributes:
-        queue: the batches that are not in flight, in order.
+        queue: the batches that wait to be proposed or forwarded, oldest first.
         proposals: the entries that this node has proposed and not yet applied, by log index.
         forwards: the batches sent to the leader, by request number.
     """
@@ -74,7 +74,7 @@ class InFlightBatches:
         self._shard = shard
         self._leadership = leadership
         self._send = send
-        self._wake = wake
+        self.wake = wake
         self._sequence = 0
 
     def add(self, batch: ClientBatch) -> None:
@@ -85,13 +85,13 @@ class InFlightBatches:
         self.queue.append(batch)
 
     def close(self, batcher: Batcher) -> None:
-        """Seals the open batch of `batcher`, if there is one, and appends it to the queue."""
+        """Ends the batch that `batcher` is collecting, if there is one, and appends it to the queue."""
         if batcher.callers:
             self.add(batcher.seal())
 
     @property
     def has_pending_responses(self) -> bool:
-        """Whether another node waits for an outcome that this node may still learn."""
+        """Whether a batch that another node forwarded here still awaits its response. False if no leader is known."""
         if self._leadership.leader() is None:
             return False
         proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
@@ -100,9 +100,10 @@ class InFlightBatches:
     def has_capacity(self, term: int, in_flight: int, batched_bytes: int) -> bool:
         """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
 
-        At least as many bytes must be waiting as are in flight, because an entry has a high fixed cost.
+        At least as many bytes must be waiting as are in flight, because a Raft entry has a high fixed cost.
+        `batched_bytes` is the size of the batch that is still collecting writes.
         """
-        if in_flight >= (IN_FLIGHT_MAX if self._leadership.has_replica else 1) or self._older_in_flight(term):
+        if in_flight >= (IN_FLIGHT_MAX if self._leadership.follows_log else 1) or self._older_in_flight(term):
             return False
         if in_flight == 0:
             return True
@@ -117,23 +118,29 @@ class InFlightBatches:
         )
 
     def forbid_retries_before(self, batch: ClientBatch) -> None:
-        """Forbids retries of earlier batches whose link broke, which would come after a possibly applied `batch`."""
+        """Forbids retrying the batches that were forwarded before `batch` over a link that has since broken.
+
+        `batch` may have been applied, so a retry would reorder writes.
+        """
         for earlier in self.forwards.values():
             if earlier.link_lost and earlier.sequence < batch.sequence:
                 earlier.must_not_retry = True
 
-    def _leave_unknown(self, batch: ClientBatch, reason: str) -> None:
-        """Gives up on a proposed batch whose outcome this node cannot learn.
+    def _abandon_as_unknown(self, batch: ClientBatch, reason: str) -> None:
+        """Fails a proposed batch with `-TIMEOUT`, because this node cannot learn its outcome.
 
         A replica that forwarded the batch needs no response, because it finds the outcome in its own log.
         """
-        if batch.origin in self._shard.replicas:
+        if batch.origin_follows_log:
             self.pending_bytes -= batch.size
         else:
             self.fail(batch, errors.timeout(reason))
 
     def resolve_older(self, term: int) -> None:
-        """Resolves the batches of earlier terms after an entry of `term` was applied: they can never be applied now."""
+        """Retries or fails the batches in flight from earlier terms, once an entry of `term` has been applied.
+
+        No entry of an earlier term can be applied after it. A batch fails if the local log cannot show its outcome.
+        """
         lost: list[ClientBatch] = []
         for index in [i for i, proposal in self.proposals.items() if proposal.term < term]:
             lost += self.proposals.pop(index).batches
@@ -156,8 +163,9 @@ class InFlightBatches:
         self.requeue(batches)
 
     def requeue(self, batches: list[ClientBatch]) -> None:
-        """Retries batches that were certainly not applied, in their original order. Forwarded ones go back to their
-        node.
+        """Retries batches that were certainly not applied, in their original order.
+
+        A batch that another node forwarded here is refused instead, so that that node retries it.
         """
         local: list[ClientBatch] = []
         for batch in batches:
@@ -171,17 +179,20 @@ class InFlightBatches:
                 local.append(batch)
         if local:
             self.queue = sorted(local + self.queue, key=lambda batch: batch.sequence)
-            self._wake()
+            self.wake()
 
     def refuse_stale(self, leads_in: int) -> None:
-        """Refuses the queued batches that other nodes forwarded for another term than `leads_in`."""
+        """Refuses the queued batches that other nodes forwarded, unless they were accepted in the term `leads_in`.
+
+        `leads_in` is the term in which this node leads, or -1 if it does not.
+        """
         stale = [batch for batch in self.queue if batch.origin is not None and batch.term != leads_in]
         for batch in stale:
             self.queue.remove(batch)
             self._refuse(batch)
 
     def _refuse(self, batch: ClientBatch) -> None:
-        """Returns a batch to the node that forwarded it."""
+        """Tells the node that forwarded `batch` that it was not applied, and which node leads."""
         self.pending_bytes -= batch.size
         if batch.origin is not None:
             response = ForwardResponse(self._shard.id, batch.request, REFUSED, self._leadership.leader())
@@ -189,16 +200,23 @@ class InFlightBatches:
 
     def installed(self) -> None:
         """Handles an installed snapshot, which does not show which of the in-flight batches it contains."""
+        self.lose_log("this replica was replaced by a snapshot")
+
+    def lose_log(self, reason: str) -> None:
+        """Stops relying on the local Raft log for the outcomes of batches in flight, as it was replaced or removed.
+
+        Proposed batches are abandoned with an unknown outcome. Forwarded ones wait for the leader's response.
+        """
         proposals, self.proposals = self.proposals, {}
         for proposal in proposals.values():
             for batch in proposal.batches:
-                self._leave_unknown(batch, "this replica was replaced by a snapshot")
+                self._abandon_as_unknown(batch, reason)
         for batch in self.forwards.values():
             batch.outcome_only_at_target = True
-        self.fail_unknowable()
+        self.fail_forwarded_on_link_loss()
 
-    def fail_unknowable(self) -> None:
-        """Fails the forwarded batches whose outcome only their target knows, if the link to the target has broken."""
+    def fail_forwarded_on_link_loss(self) -> None:
+        """Fails the forwarded batches whose outcome only the receiving leader knows, if the link to it has broken."""
         for request in [r for r, batch in self.forwards.items() if batch.outcome_only_at_target and batch.link_lost]:
             self._fail_unknown(self.forwards.pop(request))
 
@@ -207,8 +225,9 @@ class InFlightBatches:
         self.fail(batch, errors.timeout("its outcome was lost with a link"))
 
     def postpone(self, until: float) -> None:
-        """Extends the deadlines of queued and locally proposed batches to at least `until`."""
-        for batch in [*self.queue, *(batch for proposal in self.proposals.values() for batch in proposal.batches)]:
+        """Extends the deadlines of all batches to at least `until`."""
+        proposed = (batch for proposal in self.proposals.values() for batch in proposal.batches)
+        for batch in [*self.queue, *proposed, *self.forwards.values()]:
             if batch.leaders_lost < LEADERS_MAX:
                 batch.deadline = max(batch.deadline, until)
 
@@ -218,11 +237,11 @@ class InFlightBatches:
         for batch in queue:
             self.fail(batch, error)
 
-    def fail_overdue(self, now: float) -> None:
-        """Fails the batches whose deadline has passed."""
+    def fail_overdue(self, now: float, not_applied: Callable[[], RespError] = errors.cluster_down) -> None:
+        """Fails the batches whose deadline has passed. Those that were never sent or proposed get `not_applied()`."""
         for batch in [b for b in self.queue if b.deadline <= now]:
             self.queue.remove(batch)
-            self.fail(batch, errors.cluster_down())
+            self.fail(batch, not_applied())
         for request in [r for r, batch in self.forwards.items() if batch.deadline <= now]:
             batch = self.forwards.pop(request)
             self.forbid_retries_before(batch)
@@ -241,12 +260,12 @@ class InFlightBatches:
             return None
         return proposal
 
-    def settle_proposal(self, proposal: Proposal) -> None:
+    def complete_proposal(self, proposal: Proposal) -> None:
         batches, proposal.batches = proposal.batches, []
         for batch in batches:
-            self.settle(batch, batch.replies)
+            self.complete(batch, batch.replies)
 
-    def settle_forwarded(self, request: int, encoded: bytes) -> None:
+    def complete_forwarded(self, request: int, encoded: bytes) -> None:
         """Completes a forwarded batch that the log shows as applied.
 
         If its replies were too large for the entry, the batch keeps waiting for the leader's response.
@@ -255,13 +274,13 @@ class InFlightBatches:
         replies = decode_replies(encoded, len(batch.sinks))
         if replies is None:
             batch.outcome_only_at_target = True
-            self.fail_unknowable()
+            self.fail_forwarded_on_link_loss()
             return
         del self.forwards[request]
         self.forbid_retries_before(batch)
-        self.settle(batch, replies)
+        self.complete(batch, replies)
 
-    def settle(self, batch: ClientBatch, replies: list[Any]) -> None:
+    def complete(self, batch: ClientBatch, replies: list[Any]) -> None:
         self.pending_bytes -= batch.size
         batch.applied(replies)
 

@@ -1,11 +1,15 @@
 """On the leader, executes the batches of all nodes together and proposes their records as one log entry.
 
-One execution of batches is called a run. A run starts only when the whole log is applied; commands that arrive
-meanwhile are batched. A slow run is suspended at the end of the loop iteration and resumed in the next one
+A *record* is the storage encoding of one write: the log replicates records, not commands.
+
+A batch is a group of commands from one node; the *open* batch is the one that this node is still collecting. One
+execution of batches is called a *run*. A run starts only when the whole log is applied; commands that arrive meanwhile
+are batched. A slow run is suspended at the end of the loop iteration and resumed in the next one
 (`respkv.keyspace.suspension`). Other clients are served in between, and read the state from before the run.
 
-Plain SETs need no execution, so up to three entries of them may be in flight, each at least as large as the earlier
-ones together. Writes are also held back while clients are still sending (`respkv.shard.pipeline.pace`).
+Plain SETs (without options) are already encoded as records and need no execution, so up to three entries of them may be
+in flight, each at least as large as the earlier ones together. Writes are also held back while clients are still
+sending (`respkv.shard.pipeline.pace`).
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from functools import partial
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.keyspace.changes import Changes
+from respkv.raft.chunking import Body
 from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Restriction
@@ -23,6 +28,7 @@ from respkv.shard.pipeline.backlog import RunBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
+from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderHint
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
@@ -36,18 +42,25 @@ from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
-ELECTION_EXTENSION_S = 5  # election timeout extension: a slow command or its reply may block the loop this long
 NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow run after this long, and then once a second
 HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
 
 
 def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
-    """Proposes the records of a run. Returns the entry's index and its columns, or None for them if it is chunked."""
+    """Proposes the records of a run.
+
+    Returns the entry's index and its records. The records are None if they are large and are proposed in chunks.
+    """
     if changes.value_bytes <= LARGE_BYTES:
         columns = changes.batch.columns()
         return group.propose(encode_entry(now_ms, origins, [written(columns)])), columns
     columns, body = in_chunks(*changes.batch.in_parts())
     return group.propose_large(body, encode_entry(now_ms, origins, [written(columns)])[1:]), None
+
+
+def served_origins(result: Result) -> list[Origin]:
+    """Returns the replies that a run produced for blocked clients (BLPOP and similar), encoded for its log entry."""
+    return [Origin(node, -number, encode_replies([reply])) for (node, number), reply in result.served]
 
 
 def _may_stop(batches: list[ClientBatch], count: int) -> bool:
@@ -64,7 +77,8 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
 class LeaderRole:
     """Does the leader's work for one shard. `proposed` counts the entries that it has proposed.
 
-    `set_busy` is called with the refusal to apply while a script keeps the shard busy, and with None afterwards.
+    `set_busy` is called with the restriction that rejects commands while a script keeps the shard busy, and with None
+    afterwards. `stepped_down` is called when this node has stopped leading, before its wait queues are cleared.
     """
 
     def __init__(
@@ -77,9 +91,10 @@ class LeaderRole:
         *,
         hooks: ServerHooks,
         pace: BatchPacer,
-        is_replicated: bool,
+        leadership: LeaderHint,
         wake: Callable[[], None],
         set_busy: Callable[[Restriction | None], None],
+        stepped_down: Callable[[], None],
     ) -> None:
         self.proposed = 0
         self._group = group
@@ -89,14 +104,20 @@ class LeaderRole:
         self._state = state
         self._hooks = hooks
         self.pace = pace
-        self._is_replicated = is_replicated
+        self._leadership = leadership
         self._wake = wake
         self._set_busy = set_busy
+        self._stepped_down = stepped_down
         self._led_in = -1  # the term in which this node leads, or -1
         self._acknowledged = 0  # the last entry that was acknowledged but is not yet applied
         self._needs_corrupt_record = False  # the next commands need a record that is corrupt here; leadership must move
+        self.is_suspended = False
+        """Whether a run is suspended, because it is slow or waits for another shard. `pump` resumes it."""
+        self.is_slow = False
+        """Whether the suspended run has used up a time slice."""
         self._running: list[ClientBatch] = []  # the batches of the suspended run
-        self._notify_at = 0.0  # when to send the next delay notice for the suspended run
+        self._suspended_at = 0.0
+        self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
 
     def pump(self) -> bool:
         """Proposes waiting batches and serves reads, once per loop iteration. Returns whether this node leads."""
@@ -104,22 +125,33 @@ class LeaderRole:
         self._follow_role()
         if not group.leader:
             return False
-        if self._running and not self._resume():
+        if self.is_suspended and not self._resume():
             reads.serve(group)
             group.feed()
             return True
-        if batcher.callers and not (inflight.proposals or reads) and self._holds_batch():
+        if batcher.callers and not (inflight.proposals or reads or self._is_in_round) and self._holds_batch():
             return True  # there is nothing else to do
         group.move_commit()
         if not self._acknowledge():
             group.apply_committed()
         if reads:
             reads.serve(group)
-        if (batcher.callers or inflight.queue) and group.transferring is None and self._may_propose():
+        participant = self._hooks.participant
+        is_reserved = participant is not None and participant.advance()
+        if self.has_waiting_writes and not is_reserved and group.transferring is None and self._may_propose():
             inflight.close(batcher)
             self._propose()
         group.feed()
         return True
+
+    @property
+    def has_waiting_writes(self) -> bool:
+        return bool(self._batcher.callers or self._inflight.queue)
+
+    @property
+    def _is_in_round(self) -> bool:
+        """Whether a cross-shard transaction holds the shard or waits for it."""
+        return self._hooks.participant is not None and self._hooks.participant.is_active
 
     @property
     def _machine(self) -> Machine:
@@ -128,29 +160,34 @@ class LeaderRole:
 
     @property
     def _reader(self) -> Machine:
-        """The machine that serves reads and has the current settings while a run is suspended."""
+        """The state machine that serves reads. During a suspended run it is a second one, with the current settings."""
         assert self._state.reader is not None
         return self._state.reader
 
     def _follow_role(self) -> None:
-        """Discards the state of an earlier role or term."""
+        """If this node has gained or lost leadership, or leads in a new term, discards its earlier leader state."""
         group = self._group
         leads_in = group.term if group.leader else -1
         if leads_in == self._led_in:
             return
-        self._led_in, self._needs_corrupt_record = leads_in, False
+        has_led, self._led_in, self._needs_corrupt_record = self._led_in >= 0, leads_in, False
         self.abandon_run()
+        if has_led:
+            self._stepped_down()
         self._inflight.refuse_stale(leads_in)
         if group.leader:
             self._reads.recall()
         self._machine.reset_leader_state()
+        if self._hooks.participant is not None:
+            self._hooks.participant.reset()
 
     def _acknowledge(self) -> bool:
-        """Acknowledges committed entries before they are applied, and leaves applying them to `apply_acknowledged`.
+        """Replies to the clients of committed entries at once, and leaves applying the entries to `apply_acknowledged`.
 
-        Returns False if they must be applied first, because reads, commands or an observer depend on the new state.
+        Returns False if they must be applied first, because reads, commands or keyspace event listeners depend on the
+        new state.
         """
-        if self._reads or self._machine.db.observer is not None or self._has_commands:
+        if self._reads or self._machine.db.observer is not None or self._has_commands or self._is_in_round:
             return False
         group, proposals = self._group, self._inflight.proposals
         committed = range(max(group.applied, self._acknowledged) + 1, group.commit + 1)
@@ -162,7 +199,7 @@ class LeaderRole:
             self._acknowledged = group.commit
             group.promise(group.commit)
             for index in committed:
-                self._inflight.settle_proposal(proposals[index])
+                self._inflight.complete_proposal(proposals[index])
         return True
 
     @property
@@ -173,28 +210,28 @@ class LeaderRole:
     def acknowledge_durable(self) -> None:
         """On a shard with one replica, acknowledges the entries synced since `pump`, within the same loop iteration."""
         group = self._group
-        if group.leader and not self._is_replicated:
+        if group.leader and not group.nodes:
             group.move_commit()
             if not self._acknowledge():
                 group.apply_committed()
 
     @property
-    def is_suspended(self) -> bool:
-        """Whether a slow run is suspended. `pump` resumes it."""
-        return bool(self._running)
+    def is_delayed(self) -> bool:
+        """Whether a run of client batches has been suspended for longer than `NOTIFY_AFTER_S`."""
+        return bool(self._running) and self._batcher.now() >= self._suspended_at + NOTIFY_AFTER_S
 
     @property
     def is_idle(self) -> bool:
         """Whether this is the shard's only replica and it has no work left for another loop iteration."""
         group = self._group
-        if not group.leader or self._is_replicated or group.appending or self._running:
+        if not group.leader or group.nodes or group.appending or self.is_suspended:
             return False
-        if self._batcher.callers or self._inflight.queue or self._reads:
+        if self.has_waiting_writes or self._reads or self._is_in_round:
             return False
         return group.commit == max(group.applied, self._acknowledged)
 
     def apply_acknowledged(self) -> None:
-        """Applies the acknowledged entries, or on a follower the committed ones.
+        """Applies the entries whose clients have already been answered, or on a follower all committed ones.
 
         Call it at the end of the loop iteration, after the replies are sent and before another command is executed.
         """
@@ -204,7 +241,7 @@ class LeaderRole:
             group.apply_committed()
         while group.applied < acknowledged:
             group.apply_committed()
-        if acknowledged and (self._batcher.callers or self._inflight.queue):
+        if acknowledged and (self.has_waiting_writes or self._is_in_round):
             self._wake()
 
     def _may_propose(self) -> bool:
@@ -251,20 +288,49 @@ class LeaderRole:
             columns = columns_of(writes)
             index = group.propose(encode_entry(now_ms, self._origins(batches), writes))
             self._proposed(index, now_ms, batches, columns, None)
-        elif not self._machine.suspender.begin(partial(self._run_and_propose, now_ms, batches)):
+        elif not self.begin_run(partial(self._run_and_propose, now_ms, batches)):
             self._running = batches
-            self._notify_at = self._batcher.now() + NOTIFY_AFTER_S
-            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
-            self._state.read_from(self._machine.reader())
-            self._on_suspended()
+
+    def begin_run(self, run: Callable[[], None]) -> bool:
+        """Starts `run`, which may be suspended, and returns whether it has finished."""
+        if self._machine.suspender.begin(run):
+            return True
+        self.is_suspended, self._suspended_at = True, self._batcher.now()
+        self._notify_at = self._suspended_at + NOTIFY_AFTER_S
+        self._state.read_from(self._machine.reader())
+        self._on_suspended()
+        return False
 
     def _on_suspended(self) -> None:
-        """Shows the current script to SCRIPT KILL and FUNCTION STATS; a run may contain several scripts."""
-        self._reader.scripts.running = self._machine.scripts.running
+        """Schedules the resumption of a slow run. A run that waits for another shard is resumed by that response."""
+        self._reader.scripts.running = self._machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
+        if self._machine.suspender.is_waiting:
+            return
+        if not self.is_slow:
+            self.is_slow = True
+            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
         self._wake()
 
+    def propose_records(self, now_ms: int, origins: list[Origin], columns: Columns, result: Result | None) -> None:
+        """Proposes the storage records `columns` as an entry that belongs to no batch, for a cross-shard commit.
+
+        `origins` has the replies that the entry carries to blocked clients. `result` is that of the run which wrote
+        `columns`, if any.
+        """
+        is_large = len(columns.records) > LARGE_BYTES
+        if is_large:  # replicas write it to their data files on another thread
+            head = encode_entry(now_ms, origins, [written(columns._replace(records=b""))])[1:]
+            index = self._group.propose_large(Body([len(columns.records)], [columns.records]), head)
+        else:
+            index = self._group.propose(encode_entry(now_ms, origins, [written(columns)]))
+        if result is not None:
+            self._proposed(index, now_ms, [], None if is_large else columns, result)
+
     def _is_awaited(self, batch: ClientBatch) -> bool:
-        """Whether plain SETs overwrite a key that has waiters. XREADGROUP must then learn that its stream is gone."""
+        """Whether the plain SETs in `batch` overwrite a key on which clients are blocked.
+
+        The SETs then need a run, because a blocked XREADGROUP must learn that its stream is gone.
+        """
         awaited = self._machine.wait_queues.of_key.keys()
         return bool(awaited) and not all(awaited.isdisjoint(run.keys) for run in batch.runs)
 
@@ -273,7 +339,7 @@ class LeaderRole:
         if result is None:
             return
         origins = self._origins(batches)
-        origins += [Origin(node, -number, encode_replies([reply])) for (node, number), reply in result.served]
+        origins += served_origins(result)
         try:
             index, columns = _propose_changes(self._group, now_ms, origins, result.changes)
         except Damaged:  # a patched string had to be read whole; without patches the next run finds the command
@@ -307,48 +373,64 @@ class LeaderRole:
     def tick(self) -> None:
         """While a run is suspended, extends the deadlines of waiting batches, or fails queued ones with BUSY."""
         batcher, now = self._batcher, self._batcher.now()
-        if not self._running:
+        if not self.is_suspended:
             return
         script, busy_s = self._machine.scripts.running, self._machine.settings.busy_s
         if script is not None and 0 < busy_s <= script.seconds:
             self._set_busy(Restriction(script.busy(), Growth.NONE))
             self._inflight.close(batcher)
             self._inflight.fail_queue(script.busy())
+        if self.is_slow and now >= self._notify_at:
+            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
+        self.postpone_waiting()
+
+    def postpone_waiting(self) -> None:
+        """Restarts the timeouts of all waiting batches, including those on the nodes that forwarded them."""
+        batcher, now = self._batcher, self._batcher.now()
         batcher.restart_timeout()
         self._inflight.postpone(now + batcher.timeout_s)
         if now >= self._notify_at:
             self._notify_at = now + 1
-            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
             for caller in {caller for batch in self._running + self._inflight.queue for caller in batch.callers}:
                 caller.postpone()
 
     def _end_run(self) -> None:
         """Switches reads back to the main state machine after a suspended run."""
+        self.is_suspended = self.is_slow = False
         self._running = []
         self._state.read_from(self._machine)
         self._set_busy(None)
 
     def abandon_run(self) -> None:
-        """Abandons the suspended run, if any, and requeues its batches for the next leader."""
-        if not self._running:
+        """Abandons the suspended run, if any, and puts its batches back at the head of the queue.
+
+        Forwarded batches are refused only once the term has ended (`refuse_stale`). If this node stays the leader,
+        later batches of the same clients would otherwise overtake them.
+        """
+        if not self.is_suspended:
             return
         batches = self._running
         self._machine.suspender.abandon()
         self._machine.discard_run()  # it may have been suspended after its last command, while encoding replies
         self._end_run()
-        self._inflight.leader_lost(batches)
+        for batch in batches:
+            batch.leaders_lost += 1
+        self._inflight.queue = batches + self._inflight.queue
+        self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
+        self._wake()
 
     def _run(self, now_ms: int, batches: list[ClientBatch]) -> Result | None:
-        """Executes `batches` and stores their replies. Returns None if a command failed the run; they are then
-        requeued.
+        """Executes `batches` at the Unix time `now_ms`, and stores the replies in each batch.
+
+        If a command is aborted or hits corruption, requeues the batches and returns None.
         """
         runs = [run for batch in batches for run in batch.runs]
         body = [memoryview(part) for batch in batches for part in batch.body]
         try:
             admit = RunBudget(batches, self._hooks.backlog).admit
             result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
-        except CommandHitCorruption as damaged:
-            self._on_corruption(batches, damaged)
+        except CommandHitCorruption as hit:
+            self._on_corruption(batches, hit)
             return None
         except CommandAborted as ended:
             self._refuse(batches, ended.position, ended.reply)
@@ -361,10 +443,13 @@ class LeaderRole:
                 caller, token = sinks[position]
                 self._hooks.on_slow(caller.client_of(token), args, seconds)
         for flush in result.script_flushes:
-            caller, token = [sink for batch in batches for sink in batch.sinks][flush.position]
-            self._hooks.on_script_flush(caller.client_of(token), flush)
+            batch, (caller, token) = [(batch, sink) for batch in batches for sink in batch.sinks][flush.position]
+            if batch.origin is None:
+                self._hooks.on_script_flush(caller.client_of(token), flush)
+            else:
+                self._hooks.on_forwarded_flush(batch.origin, batch.request, flush._replace(position=token))
         self._requeue_rest(batches, len(result.replies))
-        if self._running:  # the run was slow, so its replies may be large
+        if self.is_slow:  # its replies may be large
             sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check
             for position, (caller, token) in enumerate(sinks):
                 result.replies[position] = caller.prepared(token, result.replies[position], check)
@@ -390,16 +475,17 @@ class LeaderRole:
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)  # the shard is making progress
         self._wake()
 
-    def _on_corruption(self, batches: list[ClientBatch], damaged: CommandHitCorruption) -> None:
+    def _on_corruption(self, batches: list[ClientBatch], hit: CommandHitCorruption) -> None:
         """Handles a command that needs a corrupt record.
 
-        A replicated shard keeps the batches for the next leader. Otherwise the command fails and the others run again.
+        A shard with other replicas requeues the batches until leadership has moved to an intact replica. Otherwise the
+        command fails and the others run again.
         """
-        if self._is_replicated:
+        if self._leadership.is_replicated:
             self._needs_corrupt_record = True
             self._inflight.queue = batches + self._inflight.queue
         else:
-            self._refuse(batches, damaged.position, errors.damaged(str(damaged.corruption)))
+            self._refuse(batches, hit.position, errors.corrupt_value(str(hit.corruption)))
 
     def _refuse(self, batches: list[ClientBatch], position: int, error: RespError) -> None:
         """Requeues the batches with an error in place of the command at `position`, and restarts their timeouts."""
@@ -410,7 +496,11 @@ class LeaderRole:
         self._wake()
 
     def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
-        """Returns the request numbers and replies of the forwarded batches, which the entry carries to their nodes."""
+        """Returns the forwarding node, request id and encoded replies of each forwarded batch.
+
+        They are stored in the log entry, so that the forwarding node can answer its clients when it applies the entry.
+        Replies that are too large are omitted; that node then waits for the leader's response.
+        """
         return [
             Origin(batch.origin, batch.request, encode_replies(batch.replies))
             for batch in batches

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import structlog
 
 from respkv.cluster.topology import Shard
@@ -10,37 +12,102 @@ from respkv.raft.group import Group
 
 log = structlog.get_logger()
 
+ELECTION_EXTENSION_S = 5  # election timeout extension: a slow command or its reply may block the loop this long
+
 
 class NoLease:
-    """Replaces the Raft group as the lease holder on a node without a replica."""
+    """A leader lease that is always expired. A node without a replica uses it in place of the Raft group."""
 
     lease_until = float("-inf")
 
 
 class LeaderHint:
-    """This node's view of a shard's leader. It comes from the local replica, or else from other nodes' responses."""
+    """This node's view of a shard's leader.
 
-    def __init__(self, shard: Shard, group: Group | None) -> None:
+    The node either *follows the log* of its local replica, which names the leader and shows the outcome of forwarded
+    batches, or it relies on the responses of other nodes. The latter applies without a replica, and also while the
+    replica does not vote yet and may be far behind, or is being removed and may receive no more entries.
+
+    Attributes:
+        replicas: the nodes on which the topology places the shard.
+    """
+
+    def __init__(self, shard: Shard, node: str) -> None:
         self.shard = shard.id
-        self.is_replicated = len(shard.replicas) > 1
-        self.lease: Group | NoLease = group or NoLease()
-        self._replicas = shard.replicas
-        self._group = group
+        self.replicas = shard.replicas
+        self.lease: Group | NoLease = NoLease()
+        self._node = node
+        self._candidates = shard.replicas  # the nodes to ask for the leader, in order
+        self._local: Group | None = None
+        self._group: Group | None = None  # `_local` while this node follows its log
+        self._is_retired = False
+        self._has_changed = False  # the cluster's membership
         self._hint = shard.replicas[0]
+        self._hint_term = -1  # the highest term that another node has named
+
+    def use(self, group: Group | None) -> None:
+        """Sets the Raft group of the local replica, or None if there is none. Call `review` afterwards."""
+        self._local, self._is_retired = group, False
+        self.lease = group or NoLease()
+
+    def follow(self, shard: Shard, nodes: Sequence[str]) -> None:
+        """Adopts the shard's replicas in a new topology.
+
+        `nodes` are all nodes of the cluster, because during a membership change any of them may hold a replica.
+        """
+        self.replicas, self._has_changed = shard.replicas, True
+        self._candidates = (*shard.replicas, *(name for name in nodes if name not in shard.replicas))
+        if self._hint not in self._candidates:
+            self._guess(self._candidates)
+        self.review()
+
+    def retire(self) -> None:
+        """Stops following the log of the local replica, which is about to be dropped."""
+        self._is_retired = True
+        self.review()
+
+    def review(self) -> None:
+        """Decides again whether this node follows the log of its local replica."""
+        local, before = self._local, self._group
+        self._group = local if local is not None and (local.leader or self._is_current(local)) else None
+        if self._group is not None:
+            return
+        if before is not None and before.term >= self._hint_term:  # the replica knew more than the hint
+            self._hint = before.leader_id or self._node
+        if self._hint == self._node:
+            self._guess(self._candidates)
+
+    def _is_current(self, group: Group) -> bool:
+        """Whether a replica that does not lead can expect to receive the leader's entries without delay."""
+        if not self._has_changed:
+            return True
+        if self._is_retired or not group.votes or self._node not in group.configuration.voters:
+            return False
+        # A replica that is to be removed may already be excluded from a configuration that it has not received.
+        return self._node in self.replicas or (group.leader_id is not None and group.term >= self._hint_term)
+
+    def _guess(self, names: Sequence[str]) -> None:
+        self._hint = next((name for name in names if name != self._node), self._node)
 
     @property
-    def has_replica(self) -> bool:
+    def follows_log(self) -> bool:
+        """Whether the leader's identity and the outcomes of forwarded batches come from the local replica."""
         return self._group is not None
 
     @property
+    def is_replicated(self) -> bool:
+        """Whether this node has a replica of the shard, and its Raft group has other voters."""
+        return self._local is not None and self._local.is_replicated
+
+    @property
     def has_lease(self) -> bool:
-        """Whether this node holds the leader lease, which makes its applied state the newest."""
+        """Whether this node holds the leader lease, so that it may serve linearizable reads from its applied state."""
         return self.lease.lease_until > Clock.now()
 
     @property
     def term(self) -> int:
         """The current term of this node's replica, or -1 without a replica."""
-        return -1 if self._group is None else self._group.term
+        return -1 if self._local is None else self._local.term
 
     def leader(self) -> tuple[str, int] | None:
         """Returns the presumed leader and its term (-1 if unknown), or None if the local replica knows no leader."""
@@ -52,34 +119,54 @@ class LeaderHint:
 
     def leads_in(self, term: int) -> bool:
         """Whether this node is the leader in `term`. -1 matches any term."""
-        group = self._group
+        group = self._local
         return group is not None and group.leader and term in (-1, group.term)
+
+    def extend_election_timeout(self) -> None:
+        """If this node leads, asks the followers not to campaign while its event loop is blocked."""
+        if self._group is not None and self._group.leader:
+            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
+
+    @property
+    def is_election_deferred(self) -> bool:
+        """Whether the leader is silent, and an election waits only because it asked for a longer election timeout."""
+        return self._group is not None and self._group.elections.is_deferred
 
     def was_transferred(self, term: int) -> bool:
         """Whether the leader of `term` is known to have transferred its leadership, as opposed to having failed."""
-        return self._group is not None and self._group.elections.transferred_term == term
+        return self._local is not None and self._local.elections.transferred_term == term
+
+    def may_have_failed(self, term: int) -> bool:
+        """Whether the local replica has seen the leader of `term` replaced other than by a leadership transfer."""
+        return 0 <= term < self.term and not self.was_transferred(term)
 
     def no_leader_at(self, name: str) -> None:
-        """Notes that node `name` is unreachable or knows no leader. A node without a replica then tries the next
-        replica.
-        """
-        if self._group is None and self._hint == name:
-            following = self._replicas.index(name) + 1 if name in self._replicas else 0
-            self._hint = self._replicas[following % len(self._replicas)]
+        """Notes that node `name` is unreachable or knows no leader, so that the next candidate is tried."""
+        if self._hint == name:
+            following = self._candidates.index(name) + 1 if name in self._candidates else 0
+            self._guess(self._candidates[following:] + self._candidates[:following])
+
+    def stepped_down(self, name: str) -> None:
+        """Notes that node `name` has stopped leading. Its successor is most likely the shard's preferred leader."""
+        if self._hint == name:
+            self._guess([each for each in self._candidates if each != name])
 
     def refused(self, name: str, leader: tuple[str, int] | None) -> None:
-        """Notes that node `name` is not the leader, and has named `leader` (node and term) instead."""
-        if leader is None:
+        """Notes that node `name` is not the leader, and has named `leader` (node and term) instead.
+
+        A leader without a term is only that node's guess. It is ignored, because two nodes may guess each other.
+        """
+        if leader is None or leader[1] < 0 or leader[0] == self._node:
             self.no_leader_at(name)
         else:
-            self._hint = leader[0]
+            self._hint, self._hint_term = leader[0], max(self._hint_term, leader[1])
 
 
 class LeaderChangeLog:
     """Logs the leader that a replica follows, so that every node's log shows each leader change.
 
-    A new leader logs `leader_elected` itself. A voter also logs when it has had no leader for `missed_s`; a learner
-    cannot detect that.
+    A new leader logs `leader_elected` itself. A voter also logs when it has had no leader for `missed_s` seconds; a
+    replica that does not vote cannot detect that.
     """
 
     def __init__(self, node: str, missed_s: float, now: float) -> None:

@@ -1,9 +1,10 @@
-"""Delays proposing a batch while each loop iteration brings more writes.
+"""Delays proposing a batch of writes as a Raft entry while each event loop iteration adds more writes to it.
 
-An entry has a high fixed cost. Clients that were answered together write again together, while the writes of the other
-clients are being replicated. Without a delay the two groups would alternate forever, each in a half-full entry. So a
-batch waits for an iteration that brings nothing new, for at most `HOLD_MAX_S`. It does not wait if it is already as
-large as recent batches, except after `TRUSTED` such batches in a row, since each may be only one of the two groups.
+A Raft entry has a high fixed cost. Clients that were answered together write again together, while the writes of the
+other clients are being replicated. Without a delay the two groups would alternate forever, each in a half-full entry.
+So a batch waits for an iteration that brings nothing new, for at most `HOLD_MAX_S`. It does not wait if it already has
+as many writes as recent batches. After `TRUSTED` such batches in a row, one waits anyway, since each of them may have
+held the writes of only one of the two groups.
 """
 
 from __future__ import annotations
@@ -19,24 +20,24 @@ _NEW_WRITES_MIN: Final = 2  # an iteration that adds fewer writes than this coun
 
 
 class BatchPacer:
-    """Decides for all shards of a node whether open batches wait for another loop iteration (`holds`)."""
+    """Decides for all shards of a node whether unproposed batches wait for another loop iteration (`holds`)."""
 
     def __init__(self, now: Callable[[], float] = Clock.now) -> None:
         self.holds = False
         self._now = now
         self._batched = 0
-        self._usual_size = 0  # the size of recent batches; decays slowly
-        self._in_a_row = 0  # consecutive batches that were released because they had reached that size
+        self._recent_batch_size = 0  # the size of recent batches; decays slowly
+        self._consecutive_batches = 0  # consecutive batches that were released because they had reached that size
         self._until = 0.0
 
     def poll(self, batched: int) -> None:
-        """Updates `holds`. Call it at the start of each loop iteration with the number of writes in open batches."""
-        complete = batched >= self._usual_size > 0 and self._in_a_row < TRUSTED
+        """Updates `holds`. Call it at the start of each loop iteration with the number of unproposed writes."""
+        complete = batched >= self._recent_batch_size > 0 and self._consecutive_batches < TRUSTED
         if complete or batched < self._batched + _NEW_WRITES_MIN:
             self.holds = False
             if batched:
-                self._usual_size = max(batched, self._usual_size - (self._usual_size >> 3))
-                self._in_a_row = self._in_a_row + 1 if complete else 0
+                self._recent_batch_size = max(batched, self._recent_batch_size - (self._recent_batch_size >> 3))
+                self._consecutive_batches = self._consecutive_batches + 1 if complete else 0
         elif self._batched:
             self.holds = self._now() < self._until
         else:

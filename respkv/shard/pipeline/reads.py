@@ -1,10 +1,11 @@
 """Holds the reads of one shard that cannot be answered immediately.
 
-A read waits for the lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
-response, or for a large value to be read from disk. At its deadline it gets `-CLUSTERDOWN`.
+A read waits for the leader lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
+response, or for a large value to be read from disk. A read of a collection that the entry in flight changes waits until
+that entry is applied, and is answered before the next one is proposed. At its deadline a read gets `-CLUSTERDOWN`.
 
-A read must not see later writes of its own client. So pending reads join the batch that is about to be proposed, and a
-forwarded batch takes along the pending reads of its clients.
+A read must not see later writes of its own client. So pending reads join the batch of writes that is about to be
+proposed, and a batch that is forwarded to the leader includes the pending reads of its clients.
 
 A read must not see an older state than the previous read either. So only one read request is in flight at a time.
 """
@@ -14,16 +15,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from enum import Enum, auto
 from itertools import islice
 from typing import Any, NamedTuple
 
 import structlog
 
 from respkv import errors
-from respkv.keyspace.values import ReadNeedsLog
+from respkv.keyspace.values import ChangeInFlight, ReadNeedsLog
 from respkv.raft.clock import Clock
 from respkv.raft.group import Group
-from respkv.reply import LargeBulk, Reply
+from respkv.reply import LargeBulk, Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
@@ -61,10 +63,19 @@ class Read:
     args: list[bytes]
     asked_at: float  # `Clock.now()` at its arrival
     deadline: float
+    deferred_at: int = -1  # the applied index at which it last had to wait for the entry in flight
 
     def answer(self, value: Reply) -> None:
         self.caller.put(self.token, value)
         finish(self.caller)
+
+
+class Attempt(Enum):
+    """The result of trying to answer a read from the applied state."""
+
+    HANDLED = auto()
+    DEFERRED = auto()  # it must be repeated after the entry in flight is applied
+    NEEDS_LOG = auto()
 
 
 def _prepend(batch: ClientBatch, reads: list[Read]) -> None:
@@ -82,6 +93,9 @@ class _InFlight(NamedTuple):
     name: str
     term: int
     reads: list[Read | None]  # None for a read that has timed out or moved into a batch
+
+    def is_for(self, name: str, term: int) -> bool:
+        return self.name == name and (self.term == term or -1 in (self.term, term))
 
 
 class LargeReads:
@@ -111,8 +125,8 @@ class LargeReads:
         corruption: Damaged | None = None
         try:
             self._parts += islice(self._pieces, READ_PIECES)
-        except Damaged as damaged:
-            corruption = damaged
+        except Damaged as error:
+            corruption = error
         if corruption is None and sum(map(len, self._parts)) < value.value_bytes:
             return
         parts, self._parts = self._parts, []
@@ -126,7 +140,7 @@ class LargeReads:
 
 
 class Reads:
-    """The pending reads of one shard. `waiting` has those not sent anywhere, `asked` the request in flight."""
+    """The pending reads of one shard. `waiting` has the queued ones, `asked` the request in flight to the leader."""
 
     def __init__(
         self,
@@ -147,7 +161,7 @@ class Reads:
         self._state = state
         self._hooks = hooks
         self._send = send
-        self._wake = wake
+        self.wake = wake
         self._large_reads = LargeReads(self._on_corruption)
         self._asked_at = float("-inf")
 
@@ -163,7 +177,11 @@ class Reads:
             self.wait(caller, token, args)
             return
         caller.pending += 1
-        if not self._answer(self._read(caller, token, args), machine):
+        read = self._read(caller, token, args)
+        attempt = self._answer(read, machine)
+        if attempt is Attempt.DEFERRED:
+            self.waiting.append(read)
+        elif attempt is Attempt.NEEDS_LOG:
             self._batcher.write(caller, token, args)
             finish(caller)
 
@@ -174,43 +192,46 @@ class Reads:
         """Queues a read-only command that cannot be answered now."""
         caller.pending += 1
         self.waiting.append(self._read(caller, token, args))
-        self._wake()
+        self.wake()
 
     def add_large(self, caller: Caller, token: int, args: list[bytes], value: LargeValueReader) -> None:
-        """Submits a GET whose large value has already been located."""
+        """Submits a GET whose large value is already open for reading as `value`."""
         caller.pending += 1
         self._start(self._read(caller, token, args), value)
 
-    def _answer(self, read: Read, machine: Machine) -> bool:
-        """Answers a read from the applied state, a large value in pieces. Returns False if it needs the log."""
+    def _answer(self, read: Read, machine: Machine) -> Attempt:
+        """Tries to answer a read from the applied state. A large value is read in pieces."""
         try:
             large = machine.large_value(read.args)
             if large is None:
                 read.answer(machine.read(read.args))
             else:
                 self._start(read, large)
+        except ChangeInFlight:
+            read.deferred_at = machine.applied
+            return Attempt.DEFERRED
         except ReadNeedsLog:
-            return False
-        except Damaged as damaged:
-            self._on_corruption(read, damaged)
+            return Attempt.NEEDS_LOG
+        except Damaged as corruption:
+            self._on_corruption(read, corruption)
         except OSError as error:  # no file descriptor is available for a large value
             read.answer(errors.unreadable(error.strerror or str(error)))
         except Exception:
             log.exception("command_failed", command=read.args[0].decode(errors="replace"))
             read.answer(errors.generic("internal error"))
-        return True
+        return Attempt.HANDLED
 
     def _start(self, read: Read, value: LargeValueReader) -> None:
         read.caller.expect(value.value_bytes)
         self._large_reads.add(read, value)
-        self._wake()
+        self.wake()
 
-    def _on_corruption(self, read: Read, damaged: Damaged) -> None:
+    def _on_corruption(self, read: Read, corruption: Damaged) -> None:
         """Keeps a read of a corrupt record for another replica to answer, or fails it if there is none."""
         if self._leadership.is_replicated:
             self.waiting.append(read)
         else:
-            read.answer(errors.damaged(str(damaged)))
+            read.answer(errors.corrupt_value(str(corruption)))
 
     # -- serving reads locally
 
@@ -218,7 +239,7 @@ class Reads:
         """Reads the next pieces of a large value, if one is being read."""
         if self._large_reads:
             self._large_reads.advance()
-            self._wake()
+            self.wake()
 
     def serve(self, group: Group) -> None:
         """On the leader, answers the reads that are safe now, and starts a ReadIndex round for the others."""
@@ -227,21 +248,35 @@ class Reads:
         if not group.readable:
             return
         if self._leadership.has_lease:
-            ready, self.waiting = self.waiting, []
-        else:
-            confirmed = group.confirmed if self._leadership.is_replicated else Clock.now()
-            ready = [read for read in self.waiting if read.asked_at <= confirmed]
-            self.waiting = [read for read in self.waiting if read.asked_at > confirmed]
-            newest = max((read.asked_at for read in self.waiting), default=self._asked_at)
-            if newest > self._asked_at:
-                self._asked_at = Clock.now()
-                group.confirm()
+            self._serve_until(float("inf"), machine)
+            return
+        confirmed = group.confirmed if self._leadership.is_replicated else Clock.now()
+        if any(read.asked_at > max(confirmed, self._asked_at) for read in self.waiting):
+            self._asked_at = Clock.now()
+            group.confirm()
+        self._serve_until(confirmed, machine)
+
+    def _serve_until(self, confirmed: float, machine: Machine) -> None:
+        """Tries to answer the reads that arrived by `confirmed`, the time as of which leadership is confirmed.
+
+        No read overtakes an unanswered read of the same client.
+        """
+        reads, self.waiting = self.waiting, []
+        kept: list[Read] = []
         need_log: list[Read] = []
-        clients: set[Any] = set()
-        for read in ready:
-            if (clients and read.caller.client in clients) or not self._answer(read, machine):
-                clients.add(read.caller.client)
-                need_log.append(read)
+        held_in: dict[Any, list[Read]] = {}  # by client: the list that holds its unanswered reads
+        applied = machine.applied
+        for read in reads:
+            client = read.caller.client
+            if client in held_in:
+                held_in[client].append(read)
+                continue
+            must_wait = read.asked_at > confirmed or read.deferred_at == applied
+            attempt = Attempt.DEFERRED if must_wait else self._answer(read, machine)
+            if attempt is not Attempt.HANDLED:
+                held_in[client] = kept if attempt is Attempt.DEFERRED else need_log
+                held_in[client].append(read)
+        self.waiting[:0] = kept
         if need_log:
             self._inflight.queue.insert(0, self._batch_of(need_log))
 
@@ -280,7 +315,7 @@ class Reads:
         link.
         """
         if self.asked is not None:
-            if (self.asked.name, self.asked.term) == (name, term):
+            if self.asked.is_for(name, term):
                 return True
             self.recall()
         reads, deferred = self._split_congested()
@@ -316,7 +351,7 @@ class Reads:
             require_count(content, len(reads), least=1)
         self.asked = None
         if self.waiting:
-            self._wake()
+            self.wake()
         if status == REFUSED:
             self._leadership.refused(name, content)
             self._requeue(reads)
@@ -331,7 +366,7 @@ class Reads:
 
     def _requeue(self, reads: list[Read | None]) -> None:
         self.waiting = [read for read in reads if read is not None] + self.waiting
-        self._wake()
+        self.wake()
 
     def on_delayed(self, delayed: Delayed) -> None:
         """Extends the deadlines of the forwarded reads while a large value is being transferred."""
@@ -339,32 +374,41 @@ class Reads:
             for read in filter(None, self.asked.reads):
                 read.deadline = self._batcher.later(read.deadline, delayed.value_bytes)
 
+    def postpone(self, until: float) -> None:
+        """Extends the deadlines of the waiting and forwarded reads to at least `until`."""
+        for read in filter(None, [*self.waiting, *(self.asked.reads if self.asked is not None else ())]):
+            read.deadline = max(read.deadline, until)
+
     def link_lost(self, peer: str) -> None:
         """Requeues the reads that were sent to `peer`, whose link has broken."""
         if self.asked is not None and self.asked.name == peer:
-            self.recall()
+            self.recall(link_lost=True)
 
-    def recall(self) -> None:
-        """Requeues the forwarded reads after a leader change or a broken link. Scripts fail instead."""
+    def recall(self, *, link_lost: bool = False) -> None:
+        """Requeues the forwarded reads after a leader change or a broken link.
+
+        If the leader may have failed, scripts fail instead, because one of them may have made it hang.
+        """
         if self.asked is not None:
+            may_have_hung = link_lost or self._leadership.may_have_failed(self.asked.term)
             reads, self.asked = self.asked.reads, None
             for index, read in enumerate(reads):
-                if read is not None and runs_scripts(read.args):  # the script may have made the leader hang
+                if may_have_hung and read is not None and runs_scripts(read.args):
                     read.answer(errors.script_lost())
                     reads[index] = None
             self._requeue(reads)
 
-    def tick(self, now: float) -> None:
-        """Fails overdue reads, and requeues forwarded ones if the leader has changed."""
+    def tick(self, now: float, error: Callable[[], RespError] = errors.cluster_down) -> None:
+        """Fails overdue reads with `error()`, and requeues forwarded ones if the leader has changed."""
         leader, asked, late = self._leadership.leader(), self.asked, []
         if asked is not None:
             late = [read for read in asked.reads if read is not None and read.deadline <= now]
             asked.reads[:] = [None if read is None or read.deadline <= now else read for read in asked.reads]
             if not any(asked.reads):
                 self.asked = None
-            elif leader is not None and leader != (asked.name, asked.term):
+            elif leader is not None and not asked.is_for(*leader):
                 self.recall()
         late += [read for read in self.waiting if read.deadline <= now]
         self.waiting = [read for read in self.waiting if read.deadline > now]
         for read in late:
-            read.answer(errors.cluster_down())
+            read.answer(error())

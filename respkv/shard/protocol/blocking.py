@@ -1,7 +1,8 @@
 """The internal operations that add a blocked client to the leader's wait queues and remove it again.
 
-A blocked client is identified by its node and a number that the node never reuses. `known` is the last log index up to
-which the sender knows that the client was not served, or -1 if no leader has queued the client yet.
+A blocked client waits in BLPOP or a similar command, and is *served* when a log entry executes that command. It is
+identified by its node and a number that the node never reuses. `known` is the last log index up to which the sender
+knows that the client was not served, or -1 if no leader has queued the client yet.
 """
 
 from __future__ import annotations
@@ -15,17 +16,24 @@ from respkv.shard.protocol.runs import command_of
 
 BLOCK_OP: Final = b"\0block"
 WITHDRAW_OP: Final = b"\0withdraw"
+PEEK_OP: Final = b"\0peek"
+"""`PEEK_OP, command...` replies 1 if the blocking command would not wait, and otherwise null. It changes nothing.
+
+As the command of a `Block`, it notifies a client that is blocked on keys of several shards.
+"""
 WAITING: Final = Simple(b"waiting")
 UNKNOWN: Final = Simple(b"unknown")
-"""The reply to either operation if an entry after `known` may have served the client without the leader knowing it."""
+"""The reply to `Block` or `Withdraw` if an entry after `known` may have served the client without the leader knowing
+it.
+"""
 _DIGITS_MAX: Final = 20
 
 
 class Block(NamedTuple):
     """Executes a blocking command, and queues its client if there is nothing to return.
 
-    The reply is that of the command, or `[WAITING, index, command...]`: the client was not served up to `index`, and
-    waits with this form of the command.
+    The reply is that of the command, or `[WAITING, index, command...]`: the client was not served up to log index
+    `index`, and waits with `command`, in which stream IDs such as `$` have been resolved.
     """
 
     node: str
@@ -60,12 +68,17 @@ class Withdraw(NamedTuple):
         return cls(node.decode(), int(number), int(known))
 
 
+def without_peek(args: list[bytes]) -> list[bytes]:
+    """Returns the blocking command in `args`, without the `PEEK_OP` (a test of whether it would block) around it."""
+    return args[1:] if args[0] == PEEK_OP else args
+
+
 def is_valid_block(args: list[bytes], can_run: Callable[[list[bytes]], bool]) -> bool:
     """Whether `args` is a well-formed `Block` of a blocking command that `can_run` accepts."""
     if len(args) < 6 or not _are_integers(args[2:5]) or not can_run(args[5:]):
         return False
     try:
-        return wait_of(command_of(args[5:])[1]) is not None
+        return wait_of(without_peek(command_of(args[5:])[1])) is not None
     except RespError:
         return False
 

@@ -2,13 +2,14 @@
 
 An entry is a zero byte followed by the MessagePack array `[now_ms, origins, writes]`:
 
-- `now_ms`: the shard's time as assigned by the leader, in Unix milliseconds.
+- `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.cluster.codec`, and
   is empty if it would exceed `REPLIES_BYTES_MAX`. A negative `request` is the negated number of a blocked client that
   the entry serves.
-- `writes`: records in columns, as `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). Plain SETs
-  appear as the receiving node encoded them, without `fields`.
+- `writes`: storage records in *columns* (parallel lists), as `[0, buckets, keys, sizes, records, fields]`
+  (`storage.batch.Columns`). A bucket is the storage engine's group for a key, usually its hash slot. SETs without
+  options appear as the receiving node encoded them, without `fields`.
 
 Large records go into the log in chunks before the entry (`respkv.raft.chunking`), whose `records` is then empty.
 
@@ -36,7 +37,7 @@ _MARK: Final = b"\0\x93"  # the zero byte, and MessagePack's header for an array
 
 
 class Written(msgspec.Struct, array_like=True, tag=0, gc=False):
-    """The wire form of `Columns` in an entry."""
+    """Storage records as parallel lists (`Columns`), in the form in which an entry holds them."""
 
     slots: list[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)]]
     keys: list[bytes]
@@ -64,7 +65,10 @@ _decode = msgspec.msgpack.Decoder(Entry).decode
 
 
 def encode_entry(now_ms: int, origins: Sequence[Origin], writes: Sequence[Any]) -> bytes:
-    """Encodes an entry. `writes` holds `Written` or `Puts`. The zero byte marks a regular entry for PySyncObj."""
+    """Encodes an entry. The leading zero byte marks a regular entry for PySyncObj.
+
+    `writes` holds `Written`, or `Puts`: SETs without options that the receiving node has encoded as records.
+    """
     return b"\0" + _encode((now_ms, origins, writes))
 
 
@@ -101,7 +105,7 @@ def columns_of(writes: Sequence[Written | Puts]) -> Columns:
 
 
 def encode_replies(replies: list[Any]) -> bytes:
-    """Encodes replies for `Origin.replies`. Returns no bytes if there are no replies or they are too large."""
+    """Encodes replies for `Origin.replies`. Returns empty bytes if there are no replies or they are too large."""
     if not replies or size_of(replies) > (1 + ELEMENT_BYTES) * REPLIES_BYTES_MAX:  # an element needs at least a byte
         return b""
     encoded = codec.encode(replies)

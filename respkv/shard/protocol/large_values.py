@@ -1,8 +1,9 @@
 """Handles large values without ever copying one as a whole.
 
-A plain SET of `LARGE_BYTES` or more becomes a `LargePut` run. The values of all such runs in a batch, as a list of
-parts, are the batch's *body*. The body travels next to the runs and is written to the Raft log and to storage piece by
-piece.
+A batch of commands consists of segments called *runs*. A plain SET (without options) of `LARGE_BYTES` or more becomes a
+`LargePut` run of its own. The values of all such runs in a batch, as a list of parts, are the batch's *body*. The body
+travels next to the runs and is written to the Raft log and to storage piece by piece. A log entry with such a body is a
+*chunked* entry.
 """
 
 from __future__ import annotations
@@ -67,7 +68,11 @@ def values_of(runs: Iterable[Run], body: Sequence[memoryview]) -> Iterator[list[
 
 
 def in_chunks(columns: Columns, records: list[bytes | LargeRecord]) -> tuple[Columns, Body]:
-    """Returns the columns and the body of a chunked entry. Small records come before large ones."""
+    """Splits storage records into the metadata and the body of a chunked entry.
+
+    `columns` has the records' keys, sizes and other metadata as parallel lists. Both results are reordered so that the
+    small records precede the large ones.
+    """
     order = sorted(range(len(records)), key=lambda at: isinstance(records[at], LargeRecord))
     buckets, keys = [columns.buckets[at] for at in order], [columns.keys[at] for at in order]
     sizes, fields = [columns.sizes[at] for at in order], [columns.fields[at] for at in order if columns.fields]
@@ -127,7 +132,7 @@ class ChunkedApplier:
         self._running = False
 
 
-def run_here(job: Job, done: Done) -> Wait:
+def run_inline(job: Job, done: Done) -> Wait:
     """Runs the job synchronously. This is the `Offload` for callers without a worker thread."""
     job()
     done(None)
@@ -135,7 +140,7 @@ def run_here(job: Job, done: Done) -> Wait:
 
 
 def attach_parts(values: list[Any], parts: list[bytes]) -> None:
-    """Attaches `parts` to the large values among `values`, which were sent without their bytes.
+    """Fills in the large values among the replies `values`, whose bytes the leader sent separately as `parts`.
 
     Raises:
         BadMessage: the parts do not line up with the values.

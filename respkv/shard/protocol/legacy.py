@@ -1,8 +1,9 @@
 """The format of log entries written by version 0.1.0, which hold commands instead of records.
 
-Any journal can contain such entries. One is a zero byte followed by the MessagePack array
-`[now_ms, seed, origins, runs]`; in a chunked entry the array is the head. The runs are those of
-`respkv.shard.protocol.runs`, plus `[3, [[name, arg...]]]` for a transaction that watches keys.
+Any Raft log can still contain such entries. Each is a zero byte followed by the MessagePack array
+`[now_ms, seed, origins, runs]`; in a large entry, which is replicated in chunks, the array is the *head* that
+accompanies them. The runs are the sequences of commands defined in `respkv.shard.protocol.runs`, plus `[3, [[name,
+arg...]]]` for a transaction that watches keys.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _MARK: Final = b"\x94"  # MessagePack's header for an array of four
 
 
 class Guarded(Ops, tag=3):
-    """A transaction that watches keys. It has no arguments if its leader aborted it."""
+    """A transaction that watches keys. Its EXEC operation has no arguments if the leader aborted it."""
 
 
 class LegacyEntry(msgspec.Struct, array_like=True, gc=False):

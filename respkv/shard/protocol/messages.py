@@ -32,6 +32,7 @@ READ_DONE: Final = 23
 FORWARD_LARGE: Final = 24
 LATER: Final = 25
 SERVED: Final = 26
+STEPPED_DOWN: Final = 85  # cluster version 2
 
 APPLIED: Final = 0
 REFUSED: Final = 1  # the node does not lead in the requested term
@@ -50,7 +51,7 @@ _PLAIN_REPLIES: Final = frozenset((bytes, int, type(None), bool, float, RespErro
 
 
 class Forward(Message, tag=FORWARD):
-    """A batch for the leader of `term` (-1: any term). `runs` is the output of `encode_runs`."""
+    """A batch of client commands for the leader of `term` (-1: any term). `runs` holds the encoded commands."""
 
     request: Count
     term: _Term
@@ -58,7 +59,7 @@ class Forward(Message, tag=FORWARD):
 
 
 class ForwardLarge(Forward, tag=FORWARD_LARGE):
-    """A `Forward` whose large values travel in `body`, outside the runs."""
+    """A `Forward` whose large values travel in `body`, separately from the encoded commands."""
 
     body: list[bytes]
 
@@ -74,8 +75,8 @@ class ReadRequest(Message, tag=READ):
 class Response(Message):
     """The base of the leader's responses.
 
-    `content` depends on `status`: the replies if `APPLIED`, a leader `Hint` if `REFUSED`, an error if `FAILED`. `parts`
-    holds the bytes of the large values among the replies, and is left off the wire if it is empty.
+    `content` depends on `status`: the replies if `APPLIED`, the presumed leader if `REFUSED`, an error if `FAILED`.
+    `parts` holds the bytes of the large values among the replies, and is left off the wire if it is empty.
     """
 
     request: Count
@@ -97,17 +98,30 @@ class ReadResponse(Response, tag=READ_DONE):
 
 
 class Delayed(Message, tag=LATER):
-    """Extends the deadline of a request by the time needed to transfer `value_bytes`."""
+    """The leader's notice that its response to `request` is delayed.
+
+    The request's deadline is extended to allow for the transfer of `value_bytes`.
+    """
 
     request: Count
     value_bytes: Count
 
 
 class ClientServed(Message, tag=SERVED):
-    """The reply for the blocked client that has this `number` on the receiving node."""
+    """The reply for the client, blocked in BLPOP or a similar command, that has this `number` on the receiver."""
 
     number: Count
     reply: Any
+
+
+class SteppedDown(Message, tag=STEPPED_DOWN):
+    """The sender has stopped leading.
+
+    `numbers` identifies the receiver's clients that were still blocked (BLPOP and similar) at log index `applied`.
+    """
+
+    applied: Count
+    numbers: list[Count]
 
 
 SHAPES: Final[dict[int, type[Message]]] = {
@@ -118,6 +132,7 @@ SHAPES: Final[dict[int, type[Message]]] = {
     FORWARD_LARGE: ForwardLarge,
     LATER: Delayed,
     SERVED: ClientServed,
+    STEPPED_DOWN: SteppedDown,
 }
 
 

@@ -3,6 +3,8 @@
 An internal operation is encoded like a command whose name starts with a zero byte, so no client can send one. To add
 one, give it a row in `OPERATIONS` and a handler in `respkv.shard.state.executor`. Older nodes drop the link if they are
 forwarded an operation that they do not know.
+
+A *stored key* is a client's key with the prefix of its database, which is empty for database 0.
 """
 
 from __future__ import annotations
@@ -14,10 +16,12 @@ from typing import Final
 
 from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, Growth, Spec, resolve, spec_keys
+from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.system import SystemRecord, prefix_of
 from respkv.reply import RespError
 from respkv.shard.protocol import transaction
-from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP, is_valid_block, is_valid_withdraw
+from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, is_valid_block, is_valid_withdraw
+from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
 from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
 
@@ -26,6 +30,8 @@ EVICT_OP: Final = b"\0evict"
 SWEEP_OP: Final = b"\0sweep"
 SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
+TRANSACTIONS: Final = (EXEC_OP, CROSS_OP, STAMPED_OP)
+"""The operations whose argument is a `Transaction`."""
 VERSION_DIGITS_MAX: Final = 18
 _INSPECTING: Final = frozenset(("exists", "expiretime", "object", "pexpiretime", "pttl", "ttl", "type"))
 
@@ -39,9 +45,9 @@ class Operation:
     is_read: Callable[[list[bytes]], bool] = lambda _args: False
     """Whether the operation may be served from the applied state, without a log entry."""
     keys: Callable[[list[bytes], bool], Sequence[bytes]] = lambda _args, _accessed: ()
-    """The stored keys, for `keys_of`."""
+    """Returns the stored keys that the operation names; with a true second argument, only those for LRU and LFU."""
     growth: Callable[[list[bytes]], Growth] = lambda _args: Growth.FEW_BYTES
-    """How much the operation may add to the stored data, for admission control."""
+    """How much the operation may add to the stored data, which decides if it is refused when space is short."""
 
 
 def _keys_in_database(args: list[bytes], accessed: bool) -> list[bytes]:
@@ -53,8 +59,28 @@ def _keys_of_transaction(args: list[bytes], accessed: bool) -> list[bytes]:
     return [key for command in transaction_of(args).commands for key in keys_of(command, accessed=accessed)]
 
 
+def _growth_of_transaction(args: list[bytes]) -> Growth:
+    return max(map(growth_of, transaction_of(args).commands), default=Growth.NONE)
+
+
+def _is_read_transaction(args: list[bytes]) -> bool:
+    return transaction.is_read(args, can_read)
+
+
+def _are_numbers(texts: list[bytes]) -> bool:
+    return all(text.isdigit() and len(text) <= VERSION_DIGITS_MAX for text in texts)
+
+
 def _is_valid_system_op(args: list[bytes]) -> bool:
-    return len(args) == 5 and all(text.isdigit() and len(text) <= VERSION_DIGITS_MAX for text in args[2:4])
+    return len(args) == 5 and _are_numbers(args[2:4])
+
+
+def _is_valid_validation(args: list[bytes]) -> bool:
+    return len(args) > 3 and _are_numbers(args[1:3])
+
+
+def _no_growth(_args: list[bytes]) -> Growth:
+    return Growth.NONE
 
 
 OPERATIONS: Final[dict[bytes, Operation]] = {
@@ -66,15 +92,37 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
     ),
     EXEC_OP: Operation(
         is_valid=lambda args: transaction.is_valid(args, can_run),
-        is_read=lambda args: transaction.is_read(args, can_read),
+        is_read=_is_read_transaction,
         keys=_keys_of_transaction,
-        growth=lambda args: max(map(growth_of, transaction_of(args).commands), default=Growth.NONE),
+        growth=_growth_of_transaction,
     ),
-    WATCH_OP: Operation(
-        is_read=lambda _args: True, keys=lambda args, _accessed: args[1:], growth=lambda _args: Growth.NONE
-    ),
+    WATCH_OP: Operation(is_read=lambda _args: True, keys=lambda args, _accessed: args[1:], growth=_no_growth),
     BLOCK_OP: Operation(is_valid=lambda args: is_valid_block(args, can_run), growth=lambda args: growth_of(args[5:])),
-    WITHDRAW_OP: Operation(is_valid=is_valid_withdraw, growth=lambda _args: Growth.NONE),
+    WITHDRAW_OP: Operation(is_valid=is_valid_withdraw, growth=_no_growth),
+    PEEK_OP: Operation(
+        is_valid=lambda args: len(args) > 1 and args[1] in COMMANDS and can_run(args[1:]), growth=_no_growth
+    ),
+    CROSS_OP: Operation(
+        is_valid=lambda args: transaction.is_valid(args, can_run, STEP_OP),
+        is_read=_is_read_transaction,
+        keys=_keys_of_transaction,
+        growth=_growth_of_transaction,
+    ),
+    STEP_OP: Operation(
+        is_valid=lambda args: len(args) == 2 or (len(args) > 2 and args[2] in COMMANDS and can_run(args[2:])),
+        growth=lambda args: growth_of(args[2:]) if len(args) > 2 else Growth.NONE,
+    ),
+    PARTICIPATE_OP: Operation(is_valid=lambda _args: False),  # the leader executes it without a batch
+    OUTCOME_OP: Operation(is_valid=lambda args: len(args) == 2 and _are_numbers(args[1:]), growth=_no_growth),
+    STAMPED_OP: Operation(
+        is_valid=_is_read_transaction, is_read=_is_read_transaction, keys=_keys_of_transaction, growth=_no_growth
+    ),
+    VALIDATE_OP: Operation(
+        is_valid=_is_valid_validation,
+        is_read=_is_valid_validation,
+        keys=lambda args, accessed: () if accessed else args[3:],
+        growth=_no_growth,
+    ),
     SYSTEM_OP: Operation(is_valid=_is_valid_system_op),  # see `system_op`
     REFUSED_OP: Operation(is_valid=lambda args: len(args) == 2),  # `error`: replaces a command that must not run again
     EXPIRE_OP: Operation(),  # `key...`: removes those that have expired
@@ -84,21 +132,28 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
 
 
 def system_op(name: bytes, known: int, record: SystemRecord) -> list[bytes]:
-    """Builds the operation that replaces version `known` of the system record `name` with `record`."""
+    """Builds the compare-and-set that replaces version `known` of the system record `name` with `record`.
+
+    A system record holds cluster-wide state, such as the ACL users.
+    """
     return [SYSTEM_OP, name, b"%d" % known, b"%d" % record.version, record.content]
 
 
 def growth_of(args: list[bytes]) -> Growth:
-    """Returns how much a command or operation may add to the stored data. A transaction counts as its worst command."""
+    """Returns how much a command or operation may add to the stored data.
+
+    A transaction counts as the command in it that may add the most.
+    """
     spec = COMMANDS.get(args[0])
     if spec is not None:
-        return spec.growth
+        has_subcommand = spec.subcommands and len(args) > 1
+        return spec.subcommands.get(args[1].lower(), spec).growth if has_subcommand else spec.growth
     operation = OPERATIONS.get(args[0])
     return Growth.FEW_BYTES if operation is None else operation.growth(args)
 
 
 def can_run(args: list[bytes]) -> bool:
-    """Whether `args` is a data command with a valid number of arguments, or a valid internal operation."""
+    """Whether `args` is a valid internal operation, or a command that shards execute, with a valid arity."""
     args = command_of(args)[1]
     if not args:
         return False
@@ -132,6 +187,20 @@ def keys_of(args: list[bytes], *, accessed: bool = False) -> Sequence[bytes]:
     except RespError:  # the command will be rejected
         return ()
     return () if accessed and not is_access(spec) else spec_keys(spec, args)
+
+
+def uses_only_named_keys(args: list[bytes]) -> bool:
+    """Whether a command or operation accesses only the keys that `keys_of` returns. False for scripts and KEYS."""
+    args = command_of(args)[1]
+    if args[0] in TRANSACTIONS:
+        return all(map(uses_only_named_keys, transaction_of(args).commands))
+    if args[0] in OPERATIONS:
+        return args[0] in (WATCH_OP, VALIDATE_OP)
+    try:
+        spec = resolve(args)
+    except RespError:  # the command will be rejected
+        return True
+    return bool(spec.key_specs) and spec.group != "scripting" and indirect_key_option(spec.name, args) is None
 
 
 @cache

@@ -1,10 +1,15 @@
-"""The segments of a batch, called runs, as the batcher builds them and as they are forwarded to the leader.
+"""The format of a batch of client commands: a list of *runs*, each holding consecutive commands of one kind.
+
+A node builds its batches in this format, and forwards them in it to the shard's leader.
 
 | run       | on the wire                        | content                                              |
 | --------- | ---------------------------------- | ---------------------------------------------------- |
 | `Puts`    | `[0, slots, keys, sizes, records]` | plain SETs in columns, encoded as in the data files  |
 | `Ops`     | `[1, [[name, arg...], ...]]`       | other commands                                       |
 | `LargePut` | `[2, slot, key, value_bytes]`      | a plain SET whose large value travels in the body    |
+
+A plain SET is a SET without options; it is encoded as a storage record on arrival and needs no execution. Columns are
+parallel lists. The body is the list of a batch's large values, which is sent next to the runs.
 """
 
 from __future__ import annotations
@@ -20,14 +25,19 @@ from respkv.storage.record import OVERHEAD_BYTES
 BY_OP: Final = b"\0by"
 """`BY_OP, who, command...` wraps a command with information about its client.
 
-It is used for a database other than 0, for CLIENT TRACKING with NOLOOP, and for scripts in the cluster view. `who` is
-one byte with the database number and the `CLUSTERED` bit, followed by the client's tracking mark, if any.
+It is used for a database other than 0, for CLIENT TRACKING with NOLOOP, and for scripts of Redis Cluster clients. `who`
+is one byte with the database number and the `CLUSTERED` bit, followed by the tag that identifies the client for NOLOOP,
+if any.
 """
 CLUSTERED: Final = 0x80
 
 
 def sent_by(database: int, mark: bytes, args: list[bytes], *, clustered: bool = False) -> list[bytes]:
-    """Wraps a client's command in `BY_OP` if necessary. `clustered` makes a script obey the rules of Redis Cluster."""
+    """Wraps a client's command in `BY_OP`, which carries its database and client options, if any is not the default.
+
+    `mark` is the tag that identifies the client for CLIENT TRACKING's NOLOOP, or empty. `clustered` makes a script obey
+    the rules of Redis Cluster.
+    """
     number = database | (CLUSTERED if clustered else 0)
     return [BY_OP, bytes((number,)) + mark, *args] if number or mark else args
 

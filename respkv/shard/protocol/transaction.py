@@ -5,8 +5,11 @@
 | `EXEC_OP`  | MessagePack `[watched, commands]` (`Transaction`) | the commands' replies, or a null array      |
 | `WATCH_OP` | keys                                              | for each key, its fingerprint and a version |
 
-All writes of a transaction are in one entry, so no read sees an intermediate state. As in Redis, a command's error is
-an element of the reply, and nothing is rolled back.
+A fingerprint is a checksum of a key's contents. A version is a number from the leader that stays valid until the key is
+written.
+
+All writes of a transaction are in one Raft entry, so no read sees an intermediate state. As in Redis, a command's error
+is an element of the reply, and nothing is rolled back.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ WATCH_OP: Final = b"\0watch"
 
 
 class Watched(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """A key's state at the time of WATCH: its `Db.fingerprint`, and the version that the leader issued."""
+    """A key with the fingerprint and the version that it had at the time of WATCH."""
 
     key: bytes
     fingerprint: bytes
@@ -42,9 +45,9 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Transaction).decode
 
 
-def exec_args(watched: Sequence[Watched], commands: list[list[bytes]]) -> list[bytes]:
-    """Builds the `EXEC_OP` operation for a transaction."""
-    return [EXEC_OP, _encode(Transaction(list(watched), commands))]
+def exec_args(watched: Sequence[Watched], commands: list[list[bytes]], operation: bytes = EXEC_OP) -> list[bytes]:
+    """Builds the `EXEC_OP`, or another `operation` with the same argument, for a transaction."""
+    return [operation, _encode(Transaction(list(watched), commands))]
 
 
 def transaction_of(args: Sequence[bytes]) -> Transaction:
@@ -52,15 +55,20 @@ def transaction_of(args: Sequence[bytes]) -> Transaction:
     return _decode(args[1])
 
 
-def is_valid(args: list[bytes], is_allowed: Callable[[list[bytes]], bool]) -> bool:
-    """Whether an `EXEC_OP` is well-formed, and holds only client commands that `is_allowed` accepts."""
+def is_valid(args: list[bytes], is_allowed: Callable[[list[bytes]], bool], operation: bytes | None = None) -> bool:
+    """Whether an `EXEC_OP` is well-formed, and holds only commands that `is_allowed` accepts.
+
+    They must be client commands, or the one internal `operation`.
+    """
     if len(args) != 2:
         return False
     try:
         transaction = transaction_of(args)
     except (msgspec.DecodeError, RecursionError):
         return False
-    return all(args and is_allowed(args) and command_of(args)[1][0] in COMMANDS for args in transaction.commands)
+    if not all(command and is_allowed(command) for command in transaction.commands):
+        return False
+    return all((name := command_of(command)[1][0]) in COMMANDS or name == operation for command in transaction.commands)
 
 
 def is_read(args: list[bytes], readable: Callable[[list[bytes]], bool]) -> bool:

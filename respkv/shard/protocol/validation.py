@@ -1,8 +1,8 @@
 """Validates forwarded commands and replicated entries before they reach the Raft log.
 
 The leader checks that the commands of a forwarded batch exist, run on a shard and have a valid number of arguments. A
-follower checks that an entry can be decoded and that its columns are consistent. Records are not parsed, which would
-be slow; their CRC is verified when they are read.
+follower checks that an entry can be decoded and that its columns (parallel lists of keys, sizes and records) are
+consistent. Records are not parsed, which would be slow; their CRC is verified when they are read.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def check_commands(commands: list[list[bytes]], is_allowed: CommandCheck) -> Non
 def check_append(
     log: ShardLog, message: Sequence[Any], is_allowed: CommandCheck, decoded: Callable[[int, bytes, Entry], None]
 ) -> None:
-    """Raises BadMessage if an `APPEND` message holds an entry that could not be applied here.
+    """Raises BadMessage if an `APPEND` (Raft AppendEntries) message holds an entry that could not be applied here.
 
     Calls `decoded(index, command, entry)` for each entry that it decodes. A message that does not continue the local
     log is not checked, because the Raft group rejects it.
@@ -75,7 +75,11 @@ def _checked_command(command: bytes, is_allowed: CommandCheck) -> Entry | None:
 
 
 def _check_large(head: bytes, pieces: list[memoryview], is_allowed: CommandCheck) -> None:
-    """Raises BadMessage or ValueError if a chunked entry is invalid."""
+    """Raises BadMessage or ValueError if a large entry that was replicated in chunks is invalid.
+
+    `pieces` are the chunks, which hold its large data, and `head` is the rest of the entry. If `head` is empty, the
+    chunks hold the whole entry.
+    """
     if not head:
         command = b"".join(pieces)
         if not command:
@@ -105,7 +109,7 @@ def _check_writes(entry: Entry, records_bytes: int) -> None:
 
 
 def checked_runs(encoded: bytes, body: list[bytes], is_allowed: CommandCheck) -> list[Run]:
-    """Decodes the runs of a forwarded batch, whose large values are in `body`. Raises BadMessage if invalid."""
+    """Decodes a forwarded batch's commands, whose large values are in `body`. Raises BadMessage if invalid."""
     try:
         runs = decode_runs(encoded)
         for _ in values_of(runs, [memoryview(part) for part in body]):

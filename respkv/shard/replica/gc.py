@@ -1,5 +1,6 @@
-"""Garbage collection for deleted large collections. Every replica frees their cached pages, and the leader proposes
-entries that remove their records. Both are done in slices, however large the collection was.
+"""Garbage collection for deleted large collections. Such a collection is stored as many *pages*, one record each, and
+deleting it removes only its root record. Every replica frees the cached pages, and the leader proposes entries that
+remove their records. Both are done in short slices, so that even a huge collection does not block the event loop.
 
 A round starts about once a second. It takes a few milliseconds if there is nothing to do.
 """
@@ -56,18 +57,18 @@ class GarbageCollector(Caller):
             with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
                 await self._remove_orphans()
             self.is_removing = False
-            machine = self._handle.machine
+            machine = self._handle.state.writer
             while machine is not None and machine.db.pages.free(SLICE_BYTES):
                 await self._worker.pause()
         except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)
 
     async def _remove_orphans(self) -> None:
-        handle, machine = self._handle, self._handle.machine
+        handle, machine = self._handle, self._handle.state.writer
         if machine is None or handle.group is None or not handle.group.readable:
             return
         for keys in machine.orphans.find():
-            if machine is not handle.machine or not handle.group.readable:
+            if machine is not handle.state.writer or not handle.group.readable:
                 return
             if keys:
                 self._is_waiting = True
@@ -77,7 +78,7 @@ class GarbageCollector(Caller):
                 await self._worker.pause()
 
     def put(self, token: int, value: Reply) -> None:
-        """Ignores the reply, the number of records removed."""
+        """Ignores the reply to the removal request, which is the number of records that it removed."""
 
     def fail(self, ok: bytes, error: RespError) -> None:
         """Ignores the error. The next round finds the same records again."""

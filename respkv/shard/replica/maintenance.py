@@ -1,8 +1,12 @@
 """Background maintenance of a replica's files, in rounds about once a second.
 
-A round syncs the storage engine if enough was written, enough time has passed, or the journal needs trimming. It then
-trims the journal up to the synced index, verifies the files if a snapshot is needed, and runs the engine's own
-maintenance (hints and merges).
+The journal is the write-ahead log, in segment files, that holds the Raft logs of all shards on the node. A round syncs
+the storage engine if enough was written, enough time has passed, or the journal needs trimming. It then trims the
+journal up to the synced index, verifies the data files if a follower needs them as a snapshot, and runs the engine's
+own maintenance (Bitcask hint files and merges).
+
+Trimming normally leaves a tail of `journal-keep-bytes` for followers. If that tail keeps an old segment of an idle
+journal from being deleted, the entries that all members have are trimmed too.
 
 Blocking work runs as jobs in the worker thread. Each job holds the lock `files`, and so does the code that closes the
 engine.
@@ -27,6 +31,9 @@ SYNC_EVERY_BYTES = 8 << 20
 BUSY_ROUNDS = 240
 """The write load counts as heavy if it would fill a data file within this many rounds."""
 VERIFIED_FOR_S = 5.0
+MEMBERS_CONNECTED_S = 10.0
+"""An entry counts as stored by all members once they have all stayed connected for this long after it was replicated.
+A follower cannot know more, and a member that does not sync every write may lose recent entries."""
 KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
 
 
@@ -34,7 +41,8 @@ class ReplicaMaintenance:
     """Maintains one replica's storage engine and its Raft group's part of the journal.
 
     `on_corruption` is called when corruption is found. `fatal` is called for any other error, after which the disk
-    cannot be trusted. `trimmable` lowers a trim index to what snapshot transfers allow.
+    cannot be trusted. `trimmable(index)` returns how far, up to `index`, the log may be trimmed without removing
+    entries that the receiver of a snapshot still needs.
     """
 
     def __init__(
@@ -51,7 +59,7 @@ class ReplicaMaintenance:
         trimmable: Callable[[int], int],
     ) -> None:
         self.files = threading.Lock()
-        self.verify_wanted = False
+        self.verify_requested = False
         self.engine = engine
         self.group = group
         self.round: asyncio.Task[None] | None = None
@@ -65,6 +73,8 @@ class ReplicaMaintenance:
         self._synced_at = now()
         self._synced_bytes = self._seen_bytes = engine.written_bytes
         self._verified_at = float("-inf")
+        self._stored_by_all = 0  # the index up to which all members have the log
+        self._candidate: tuple[float, int] | None = None  # a time, and the index that was replicated by then
 
     @property
     def recently_verified(self) -> bool:
@@ -91,14 +101,15 @@ class ReplicaMaintenance:
         engine = self.engine
         engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_ROUNDS >= engine.segment_bytes
         self._seen_bytes = engine.written_bytes
+        self._track_members()
         try:
             if self._should_sync():
                 await self._sync(engine)
             self._trim()
-            if self.verify_wanted:
+            if self.verify_requested:
                 await self._verify(engine)
             for task in engine.maintain():
-                if self.verify_wanted:
+                if self.verify_requested:
                     break  # the next round resumes it
                 await self._step(engine, task)
         except Damaged as corruption:
@@ -131,12 +142,14 @@ class ReplicaMaintenance:
             for task in engine.verify():
                 await self._step(engine, task)
         finally:
-            self.verify_wanted = False
+            self.verify_requested = False
         self._verified_at = self._now()
 
     async def _step(self, engine: Engine, task: Callable[[], None] | None) -> None:
-        """Runs one maintenance job, or yields to the event loop for None. Then syncs if enough was written
-        meanwhile."""
+        """Runs `task` in the worker thread, or only yields to the event loop if it is None.
+
+        Then syncs the engine if `SYNC_EVERY_BYTES` were written since the last sync.
+        """
         if task is None:
             await self._worker.pause()
         else:
@@ -159,17 +172,44 @@ class ReplicaMaintenance:
     def _keep_bytes(self) -> int:
         return self._config.journal_keep_bytes // max(1, len(self._journal.logs))
 
+    def retention_used(self) -> float:
+        """Returns how full this shard's Raft log or the whole journal is, whichever is fuller, as a fraction.
+
+        1 is the most that is retained during snapshot transfers: `KEEP_TIMES_MAX` times the usual size.
+        """
+        config = self._config
+        log_share = self.group.log.bytes / max(1, KEEP_TIMES_MAX * self._keep_bytes)
+        journal_bytes = self._journal.file_bytes - 2 * config.journal_segment_bytes
+        return max(log_share, journal_bytes / max(1, KEEP_TIMES_MAX * config.journal_keep_bytes))
+
+    def _track_members(self) -> None:
+        """Advances the index up to which all members have the log."""
+        group, now = self.group, self._now()
+        if not all(map(group.is_connected, group.nodes)):
+            self._candidate = None
+            return
+        if self._candidate is not None:
+            since, index = self._candidate
+            if now - since < MEMBERS_CONNECTED_S:
+                return
+            self._stored_by_all = index
+        self._candidate = now, min([group.applied, *map(group.matched, group.nodes if group.leader else ())])
+
     def _trim(self) -> None:
         """Trims the journal up to the synced index, except for a tail that followers may still need."""
         shard_log = self.group.log
         synced = min(self.engine.synced, self.group.applied)
         index = max(self._tail(self._trimmable(synced), 1), self._tail(synced, KEEP_TIMES_MAX))
+        if self._journal.is_idle and self.group.shard in self._journal.pinned():
+            index = max(index, min(self._stored_by_all, self._trimmable(synced)))
         if index > shard_log.base_index:
             shard_log.trim(index)
 
     def _tail(self, limit: int, times: int) -> int:
-        """The trim index, at most `limit`, that shrinks the Raft log and the journal to `times` their retention
-        size."""
+        """Returns the index, at most `limit`, up to which the Raft log must be trimmed to fit the retention size.
+
+        That size is `times` times `journal-keep-bytes` for the journal, and an equal share of it for each shard's log.
+        """
         shard_log, config = self.group.log, self._config
         index, excess = shard_log.base_index, shard_log.bytes - times * self._keep_bytes
         while excess > 0 and index < limit:

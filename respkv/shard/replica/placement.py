@@ -36,6 +36,12 @@ class Placement:
         self._sampled_at = self._busy_at = 0.0
         self._backoff_until: dict[str, float] = {}
 
+    def follow(self, replicas: tuple[str, ...]) -> None:
+        """Adopts the replicas of a new topology. Leadership moves to a new one only once it is a voter."""
+        self._replicas = replicas
+        if self.target not in replicas:
+            self.reset_target()
+
     def begin(self, node: str, transferred_by: str | None, now: float) -> None:
         """Resets the state when this replica, on `node`, becomes leader. `transferred_by` is the node that transferred
         leadership to it, if any."""
@@ -50,7 +56,7 @@ class Placement:
         return now - self._sampled_at >= SAMPLE_EVERY_S
 
     def sample(self, counts: Mapping[str, int], now: float) -> None:
-        """Takes a sample. `counts` is the number of commands that arrived through each node since the previous one."""
+        """Updates `target` from `counts`: how many commands arrived through each node since the previous sample."""
         elapsed_s, self._sampled_at = now - self._sampled_at, now
         total = sum(counts.values())
         if total < BUSY_PER_S * elapsed_s or total == 0:
@@ -76,7 +82,7 @@ class Placement:
         self.target, self._followed, self._agreed = self._replicas[0], False, 0
 
     def is_backing_off(self, now: float) -> bool:
-        """Whether leadership transfers to `target` are currently backed off."""
+        """Whether leadership must not move to `target` yet, after a transfer to or from it within `BACKOFF_S`."""
         return now < self._backoff_until.get(self.target, now)
 
     def note_transfer(self, now: float) -> None:

@@ -2,13 +2,15 @@
 pipeline.
 
 In this package, `store` manages the data directory, `maintenance` syncs and compacts it, `snapshots` sends it to
-lagging followers, and `repair` describes the recovery from corruption.
+lagging followers, `membership` changes the shard's members, `leader_transfer` moves its leadership, and `repair`
+describes the recovery from corruption.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import structlog
@@ -16,7 +18,7 @@ import structlog
 from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Shard
 from respkv.config import Config
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import SystemRecord
 from respkv.raft.group import Group, Timing
 from respkv.raft.identity import Identity
@@ -24,10 +26,14 @@ from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import (
     APPEND,
+    INTRODUCE,
     SNAPSHOT_ACK,
+    SNAPSHOT_BEGIN,
+    Dismissal,
     GroupMessage,
     Introduce,
     Introduced,
+    Invitation,
     Message,
 )
 from respkv.raft.rejoin import VoterRecovery
@@ -38,22 +44,33 @@ from respkv.shard.pipeline.leader_hint import LeaderChangeLog
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import GarbageCollector
+from respkv.shard.replica.leader_transfer import LeaderTransfers
+from respkv.shard.replica.loading import EngineLoader
 from respkv.shard.replica.maintenance import ReplicaMaintenance
-from respkv.shard.replica.placement import Placement
-from respkv.shard.replica.snapshots import Snapshots
-from respkv.shard.replica.store import ReplicaStore
+from respkv.shard.replica.membership import Membership, ShardProgress, prepare_start
+from respkv.shard.replica.snapshots import RateLimit, Snapshots
+from respkv.shard.replica.store import ReplicaStore, configuration_record
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
-from respkv.system.threads import Worker
+from respkv.system.threads import SLICE_PAUSE_S, Worker
 
 log = structlog.get_logger()
 
-TRANSFER_RETRY_S = 1.0
-
 
 class Replica:
-    """Owns all of a node's state for one shard, except the journal, which the node's replicas share."""
+    """Owns all of a node's state for one shard, except the journal: the write-ahead log that the node's replicas share.
+
+    Args:
+        shard, epoch: the shard in the node's current topology, and that topology's version number. In epoch 1,
+            `shard.replicas` are the founding members; later they are only the desired members (see `follow`).
+        invitation: the leader's request to create this replica, if it has not existed before.
+        handle: routes this node's commands for the shard. The replica attaches itself to it; by default a new one.
+        snapshot_limit: the rate limit that the snapshot transfers of the node's replicas share.
+
+    Attributes:
+        before_apply: if set, it is called with the index of each entry before that entry changes the data.
+    """
 
     def __init__(
         self,
@@ -71,7 +88,12 @@ class Replica:
         identity: Identity | None = None,
         pace: BatchPacer | None = None,
         unix_ms: Callable[[], int] = wall_ms,
+        epoch: int = 1,
+        invitation: Invitation | None = None,
+        handle: ShardHandle | None = None,
+        snapshot_limit: RateLimit | None = None,
     ) -> None:
+        self.before_apply: Callable[[int], None] | None = None
         self.shard = shard
         self.node = node
         self.dirty = False
@@ -81,33 +103,42 @@ class Replica:
         self._worker = worker
         self._fatal = fatal
         self._now = now
-        self._led_since = now()
-        self._leader_news = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, now())
+        self._leader_change_log = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, now())
         self.corruption: Damaged | None = None
-        self._next_transfer_at = now()
+        self._receiving_since = now()  # when the last incoming snapshot began
+        self._loader: EngineLoader | None = None  # set while a received snapshot is being loaded
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
         shard_log = journal.logs[shard.id]
-        self.store = store = ReplicaStore(shard, config, journal, disk, self._engine_opened)
+        identity = identity or Identity()
+        known = prepare_start(shard_log, identity, shard.replicas if epoch == 1 else None, invitation)
+        is_alone = known.configuration.voters.keys() == {node}
+        self.store = store = ReplicaStore(
+            shard.id, config, journal, disk, self._engine_opened, is_only_replica=is_alone
+        )
         self.engine = store.open()
         machine = Machine(self.engine, unix_ms)
-        others = [name for name in shard.replicas if name != node]
         timing = Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000)
         self.group = Group(
             shard.id,
             node,
-            others,
+            store.configuration if store.configuration.at > known.at else known,
             shard_log,
             self.engine.applied,
             apply=self._apply,
+            apply_configuration=self._apply_configuration,
             apply_chunked=self._apply_chunked,
             send=self._send_raft,
             wake=lambda: wake(self),
             role_changed=self._role_changed,
+            members_changed=self._members_changed,
             timing=timing,
             eager=shard.replicas[0] == node,
             lease=config.read_mode == "lease",
         )
-        self.snapshots = Snapshots(self.group, send=send, now=now)
+        store.is_only_replica = not self.group.is_replicated
+        self.snapshots: Snapshots = Snapshots(
+            self.group, send=send, now=now, rate_limit=snapshot_limit, retention_used=self._retention_used
+        )
         self.maintenance = ReplicaMaintenance(
             self.engine,
             self.group,
@@ -119,30 +150,29 @@ class Replica:
             fatal=fatal,
             trimmable=self.snapshots.trimmable,
         )
-        self.handle = ShardHandle(
-            shard,
-            node,
-            self.group,
-            machine,
-            send=send,
-            wake=lambda: wake(self),
-            now=now,
-            offload=worker.submit,
-            fatal=fatal,
-            pace=pace,
+        self.handle = handle or ShardHandle(shard, node, send=send, wake=lambda: wake(self), now=now)
+        self.leader_role = self.handle.attach(
+            self.group, machine, wake=lambda: wake(self), offload=worker.submit, fatal=fatal, pace=pace
         )
         self.cleanup = GarbageCollector(self.handle, worker, fatal)
         self.machine.settings.restriction = lambda: self.handle.resource_restriction
-        assert self.handle.leader_role is not None
-        self.leader_role = self.handle.leader_role
-        self.placement = Placement(shard.replicas)
+        self.transfers = LeaderTransfers(shard, node, self.group, self.handle, self.leader_role, now)
         self.receiver = SnapshotReceiver(
-            shard.id, store.incoming_path, disk, send, self._install, store.available_bytes
+            shard.id, store.incoming_path, disk, send, self._load_snapshot, store.available_bytes
         )
         self.receiver.drop()  # a partial snapshot left by an earlier process
-        self.voter_recovery = VoterRecovery(
-            self.group, others, identity or Identity(), send=send, repaired=self._repaired
+        self.voter_recovery = VoterRecovery(self.group, identity, send=send, repaired=self._repaired)
+        self.membership = Membership(
+            self.group,
+            self.voter_recovery,
+            identity,
+            send=send,
+            is_suspended=lambda: self.leader_role.is_suspended,
+            copied=self.snapshots.copied,
         )
+        self.membership.follow(shard.replicas, epoch)
+        if invitation is not None:
+            self.voter_recovery.on_invitation(invitation)
 
     @property
     def machine(self) -> Machine:
@@ -161,17 +191,26 @@ class Replica:
     # -- called by the group
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
+        if self.before_apply is not None:
+            self.before_apply(index)
         self.handle.applier.apply(index, term, command)
 
+    def _apply_configuration(self, index: int, term: int, command: bytes) -> None:
+        if self.before_apply is not None:
+            self.before_apply(index)
+        machine, engine = self.handle.state.writer, self.engine
+        assert machine is not None
+        machine.apply(index, term, engine.clock_ms, configuration_record(engine, index, command))
+
     def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+        if self.before_apply is not None:
+            self.before_apply(index)
         return self.handle.applier.apply_chunked(index, term, head, body)
 
     def _role_changed(self) -> None:
         group = self.group
-        self._led_since = self._now()
         if group.leader:
-            self.handle.take_command_counts()
-            self.placement.begin(self.node, group.elections.transferred_by, self._led_since)
+            self.transfers.on_elected()
         self.snapshots.stop()
         log.info("leader_elected" if group.leader else "leader_lost", shard=self.shard.id, term=group.term)
 
@@ -182,19 +221,26 @@ class Replica:
 
     def pump(self) -> None:
         self.dirty = False
+        if self.membership.is_step_deferred:
+            self.membership.advance()
         self._run(self.handle.pump)
+        if self.snapshots.senders:  # single chunks delay clients less than a whole tick's worth
+            self.snapshots.resume()
 
     def acknowledge_durable(self) -> None:
-        """Acknowledges the writes that have become durable since `pump`, in the same loop iteration."""
+        """On a shard with one replica, acknowledges the writes synced since `pump`, in the same loop iteration."""
         self._run(self.leader_role.acknowledge_durable)
 
     def try_idle(self) -> bool:
-        """Returns whether no work is left for the next loop iteration, and updates `dirty` accordingly."""
+        """Returns whether this is the shard's only replica and it has no work left. If not, sets `dirty`.
+
+        `dirty` means that the replica is scheduled for a call of `pump`.
+        """
         self.dirty = not self.leader_role.is_idle
         return not self.dirty
 
     def apply_acknowledged(self) -> None:
-        """Applies the acknowledged entries. Call this at the end of the loop iteration."""
+        """Applies the committed entries whose clients were answered first. Call it at the end of the loop iteration."""
         self._run(self.leader_role.apply_acknowledged)
 
     def _run(self, step: Callable[[], None]) -> None:
@@ -206,9 +252,13 @@ class Replica:
             self._start_over()
 
     def tick(self) -> None:
+        if self._loader is not None:
+            self.receiver.report_install(is_done=False)
         self.machine.tick()
         self.group.tick()
         self.voter_recovery.tick()
+        self.membership.tick()
+        self.snapshots.resume()
         if self.corruption is not None and not self.store.is_only_replica:
             self._prepare_repair()
 
@@ -217,7 +267,7 @@ class Replica:
 
         Raises:
             BadMessage: nothing has changed, and the caller must close the link to `peer`.
-            LogDivergence: the node must stop.
+            LogDivergence: the leader contradicts an applied entry, and the node must stop.
         """
         message = check(fields)
         if isinstance(message, GroupMessage):
@@ -226,30 +276,62 @@ class Replica:
             self.group.receive(peer, message)
         elif isinstance(message, Introduce | Introduced):
             self.voter_recovery.receive(peer, message)
+            if message.kind == INTRODUCE:
+                self.membership.dismiss_if_removed(peer)
+        elif isinstance(message, Invitation):
+            self.membership.on_invitation(peer, message)
+        elif isinstance(message, Dismissal):
+            self.membership.on_dismissal(message)
         elif message.kind == SNAPSHOT_ACK:
             self.snapshots.acknowledged(peer, message)
         elif self.voter_recovery.voter_status <= VoterStatus.LEARNER:
+            if message.kind == SNAPSHOT_BEGIN:
+                self._receiving_since = self._now()
             try:
                 self.receiver.receive(peer, message, self.group.applied)
             except OSError as error:
                 self._fatal(error)
 
     def link_up(self, peer: str) -> None:
-        if peer in self.shard.replicas:
-            self.group.connected(peer)
+        self.group.connected(peer)
+        if peer in self.group.nodes:
             self.voter_recovery.introduce(peer)
 
     def link_down(self, peer: str) -> None:
         self.handle.link_lost(peer)
-        if peer in self.shard.replicas:
-            self.group.disconnected(peer)
-            self.receiver.drop(peer)
+        self.group.disconnected(peer)
+        self.voter_recovery.link_down(peer)
+        self.receiver.drop(peer)
+        self.snapshots.drop(peer)
+
+    # -- membership
+
+    def follow(self, shard: Shard, epoch: int) -> None:
+        """Sets the desired members to `shard.replicas`. While it leads, this replica reconfigures Raft towards them."""
+        self.shard = shard
+        self.transfers.follow(shard)
+        self.membership.follow(shard.replicas, epoch)
+
+    def progress(self) -> ShardProgress:
+        return self.membership.progress()
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this replica has left the shard, so that the node may drop it."""
+        return self.membership.is_removed
+
+    def _members_changed(self) -> None:
+        self.store.is_only_replica = not self.group.is_replicated
+        for peer in self.snapshots.senders.keys() - self.group.nodes.keys():
             self.snapshots.drop(peer)
 
     # -- system records
 
     def on_system_record(self, name: bytes, changed: Callable[[SystemRecord], None]) -> None:
-        """Calls `changed` with the system record `name` now, and again whenever it may have changed."""
+        """Calls `changed` with the system record `name` now, and again whenever it may have changed.
+
+        A system record holds cluster-wide state, such as the ACL users.
+        """
         self._system_listeners[name] = changed
         self.machine.settings.on_system = self._on_system
         self._notify_system_listeners()
@@ -259,9 +341,8 @@ class Replica:
             self._system_listeners[name](record)
 
     def _notify_system_listeners(self) -> None:
-        with contextlib.suppress(
-            Damaged
-        ):  # `_on_corruption` was called; this is called again when the replica is refilled
+        # A corrupt record is reported to `_on_corruption`, and this is called again when the replica is refilled.
+        with contextlib.suppress(Damaged):
             for name in self._system_listeners:
                 self._on_system(name, self.machine.db.system_record(name))
 
@@ -275,18 +356,18 @@ class Replica:
             self.handle.avoid_plain_reads()
 
     def _prepare_repair(self) -> None:
-        """Transfers leadership away, and resets the replica once another one leads. Until then its data may be
-        needed."""
-        group, now = self.group, self._now()
+        """Repairs a corrupt replica: transfers its leadership away, and discards its data once another replica leads.
+
+        Until then its data may be needed.
+        """
+        group = self.group
         if group.leader:
-            if now >= self._next_transfer_at and group.transferring is None:
-                self._next_transfer_at = now + TRANSFER_RETRY_S
-                self.transfer_leadership()
+            self.transfers.start_or_retry()
         elif group.leader_id is not None and group.is_connected(group.leader_id):
             self._start_over()
 
     def _start_over(self) -> None:
-        """Quarantines the files and continues as an empty replica, which the leader will refill."""
+        """Moves the corrupt files aside and continues as an empty replica, which the leader will refill."""
         try:
             self._close_files(discard=True)
             self.group.start_over()
@@ -305,6 +386,10 @@ class Replica:
         self.cleanup.stop()
         self.maintenance.stop()
         self.snapshots.stop()
+        if self._loader is not None:
+            self._loader.cancel()
+            self._loader = None
+            self.receiver.refuse_install("the replica is being closed")
         self.receiver.drop()
         self._close_engine(discard=discard)
 
@@ -326,99 +411,111 @@ class Replica:
     # -- snapshots
 
     def send_snapshots(self) -> None:
-        """Starts and supervises the transfers that followers need."""
+        """Starts and supervises the snapshot transfers that followers need."""
         wanted = self.snapshots.supervise()
         if not wanted:
             return
         if self._may_send_snapshot():
             self.snapshots.begin(wanted, self.engine)
         else:
-            self.maintenance.verify_wanted = True
+            self.maintenance.verify_requested = True
+
+    def _retention_used(self) -> float:
+        return self.maintenance.retention_used()
 
     def _may_send_snapshot(self) -> bool:
-        """Whether the files may be sent as a snapshot: they were verified recently or, if they are corrupt, no other
-        replica can lead."""
+        """Whether the data files may be sent as a snapshot.
+
+        They must have been verified recently. Files known to be corrupt are sent only if no other replica can lead.
+        """
         if self.corruption is not None:
-            return not any(self._may_lead(name) for name in self.shard.replicas)
+            return not any(map(self.group.may_lead, self.group.other_voters))
         return self.maintenance.recently_verified
 
-    def _install(self, index: int, term: int) -> None:
-        """Replaces the state with the snapshot that was received."""
+    def _load_snapshot(self, index: int, term: int) -> bool:
+        """Starts loading the received snapshot in a background thread, and returns True.
+
+        Until it is loaded, the replica keeps its current data and takes part in Raft as it did during the transfer.
+        """
+        open_engine = partial(self.store.open_incoming, index, term)
+        self._loader = EngineLoader(self._worker, open_engine, self._on_loaded, self._now() - self._receiving_since)
+        return True
+
+    def _on_loaded(self, result: Engine | BaseException) -> None:
+        """Installs the loaded snapshot, or refuses it if it is corrupt, does not fit on the disk or is obsolete."""
+        self._loader = None
         try:
-            self.store.check_incoming()
-            self.cleanup.stop()
-            self.maintenance.stop()
-            self._close_engine()
-            self._use(self.store.install(index, term))
-            self.group.installed(index, term)
-        except Damaged as on_corruption:
-            self.store.report_corruption(on_corruption)
-            self._start_over()
-            return
+            if isinstance(result, BaseException):
+                if not isinstance(result, Damaged) and not is_out_of_space(result):
+                    raise result
+                self.receiver.refuse_install(str(result))
+            elif self.group.leader or result.applied <= self.group.applied:
+                self._discard(result)
+                self.receiver.refuse_install("the replica has caught up from the log")
+            else:
+                self._install(result)
+                self.receiver.report_install(is_done=True)
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
-            return
-        log.info("snapshot_installed", shard=self.shard.id, index=index)
+
+    def _discard(self, engine: Engine) -> None:
+        """Closes an engine that was never used, and frees its key index in the background."""
+        engine.fail()
+        engine.close()
+
+        def free() -> None:
+            for _ in engine.free_index():
+                self._worker.sleep(SLICE_PAUSE_S)
+
+        self._worker.submit_slow(free, lambda _error: None)
+
+    def _install(self, engine: Engine) -> None:
+        """Replaces the replica's data with the snapshot that `engine` has loaded."""
+        self.cleanup.stop()
+        self.maintenance.stop()
+        with self._deferring_deallocation():
+            self._close_engine()
+            self.store.install(engine)
+        self._use(engine)
+        self.group.installed(engine.applied, engine.applied_term, self.store.configuration)
+        log.info("snapshot_installed", shard=self.shard.id, index=engine.applied)
+
+    @contextlib.contextmanager
+    def _deferring_deallocation(self) -> Iterator[None]:
+        """Keeps the current data files open while the block deletes them, and closes them in a background thread.
+
+        The last close of a deleted file frees its disk blocks, which takes time in proportion to its size.
+        """
+        try:
+            files = self.engine.snapshot()
+        except OSError:  # no file descriptors are available
+            files = None
+        try:
+            yield
+        finally:
+            if files is not None:
+                self._worker.submit_slow(files.close, lambda _error: None)
 
     # -- maintenance and leadership
 
     def start_maintenance(self) -> None:
         """Starts the periodic background work. Call this about once a second."""
-        self._leader_news.poll(self.group, self._now())
+        self._leader_change_log.poll(self.group, self._now())
         self.machine.db.idle.observe()
         self.cleanup.start()
-        self.receiver.outrun(self.group.applied)
+        self.receiver.drop_if_obsolete(self.group.applied)
         self.maintenance.start()
 
-    def place_leader(self, settled_s: float = 3.0, *, follow_clients: bool = True) -> None:
-        """Transfers leadership to the node that `Placement` chooses. Call this about once a second.
+    def place_leader(self, min_tenure_s: float = 3.0, *, follow_clients: bool = True) -> None:
+        """Transfers leadership to the node that should lead. Call this about once a second.
 
-        The transfer waits until that node has caught up, this replica has led for `settled_s`, and no slow command is
-        suspended here.
+        That is the shard's first replica or, with `follow_clients`, the node through which most commands arrive. A
+        leader keeps its role for at least `min_tenure_s`.
+
+        No transfer starts while a snapshot is in flight, because the next leader would have to send it again.
         """
-        group, placement, now = self.group, self.placement, self._now()
-        if (
-            not group.leader
-            or self.corruption is not None
-            or group.transferring is not None
-            or self.leader_role.is_suspended
-        ):
-            return
-        if not follow_clients or self.handle.restriction is not None:  # other nodes' clients may still write elsewhere
-            placement.reset_target()
-        elif placement.is_due(now):
-            placement.sample(self.handle.take_command_counts(), now)
-        target = placement.target
-        if target == self.node or now - self._led_since < settled_s or placement.is_backing_off(now):
-            return
-        if self._may_lead(target) and group.lag()[target] < 1000:
-            returns = target == self.shard.replicas[0]
-            log.info("leadership_returned" if returns else "leadership_follows_clients", shard=self.shard.id, to=target)
-            placement.note_transfer(now)
-            group.transfer(target)
-
-    def prepare_shutdown(self) -> None:
-        """Transfers leadership before a shutdown and stops campaigning. Call it again if this replica still becomes
-        leader."""
-        if self.group.elections.stands:
-            self.group.elections.decline_leadership()
-        self.transfer_leadership()
-
-    def transfer_leadership(self, to: str | None = None) -> bool:
-        """Transfers leadership to node `to`, or else to the most up-to-date follower. Returns whether there is an
-        eligible one.
-
-        A suspended slow command is aborted first, so that its sender learns of that before the transferee leads and can
-        retry there.
-        """
-        lag = {name: lag for name, lag in self.group.lag().items() if self._may_lead(name) and to in (None, name)}
-        if lag:
-            self.leader_role.abandon_run()
-            self.group.transfer(min(lag, key=lag.__getitem__))
-        return bool(lag)
-
-    def _may_lead(self, name: str) -> bool:
-        return name != self.node and self.group.may_lead(name)
+        if self.corruption is None and not self.snapshots.senders:
+            self.transfers.place_leader(min_tenure_s, follow_clients=follow_clients)
 
     def close(self) -> None:
         self._close_files()

@@ -6,12 +6,16 @@
 | data without it (version 0.1.0)    | the number that explains which shards the journal holds; 3 if ambiguous   |
 | nothing                            | the configured number, or else 1                                          |
 
-The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`.
+The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`. Before the cluster upgrades to a newer
+protocol and format version, the directory is *marked*: `{"shards": 0, "agreed": true, "count": 3, "version": 2}`. A
+count of 0 stops earlier versions at startup, whereas they would set aside as corrupt a journal (the node's Raft logs)
+that they do not understand.
 
 In a cluster of several nodes, that default of 1 is a *guess*: the cluster may be older, and this node may have lost its
 disk. While the guess is unconfirmed, the node's replicas neither vote nor acknowledge entries. A majority of the other
-nodes with the same cluster map confirms it. If a peer has another number, this node restarts with that number. It may
-keep its journal, because a shard has the same replicas whatever the number (`respkv.cluster.topology`).
+nodes with the same cluster map (the record of nodes and shards) confirms it. If a peer has another number, this node
+restarts with that number. It may keep its journal, because a shard has the same replicas whatever the number
+(`respkv.cluster.topology`).
 """
 
 from __future__ import annotations
@@ -23,12 +27,13 @@ from typing import Final
 import msgspec
 import structlog
 
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.ring import SHARDS_MAX
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk, is_out_of_space
-from respkv.raft import journal
+from respkv.raft import journal_reader
 from respkv.raft.identity import journal_existed
 from respkv.storage.errors import NewerFormat
 
@@ -38,19 +43,29 @@ NAME: Final = "shards"
 RELEASED: Final = 3  # the default of version 0.1.0
 
 
-class _Content(msgspec.Struct, frozen=True):
+class _Content(msgspec.Struct, frozen=True, omit_defaults=True):
     shards: int
     agreed: bool
+    count: int = 0
+    version: int = 0
 
 
 def refuse_newer(directory: Path) -> None:
-    """Raises NewerFormat for a count of 0, with which a newer version marks a directory that this one must not open."""
+    """Raises NewerFormat if the directory is marked for a cluster version (of the peer protocol and file formats) that
+    this build does not support."""
     content = checkedfile.read(directory / NAME, _Content)
-    if content is not None and content.shards == 0:
-        raise NewerFormat(directory / NAME, "2 or later", "1")
+    if content is not None and content.shards == 0 and not 0 < content.version <= NEWEST_VERSION:
+        raise NewerFormat(directory / NAME, str(content.version or "unknown"), str(NEWEST_VERSION))
 
 
-def settled(config: Config) -> Config:
+def mark(directory: Path, shards: int, disk: Disk) -> None:
+    """Makes builds that do not support `NEWEST_VERSION` refuse the directory. Raises OSError."""
+    content = _Content(0, agreed=True, count=shards, version=NEWEST_VERSION)
+    if checkedfile.read(directory / NAME, _Content) != content:
+        checkedfile.write(directory / NAME, content, disk)
+
+
+def resolve(config: Config) -> Config:
     """Returns the configuration with the number of shards that the node's data has. Raises ConfigError if the
     configuration specifies another number."""
     cluster = config.cluster
@@ -58,17 +73,18 @@ def settled(config: Config) -> Config:
     found = _of_data(config, configured)
     if found is None:
         is_guess = configured is None and len(cluster.nodes) > 1
-        return _with_shards(config, cluster.shards, is_guess=is_guess)
+        return with_shards(config, cluster.shards, is_guess=is_guess)
     if configured not in (None, found):
         raise ConfigError(
             "cluster.shards",
             f"{config.dir} has the data of a cluster of {found}, not {configured} shards, and the number cannot be"
             f" changed: set it to {found} or leave it out, or start a new cluster in another directory",
         )
-    return _with_shards(config, found, is_guess=False)
+    return with_shards(config, found, is_guess=False)
 
 
-def _with_shards(config: Config, shards: int, *, is_guess: bool) -> Config:
+def with_shards(config: Config, shards: int, *, is_guess: bool) -> Config:
+    """Returns `config` with this number of shards, which is unconfirmed if `is_guess` is true."""
     return dataclasses.replace(config, cluster=dataclasses.replace(config.cluster, shards=shards, shards_open=is_guess))
 
 
@@ -76,24 +92,24 @@ def _of_data(config: Config, configured: int | None) -> int | None:
     """The number of shards of the data in the directory; None if there is no data or the number was only a guess."""
     content = checkedfile.read(config.dir / NAME, _Content)
     if content is not None:
-        return content.shards if content.agreed else None
+        return (content.shards or content.count) if content.agreed else None
     directory = config.dir / "journal"
     if not journal_existed(directory) and not any(config.dir.glob("shard-*")):
         return None
-    _, held = journal.check(directory)
+    _, held = journal_reader.check(directory)
     if held:
         for number in (configured or RELEASED, *range(1, SHARDS_MAX + 1)):
-            shards = Topology.from_config(_with_shards(config, number, is_guess=False)).shards_of(config.node)
+            shards = Topology.from_config(with_shards(config, number, is_guess=False)).shards_of(config.node)
             if {shard.id for shard in shards} == set(held):
                 return number
     return configured or RELEASED  # opening the data will report the mismatch
 
 
 def keep(config: Config, disk: Disk) -> None:
-    """Stores the number of shards of a configuration that `settled` has returned. Raises OSError."""
+    """Stores the number of shards of a configuration that `resolve` has returned. Raises OSError."""
     file, content = config.dir / NAME, _Content(config.cluster.shards, not config.cluster.shards_open)
     before = checkedfile.read(file, _Content)
-    if before == content:
+    if before == content or (before is not None and before.version):
         return
     try:
         checkedfile.write(file, content, disk)
@@ -111,6 +127,7 @@ class ShardCountGuess:
         self.is_open = config.cluster.shards_open
         self._file = config.dir / NAME
         self._topology = topology
+        self._zones = config.cluster.zones
         self._disk = disk
         self._same: set[str] = set()
 
@@ -119,15 +136,26 @@ class ShardCountGuess:
         self._same.add(peer)
         others = len(self._topology.nodes) - 1
         if self.is_open and len(self._same) > others // 2:
-            checkedfile.write(self._file, _Content(len(self._topology.shards), agreed=True), self._disk)
+            self._store(len(self._topology.shards))
             self.is_open = False
+
+    def use(self, cluster_map: ClusterMap) -> None:
+        """Treats the number of shards as confirmed if `cluster_map` was committed. The map is already on disk."""
+        self.is_open = self.is_open and not cluster_map.revision
 
     def correct(self, fingerprint: str) -> bool:
         """Handles a peer of this cluster whose map has a different `fingerprint`. Returns whether this node has adopted
         the peer's number of shards and must restart. Raises OSError."""
-        number = self._topology.shards_in(fingerprint) if self.is_open else None
+        number = self._topology.shards_in(fingerprint, self._zones) if self.is_open else None
         if number is None:
             return False
-        checkedfile.write(self._file, _Content(number, agreed=True), self._disk)
+        self._store(number)
         log.info("shards_learned", shards=number, guessed=len(self._topology.shards))
         return True
+
+    def _store(self, shards: int) -> None:
+        stored = checkedfile.read(self._file, _Content)
+        if stored is not None and stored.version:
+            mark(self._file.parent, shards, self._disk)
+        else:
+            checkedfile.write(self._file, _Content(shards, agreed=True), self._disk)

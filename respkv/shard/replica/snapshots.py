@@ -1,22 +1,27 @@
-"""The snapshot transfers of a leader: one for each follower that lags behind the log (`respkv.raft.snapshot`).
+"""The snapshot transfers of a leader: one for each follower that needs trimmed entries (`respkv.raft.snapshot`).
 
-`Group.snapshot_wanted` names the followers that need one. Between `supervise` and `begin`, the caller decides whether
-the files may be sent. A failed transfer is retried with exponential backoff.
+The Raft group names the followers that need one. Between `supervise` and `begin`, the caller decides whether the files
+may be sent. A failed transfer is retried with exponential backoff.
 
 The log must keep the entries after a snapshot until the follower has received them too; see `trimmable`.
+
+A transfer competes with clients for the event loop, the disk and the network, so a node's transfers share a rate limit.
+A transfer exceeds the limit when it must: if the shard cannot commit without the receiver, or if writes would otherwise
+grow the log to its retention limit before the transfer ends, which would make the snapshot useless.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import structlog
 
 from respkv.raft.group import Group
 from respkv.raft.messages import Message, SnapshotAck
-from respkv.raft.snapshot import SnapshotSender
+from respkv.raft.snapshot import CHUNK_BYTES, SnapshotSender
 from respkv.storage.engine import Engine
 
 log = structlog.get_logger()
@@ -24,18 +29,85 @@ log = structlog.get_logger()
 RETRY_S = 2.0
 RETRY_MAX_S = 60.0
 CATCH_UP_S = 30.0  # how long after a transfer the log keeps the entries that the follower lacks
+BURST_S = 0.03  # how much unused time the rate limit saves up; a little more than one tick
+RETENTION_DEADLINE = 0.625  # a transfer is paced to end before this share of the log's retention is in use
+RETENTION_IDLE = 0.125  # the share that is in use without a transfer
+
+
+class RateLimit:
+    """A token bucket for the snapshot transfers of one node. `bytes_per_s` returns the rate, or 0 for no limit."""
+
+    def __init__(self, bytes_per_s: Callable[[], int], now: Callable[[], float]) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._now = now
+        self._bytes = 0.0
+        self._filled_at = now()
+
+    def take(self, count: int) -> bool:
+        """Returns whether `count` bytes may be sent now, and if so accounts for them."""
+        rate, now = self._bytes_per_s(), self._now()
+        if not rate:
+            return True
+        self._bytes = min(self._bytes + (now - self._filled_at) * rate, BURST_S * rate)
+        self._filled_at = now
+        if self._bytes < 0:
+            return False
+        self._bytes -= count
+        return True
 
 
 class Snapshots:
-    """The outgoing snapshot transfers of one replica. They end when it loses leadership."""
+    """The outgoing snapshot transfers of one replica. They end when it loses leadership.
 
-    def __init__(self, group: Group, *, send: Callable[[str, Any], bool], now: Callable[[], float]) -> None:
+    `retention_used` returns the share of the log's maximum retention that is in use.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        *,
+        send: Callable[[str, Any], bool],
+        now: Callable[[], float],
+        rate_limit: RateLimit | None = None,
+        retention_used: Callable[[], float] = lambda: 0.0,
+    ) -> None:
         self.senders: dict[str, SnapshotSender] = {}
         self._delivered: dict[str, tuple[int, float]] = {}  # peer -> snapshot index, catch-up deadline
         self._failed: dict[str, tuple[float, float]] = {}  # peer -> backoff, and when it ends
         self._group = group
         self._send = send
         self._now = now
+        self._rate_limit = rate_limit
+        self._retention_used = retention_used
+
+    def resume(self) -> None:
+        """Continues the transfers that the rate limit has paused. Call it at least every `BURST_S`."""
+        for sender in self.senders.values():
+            sender.resume(self._now())
+
+    def copied(self, peer: str) -> tuple[int, int]:
+        """Returns the bytes sent and the total size of the transfer to `peer`, or (0, 0) if there is none."""
+        sender = self.senders.get(peer)
+        return (0, 0) if sender is None else (sender.sent_bytes, sender.total_bytes)
+
+    def _may_send(self, peer: str) -> bool:
+        limit = self._rate_limit
+        return limit is None or limit.take(CHUNK_BYTES) or self._is_outpaced(peer) or self._blocks_commits(peer)
+
+    def _is_outpaced(self, peer: str) -> bool:
+        """Whether the transfer to `peer` is too slow to end before the log nears its retention limit."""
+        sent_bytes, total_bytes = self.copied(peer)
+        due = (self._retention_used() - RETENTION_IDLE) / (RETENTION_DEADLINE - RETENTION_IDLE)
+        return sent_bytes <= due * total_bytes
+
+    def _blocks_commits(self, peer: str) -> bool:
+        """Whether the shard cannot commit without `peer`.
+
+        That is so if `peer` is a voter, and the responsive voters that need no snapshot are not a majority.
+        """
+        group = self._group
+        able = [name for name in group.other_voters if group.is_responsive(name) and name not in group.needs_snapshot]
+        return peer in group.other_voters and 2 * (len(able) + 1) <= len(group.other_voters) + 1
 
     def supervise(self) -> set[str]:
         """Drops finished and stalled transfers. Returns the followers that need a new transfer now."""
@@ -48,11 +120,12 @@ class Snapshots:
         if not group.leader:
             return set()
         waiting = {peer for peer, (_, end) in self._failed.items() if now < end}
-        return {peer for peer in group.snapshot_wanted - self.senders.keys() - waiting if group.is_connected(peer)}
+        return {peer for peer in group.needs_snapshot - self.senders.keys() - waiting if group.is_connected(peer)}
 
     def _note_end(self, peer: str, sender: SnapshotSender, now: float) -> None:
         if sender.delivered:
             self._failed.pop(peer, None)
+            self._group.snapshot_delivered(peer, sender.source.index)
             self._delivered[peer] = (sender.source.index, now + CATCH_UP_S)
             return
         wait, _ = self._failed.get(peer, (RETRY_S / 2, 0.0))
@@ -61,8 +134,8 @@ class Snapshots:
         log.warning("snapshot_failed", shard=self._group.shard, peer=peer, next_in_s=wait)
 
     def trimmable(self, index: int) -> int:
-        """The highest index, at most `index`, up to which the log can be trimmed without stranding a snapshot's
-        receiver."""
+        """The highest index, at most `index`, up to which the log can be trimmed without removing entries that a
+        snapshot's receiver still needs."""
         now, matched = self._now(), self._group.matched
         in_flight = [sender.source.index for sender in self.senders.values()]
         catching_up = [max(start, matched(peer)) for peer, (start, end) in self._delivered.items() if now < end]
@@ -83,7 +156,8 @@ class Snapshots:
                 return self._send(peer, message)
 
             transfer = random.getrandbits(48)
-            self.senders[peer] = SnapshotSender(group.shard, transfer, group.term, source, send, self._now())
+            may_send = partial(self._may_send, peer)
+            self.senders[peer] = SnapshotSender(group.shard, transfer, group.term, source, send, self._now(), may_send)
 
     def acknowledged(self, peer: str, message: SnapshotAck) -> None:
         """Handles a SNAPSHOT_ACK from `peer`."""
@@ -92,7 +166,7 @@ class Snapshots:
             sender.acknowledged(message.transfer, message.chunks, self._now())
 
     def drop(self, peer: str) -> None:
-        """Ends the transfer to `peer`, whose link is down, and resets its backoff."""
+        """Ends the transfer to `peer`, whose link is down or which was removed, and resets its backoff."""
         self._failed.pop(peer, None)
         sender = self.senders.pop(peer, None)
         if sender is not None:

@@ -1,54 +1,93 @@
-"""The data directory of one replica: opening it, reconciling it with the journal, and replacing its contents."""
+"""The data directory of one replica: opening it, reconciling it with the journal, and replacing its contents.
+
+The journal is the write-ahead log that holds the Raft logs of all shards on a node.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 import structlog
 
-from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.keyspace.system import LAYOUT
+from respkv.keyspace.system import LAYOUT, TYPE, SystemRecord, pack, system_key, unpack
+from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.snapshot import INCOMING
 from respkv.shard.replica.repair import StartError, quarantine_directory
+from respkv.storage.batch import Batch, Columns
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
-from respkv.storage.opening import install_snapshot, open_engine, refuse_newer
+from respkv.storage.opening import open_engine, refuse_newer
 
 log = structlog.get_logger()
+
+
+_CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is the index of its entry
+
+
+def configuration_record(engine: Engine, index: int, command: bytes) -> Columns:
+    """Returns the record that stores the Raft configuration entry `command` with the data, so snapshots carry it."""
+    batch = Batch(engine)
+    batch.put(_CONFIGURATION_KEY, pack(SystemRecord(index, command)), TYPE)
+    return batch.columns()
+
+
+def read_configuration(engine: Engine) -> Indexed:
+    """Returns the last configuration entry that was applied to `engine`, or `UNKNOWN` if there is none.
+
+    Raises Damaged if its record is corrupt.
+    """
+    record = engine.get(_CONFIGURATION_KEY)
+    if record is None:
+        return UNKNOWN
+    index, command = unpack(record.value)
+    return Indexed(index, Configuration.from_entry(command))
 
 
 class ReplicaStore:
     """Manages the directory `shard-<id>` and opens storage engines on it.
 
-    The caller owns each engine that it receives, and must close it before it asks for the next one. `on_open` is called
-    with every engine as soon as it is open.
+    The caller owns each engine that it receives, and must close it before the directory is reopened or replaced.
+    `on_open` is called with every engine as soon as it is open.
 
     Attributes:
+        config: the node's configuration. The caller replaces it after CONFIG SET.
         path: the data directory.
         incoming_path: the directory in which a snapshot is received.
         repairs: how often corruption was found that the other replicas have to repair.
+        is_only_replica: whether no other voter could refill this replica. The caller keeps it up to date.
+        configuration: the Raft configuration in the data, at the time when the engine was opened.
     """
 
     def __init__(
-        self, shard: Shard, config: Config, journal: Journal, disk: Disk, on_open: Callable[[Engine], None]
+        self,
+        shard: int,
+        config: Config,
+        journal: Journal,
+        disk: Disk,
+        on_open: Callable[[Engine], None],
+        *,
+        is_only_replica: bool,
     ) -> None:
-        self.path = config.dir / f"shard-{shard.id}"
+        self.path = config.dir / f"shard-{shard}"
         self.incoming_path = self.path.with_name(self.path.name + INCOMING)
-        self.is_only_replica = len(shard.replicas) == 1
+        self.is_only_replica = is_only_replica
+        self.configuration = UNKNOWN
+        self._incoming_configuration = UNKNOWN
         self.repairs = 0
-        self._shard_id = shard.id
-        self._config = config
+        self._shard_id = shard
+        self.config = config
         self._journal = journal
         self._disk = disk
         self._on_open = on_open
 
     def open(self) -> Engine:
-        """Opens the data at startup. If it is corrupt, missing or older than the journal, the replica starts empty as a
-        learner, and the leader refills it.
+        """Opens the data at startup. If it is corrupt, missing or older than the journal, the replica starts empty and
+        without a vote, and the leader refills it.
 
         Raises:
             Damaged, StartError: the data is unusable, and the shard has no other replica.
@@ -77,34 +116,39 @@ class ReplicaStore:
 
     def quarantine(self) -> Engine:
         """Moves the data directory out of the way and opens an empty one."""
-        quarantine_directory(self.path, self._config.disk_headroom_bytes, self._disk)
+        quarantine_directory(self.path, self.config.disk_headroom_bytes, self._disk)
         return self._open_engine()
 
-    def check_incoming(self) -> None:
-        """Raises `NewerFormat` if a newer version of respkv wrote the received snapshot."""
-        refuse_newer(self.incoming_path)
+    def open_incoming(self, index: int, term: int, pause: Callable[[], None] = lambda: None) -> Engine:
+        """Opens the received snapshot in `incoming_path`, and leaves the replica's current data untouched.
 
-    def install(self, index: int, term: int) -> Engine:
-        """Replaces the data with the received snapshot and opens it.
+        It may run in another thread, and calls `pause` between slices of the work.
 
         Raises:
             Damaged: the snapshot is corrupt, or does not end at entry `index` of `term`.
+            NewerFormat: a newer version of respkv wrote the snapshot.
         """
-        install_snapshot(self.path, self.incoming_path, self._disk)
-        engine = self._open_engine()
+        refuse_newer(self.incoming_path)
+        engine, self._incoming_configuration = self._open_at(self.incoming_path, pause)
         if (engine.applied, engine.applied_term) != (index, term):
             engine.close()
-            raise Damaged(self.path, 0, f"a snapshot up to {index} reaches {engine.applied}")
+            raise Damaged(self.incoming_path, 0, f"a snapshot up to {index} reaches {engine.applied}")
         return engine
+
+    def install(self, engine: Engine) -> None:
+        """Replaces the data with the snapshot that `open_incoming` has opened as `engine`."""
+        engine.move_to(self.path)
+        engine.merge_dead_ratio = self.config.merge_dead_ratio  # CONFIG SET may have changed it during the load
+        self.configuration = self._incoming_configuration
 
     def available_bytes(self) -> int:
         """The disk space that an incoming snapshot may use."""
         try:
-            free = self._disk.free_bytes(self._config.dir)
+            free = self._disk.free_bytes(self.config.dir)
         except OSError as error:
             log.warning("disk_usage_unknown", reason=str(error))
             return 0
-        return free - self._config.disk_headroom_bytes
+        return free - self.config.disk_headroom_bytes
 
     def report_corruption(self, error: Damaged) -> None:
         """Logs corruption, and counts a repair if there are other replicas to repair from."""
@@ -116,20 +160,33 @@ class ReplicaStore:
             log.warning("replica_repairing", shard=self._shard_id)
 
     def _open_engine(self) -> Engine:
-        engine = open_engine(
-            self.path,
-            **LAYOUT,
-            segment_bytes=self._config.segment_bytes,
-            disk=self._disk,
-            merge_dead_ratio=self._config.merge_dead_ratio,
-            cache_bytes=self._config.read_cache_bytes // max(1, len(self._journal.logs)),
-        )
-        self._on_open(engine)
+        engine, self.configuration = self._open_at(self.path)
         return engine
 
+    def _open_at(self, path: Path, pause: Callable[[], None] = lambda: None) -> tuple[Engine, Indexed]:
+        """Opens the data in `path`, and returns the engine and the Raft configuration that is stored in it."""
+        engine = open_engine(
+            path,
+            **LAYOUT,
+            segment_bytes=self.config.segment_bytes,
+            disk=self._disk,
+            merge_dead_ratio=self.config.merge_dead_ratio,
+            cache_bytes=self.config.read_cache_bytes // max(1, len(self._journal.logs)),
+            pause=pause,
+        )
+        try:
+            configuration = read_configuration(engine)
+        except Damaged:
+            engine.close()
+            raise
+        self._on_open(engine)
+        return engine, configuration
+
     def _reconcile(self, engine: Engine) -> str | None:
-        """Resets the shard's Raft log if the data is ahead of it. Describes the gap if the log starts after the data
-        ends, and otherwise returns None."""
+        """Compares the data's applied index with the shard's Raft log, and resets the log if the data is ahead of it.
+
+        Returns an error description if entries are missing between the data and the start of the log, else None.
+        """
         shard_log, applied = self._journal.logs[self._shard_id], engine.applied
         term = shard_log.term_at(applied)
         if applied > shard_log.last_index or (term is not None and applied > 1 and term != engine.applied_term):

@@ -1,15 +1,15 @@
 """The clock by which a shard's keys expire: Unix time that never goes backwards and never stops.
 
-The leader gives each entry a timestamp, and a key that has expired for one entry stays expired. With a plain maximum, a
-wall clock that was briefly an hour ahead would stop the shard's time for an hour, and no key would expire. So the
-leader uses the later of:
+The leader gives each entry a timestamp, and a key that has expired for one entry stays expired. If the timestamp were
+just the maximum of the previous one and the wall clock, a wall clock that was briefly an hour ahead would stop the
+shard's time for an hour, and no key would expire. So the leader uses the later of:
 
-- the time of day (`respkv.cluster.timeofday`);
+- the time of day, that is, the wall clock (`respkv.cluster.timeofday`);
 - the latest timestamp in the log, plus the time elapsed since then on the monotonic `Clock`.
 
 While the log is ahead, its time runs slower by the fraction `SLEW` until the time of day catches up. So `SET key value
 PX 1000` expires after one second, or 1 % later, whatever the wall clocks show. Unix times in commands and replies are
-converted with `Db.ahead_ms`.
+shifted by the difference between the two clocks (`Db.ahead_ms`).
 """
 
 from __future__ import annotations
@@ -43,16 +43,21 @@ class ShardTime:
 
     def now_ms(self) -> int:
         now_ms, logged_ms = self._unix_ms(), self._engine.clock_ms
+        if now_ms + 2 <= self._logged_ms and not self._is_ahead:  # the time of day has stepped back since the last poll
+            self.poll()
         if self._is_ahead:
             now_ms = max(now_ms, self._passed_ms(Clock.now()))
-        return max(logged_ms, now_ms)
+        if now_ms >= logged_ms:
+            return now_ms
+        self.poll()  # an entry has moved the time forward; it must advance from now, even if the next tick is late
+        return logged_ms
 
     def ahead_ms(self) -> int:
         """Returns how far the shard's time is ahead of the time of day, rounded to whole seconds. Normally 0."""
         return (self.now_ms() - self._unix_ms() + 500) // 1000 * 1000 if self._is_ahead else 0
 
     def poll(self) -> None:
-        """Compares the log's time with the time of day. Call it every few tens of milliseconds."""
+        """Advances the log's time and compares it with the time of day. Call it every few tens of milliseconds."""
         now, logged_ms = Clock.now(), self._engine.clock_ms
         self._logged_ms = max(self._logged_ms + (now - self._polled_at) * 1000 * self._rate, logged_ms)
         self._polled_at = now

@@ -1,7 +1,9 @@
-"""Executes commands: on the leader those of the next entry, and on any replica those that only read.
+"""Executes commands: on the leader those for the next Raft entry, and on any replica those that only read.
 
 A run is one execution of the commands for an entry. It produces replies and records, and leaves the applied state
-unchanged. If its entry is not committed, the run has no effect.
+unchanged. If its entry is not committed, the run has no effect. A slow run is *suspended* between loop iterations, so
+that other clients are served. Parameters named `runs` are something else: the segments (`Run`) in which a batch holds
+its commands.
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Any, Final, NamedTuple
+from itertools import filterfalse
+from typing import Any, Final, NamedTuple, NoReturn
 
 import structlog
 
@@ -18,15 +21,17 @@ from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.commands.keys.keys import evict_keys, expire_keys
+from respkv.commands.waiting import would_return
 from respkv.keyspace.changes import WRITTEN_BYTES_MAX, Changes
 from respkv.keyspace.collections.orphans import remove_orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MISS, Observed
-from respkv.keyspace.system import SystemRecord
+from respkv.keyspace.system import SystemRecord, decision_key
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
 from respkv.scripting import Ended
-from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP
+from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP
+from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
 from respkv.shard.protocol.large_values import values_of
 from respkv.shard.protocol.operations import (
     EVICT_OP,
@@ -34,12 +39,15 @@ from respkv.shard.protocol.operations import (
     REFUSED_OP,
     SWEEP_OP,
     SYSTEM_OP,
+    can_read,
     does_lookups,
     keys_of,
     lookup_keys,
 )
 from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, LargePut, Ops, Puts, Run, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
+from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
+from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.reply_budget import Admit, bounded
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import LookupCounts, MachineSettings
@@ -50,7 +58,9 @@ from respkv.storage.errors import Damaged, StorageError
 log = structlog.get_logger()
 
 SLOW_RUN_S: Final = 0.05
-"""A run stops after this long, if it may, so that heartbeats are sent before the remaining commands execute."""
+"""A run stops after this long, if its batch can be split there, so that heartbeats are sent before the remaining
+commands execute.
+"""
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
 
@@ -104,8 +114,11 @@ class Executor:
         self, db: Db, wait_queues: WaitQueues, watches: Watches, settings: MachineSettings, lookups: LookupCounts
     ) -> None:
         self.context = Context(seed=time.monotonic_ns())
+        self.context.may_split_slots = lambda: settings.is_cluster_upgraded()  # noqa: PLW0108 - it is set later
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings)
         self.watches = watches
+        self.recent_writes = RecentWrites(db.engine.applied)
+        self._local = LocalShard(db, self.scripts.host, self.run_command)
         self._db = db
         self._wait_queues = wait_queues
         self._settings = settings
@@ -120,6 +133,13 @@ class Executor:
             WATCH_OP: lambda args, _: self.watches.issue(db, args[1:]),
             BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded),
             WITHDRAW_OP: lambda args, _: wait_queues.withdraw(args),
+            PEEK_OP: lambda args, selected: 1 if would_return(selected, args[1:]) else None,
+            CROSS_OP: self._run_cross_shard,
+            STEP_OP: lambda args, selected: self._cross_shard.run_step(self._local, args, selected),
+            PARTICIPATE_OP: lambda _args, _: self._cross_shard.participate(self._local),
+            OUTCOME_OP: lambda args, _: db.system_value(decision_key(int(args[1]))),
+            STAMPED_OP: lambda args, _: [db.engine.applied, db.now_ms, self._exec(args, db)],
+            VALIDATE_OP: lambda args, _: int(self.recent_writes.are_unchanged(db, args[3:], *map(int, args[1:3]))),
             SYSTEM_OP: lambda args, _: self._set_system_record(*args[1:]),
             REFUSED_OP: lambda args, _: RespError(args[1].decode("utf-8", "surrogateescape")),
             EXPIRE_OP: lambda args, _: expire_keys(db, args[1:]),
@@ -141,7 +161,7 @@ class Executor:
         """Executes commands against the applied state at the time `now_ms`, without changing that state.
 
         Args:
-            is_untouched: checks a transaction's watched keys, in place of this leader's key versions.
+            is_untouched: returns whether a watched key is unchanged. It replaces the usual check for WATCH.
             may_stop: once the run has taken `SLOW_RUN_S`, it stops after the n-th command if `may_stop(n)` is true.
             admit: may refuse large replies (`respkv.shard.state.reply_budget`).
 
@@ -158,7 +178,7 @@ class Executor:
         self._wait_queues.roll_back()
         try:
             self._execute(runs, body, result, may_stop)
-            result.changes = db.end()  # may be suspended and abandoned, like a command
+            result.changes = self._end(runs, len(result.replies))
         except BaseException:
             self.discard_run()
             raise
@@ -171,11 +191,30 @@ class Executor:
         result.misses += result.changes.misses
         return result
 
+    def _end(self, runs: Iterable[Run], count: int) -> Changes:
+        """Encodes the changes of the first `count` commands as records. Like a command, this may be suspended or fail.
+
+        A failure is attributed to the last write that names the key being encoded. If none does, as with the undeclared
+        keys of a script, it is attributed to the last write. Each retry of the batch then fails one more write, until
+        the responsible one is removed.
+        """
+        try:
+            return self._db.end()
+        except Exception as fault:
+            commands = [args for run in runs if isinstance(run, Ops) for args in run.commands][:count]
+            writes = [at for at, args in enumerate(commands) if args[0] != REFUSED_OP and not can_read(args)]
+            if not writes:
+                raise
+            suspects = [at for at in writes if self._db.pages.finishing in keys_of(commands[at])] or writes
+            _raise_failure(fault, runs, suspects[-1])
+
     def discard_run(self) -> None:
         """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
         self.scripts.invalidate()
         self._db.discard_transaction()
         self._wait_queues.roll_back()
+        if self._settings.cross_shard is not None:
+            self._settings.cross_shard.discard_run()
 
     def _execute(
         self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
@@ -193,11 +232,10 @@ class Executor:
                     break
                 if db.ready:
                     self._wait_queues.serve(db, self.run_bounded)
-        except BaseException as fault:
-            failure = _failure(fault, runs, len(result.replies))
-            if failure is None:
-                raise
-            raise failure from fault
+            if self._settings.cross_shard is not None:
+                self._settings.cross_shard.finish_run(self._local, result.replies, self._admit)
+        except BaseException as fault:  # noqa: BLE001 - raised again, or converted
+            _raise_failure(fault, runs, len(result.replies))
 
     def _run_all(
         self, commands: list[list[bytes]], result: Result, until: float, may_stop: Callable[[int], bool]
@@ -209,8 +247,8 @@ class Executor:
                 partial(db.usage.note_all, [key for args in commands for key in keys_of(args, accessed=True)])
             )
         direct = _direct() if db.observer is None else {}
-        written, ready, slow_s = db.written, db.ready, self._settings.slow_s
-        after = time.perf_counter()
+        written, ready, slow_s, clock = db.written, db.ready, self._settings.slow_s, time.perf_counter
+        after = clock()
         for args in commands:
             before = after
             function = direct.get(args[0])
@@ -226,7 +264,7 @@ class Executor:
             if ready:
                 self._wait_queues.serve(db, self.run_bounded)
             replies.append(reply)
-            after = time.perf_counter()
+            after = clock()
             if after - before >= slow_s:
                 result.slow.append((len(replies) - 1, args, after - before))
             if after > until:
@@ -243,16 +281,10 @@ class Executor:
         db = db or self._db
         if spec is None:
             return self._handlers[args[0]](args, db)
-        observer = db.observer
-        if spec.name not in _NIL_IF_ABSENT or (observer is not None and observer.wanted & MISS):
-            return self._run_with_lookups(db, spec, args) if does_lookups(spec) else self._call(db, spec, args)
-        reply = self._call(db, spec, args)
-        if type(reply) is not RespError:
-            self.count_lookups(reply)
-        return reply
+        return self._run_with_lookups(db, spec, args) if does_lookups(spec) else self._call(db, spec, args)
 
     def run_bounded(self, args: list[bytes], db: Db | None = None) -> Reply:
-        """Executes a command under the reply size limit. Raises `Ended` if a write has to be rolled back."""
+        """Executes a command under the reply size limit. If a write exceeds it, raises `Ended` to discard the run."""
         return bounded(args, self.run_command(args, db))
 
     def count_lookups(self, reply: Reply) -> None:
@@ -264,20 +296,29 @@ class Executor:
 
     def _call(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
         assert spec.fn is not None
-        if spec.is_write and self._db.is_full:
+        written = self._db.batch
+        if written is not None and written.put_bytes >= WRITTEN_BYTES_MAX and spec.is_write and self._db.is_full:
             return errors.batch_too_large(WRITTEN_BYTES_MAX)
         try:
             reply: Reply = spec.fn(db, args, self.context)
         except RespError as failure:
             return failure.with_traceback(None)
+        if spec in _adding_items():
+            self._db.retain(db.stored(args[1]), sum(map(len, args)))
         return reply
 
     def _run_with_lookups(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
         """Executes a command that looks up keys, counting its hits and misses and emitting `keymiss` events."""
-        looked_up, observer = lookup_keys(spec, args), db.observer
-        missed = [key for key in looked_up if not db.exists(key)]
-        if observer is not None and (spec.name == "object" or not observer.wanted & MISS):
+        observer = db.observer
+        if observer is not None and (spec.name == "object" or not observer.event_mask & MISS):
             observer = None
+        if observer is None and spec.name in _NIL_IF_ABSENT:
+            reply = self._call(db, spec, args)
+            if type(reply) is not RespError:
+                self.count_lookups(reply)
+            return reply
+        looked_up = lookup_keys(spec, args)
+        missed = [*filterfalse(db.exists, looked_up)]
         if observer is not None:
             for key in missed:
                 db.notify(MISS, b"keymiss", key)
@@ -291,10 +332,16 @@ class Executor:
         return reply
 
     def _run_in_script(self, args: list[bytes], db: Db) -> Reply:
-        if db.batch is None and db.engine.expiring_count:
+        if self._db.batch is None and db.engine.expiring_count:
             for key in keys_of(args):
                 self._db.check_expiry_applied(db.stored(key))
-        reply = self.run_bounded(args, db)
+        spec, other_shards = COMMANDS[args[0]], self.scripts.host.other_shards
+        if other_shards is not None and other_shards.are_needed(args):
+            reply = other_shards.call(args, db.number)
+        else:
+            reply = self._run_with_lookups(db, spec, args) if does_lookups(spec) else self._call(db, spec, args)
+        if type(reply) not in SCALARS:
+            reply = bounded(args, reply)
         if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
             flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.host.user)
             result.script_flushes.append(flush)
@@ -341,6 +388,15 @@ class Executor:
             return oversize.with_traceback(None)
         return replies
 
+    @property
+    def _cross_shard(self) -> CrossShardHooks:
+        assert self._settings.cross_shard is not None, "there is only one shard"
+        return self._settings.cross_shard
+
+    def _run_cross_shard(self, args: list[bytes], _db: Db) -> Reply:
+        position = len(self._counts.replies) if isinstance(self._counts, Result) else None
+        return self._cross_shard.execute(self._local, args, position)
+
     def _is_unchanged_since_watch(self, watched: Watched) -> bool:
         """Whether a watched key has been neither written nor expired since WATCH."""
         db, key = self._db, watched.key
@@ -348,8 +404,8 @@ class Executor:
         return is_unwritten and db.exists(key) == bool(watched.fingerprint)
 
     def _set_system_record(self, name: bytes, known: bytes, version: bytes, content: bytes) -> Reply:
-        """Replaces version `known` of a system record with the later `version` (compare and set), and returns
-        `version`.
+        """Compare-and-set on a system record (cluster-wide state, such as the ACL users): replaces version `known` with
+        the later `version`, and returns `version`.
 
         If `known` is not the current version, changes nothing and returns the current `[version, content]`.
         """
@@ -361,21 +417,40 @@ class Executor:
 
 
 @cache
+def _adding_items() -> frozenset[Spec]:
+    """Returns the commands that add their arguments to the collection at their first key.
+
+    A script can call them without bound, and their records are built only when the run ends.
+    """
+    groups = ("list", "set", "sorted-set", "hash", "stream", "geo")
+    return frozenset(spec for spec in COMMANDS.values() if spec.group in groups and "denyoom" in spec.flags)
+
+
+@cache
 def _direct() -> dict[bytes, Callable[..., Reply]]:
-    """Returns the handlers of the commands that count no lookups, and can therefore be called directly."""
+    """Returns the handlers of the commands that count no keyspace hits or misses, and can therefore be called
+    directly.
+    """
     return {
         name: spec.fn for name, spec in COMMANDS.items() if spec.kind == "data" and spec.fn and not does_lookups(spec)
     }
 
 
-def _failure(fault: BaseException, runs: Iterable[Run], position: int) -> CommandHitCorruption | CommandAborted | None:
-    """Converts an exception of the command at `position` to the one that the run raises. None if unrelated."""
+def _raise_failure(fault: BaseException, runs: Iterable[Run], position: int) -> NoReturn:
+    """Raises `CommandHitCorruption` or `CommandAborted` for a `fault` of the command at `position`.
+
+    A fault that no command caused, such as an I/O error, is raised unchanged.
+
+    The new exception is not kept in a variable: that reference cycle would keep the run's replies in memory.
+    """
     if isinstance(fault, Damaged):
-        return CommandHitCorruption(position, fault)
+        raise CommandHitCorruption(position, fault) from fault
+    if isinstance(fault, EarlierCommandFailed):
+        raise CommandAborted(fault.position, fault.reply) from fault
     if isinstance(fault, Ended):
-        return CommandAborted(position, fault.reply)
+        raise CommandAborted(position, fault.reply) from fault
     commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]
     if not isinstance(fault, Exception) or isinstance(fault, (StorageError, OSError)) or position >= len(commands):
-        return None
+        raise fault
     log.error("command_failed", command=commands[position][0].decode(errors="replace"), exc_info=fault)
-    return CommandAborted(position, errors.generic("internal error"))
+    raise CommandAborted(position, errors.generic("internal error")) from fault

@@ -1,7 +1,7 @@
 """Applies log entries written by version 0.1.0, whose commands every replica executes.
 
-The records that they write must equal those of version 0.1.0. So strings are stored whole instead of as patches, and
-watched keys are compared by fingerprint. `respkv.shard.protocol.legacy` has the format.
+The records that they write must equal those of version 0.1.0. So strings are stored whole instead of as deltas, and
+watched keys are compared by a checksum of their contents. `respkv.shard.protocol.legacy` has the format.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from respkv.shard.state.machine import Machine
 
 
 def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) -> None:
-    """Executes the commands of a 0.1.0 entry and appends their records. Raises `Damaged`."""
+    """Executes the commands of a 0.1.0 entry and appends their records. Raises `Damaged` on corruption."""
     entry = decode(content)
     now_ms = max(machine.engine.clock_ms, entry.now_ms)
     result = _run(machine, now_ms, entry)
@@ -25,7 +25,10 @@ def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) 
 
 
 def apply_in_slices(machine: Machine, index: int, term: int, head: bytes, body: Sequence[memoryview]) -> Slices:
-    """Applies a chunked 0.1.0 entry, yielding jobs as `Machine.apply_in_slices` does."""
+    """Applies a large 0.1.0 entry in slices. `head` is the encoded entry, and `body` holds its large values.
+
+    Each yielded job must run, on any thread, before the generator is resumed.
+    """
     entry = decode(head)
     now_ms = max(machine.engine.clock_ms, entry.now_ms)
     result = _run(machine, now_ms, entry, body)
@@ -44,7 +47,7 @@ def _run(machine: Machine, now_ms: int, entry: LegacyEntry, body: Sequence[memor
     db.patches, db.ahead_ms = False, 0
     try:
         return machine.run(now_ms, runs, body, is_untouched=is_untouched)
-    except CommandHitCorruption as damaged:
-        raise damaged.corruption from None
+    except CommandHitCorruption as hit:
+        raise hit.corruption from None
     finally:
         db.patches, db.ahead_ms = patches, ahead_ms

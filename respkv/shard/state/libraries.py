@@ -90,7 +90,7 @@ class Libraries:
         self._functions = {name: each for library in libraries.values() for name, each in library.functions.items()}
 
     def invalidate(self) -> None:
-        """Invalidates the cache after a discarded run or a leader change, when the records may differ from it."""
+        """Invalidates the cache after a rollback or a leader change, when the stored libraries may differ from it."""
         self._by_name = None
 
     @property

@@ -1,4 +1,8 @@
-"""Tracks which state machine of a shard applies entries on this node, and which one serves reads."""
+"""Tracks which state machine of a shard applies entries on this node, and which one serves reads.
+
+The two differ only while a *run*, the leader's execution of the commands for one log entry, is slow and has been
+suspended between loop iterations.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from respkv.shard.state.machine import Machine
 from respkv.storage.cache import ReadCache
 
 GetPlain = Callable[[int, bytes], bytes | Literal[False] | None]
-"""Looks up a plain string by slot and key. Returns None for a missing key, and False if the slow path must answer."""
+"""GET's fast path, which reads a value by slot and key directly from storage.
+
+Returns None for a missing key, and False if GET must take the slow path: normal execution as a command.
+"""
 
 _NO_CACHE = ReadCache(0)
 
@@ -28,7 +35,7 @@ class LocalState:
     Attributes:
         writer: the machine that executes commands and applies entries.
         reader: the machine that serves reads. It is `writer`, except while a run is suspended; the run then keeps the
-            observer, access tracking and encodings with which it began.
+            collector of keyspace events, access tracking and encodings with which it began.
         get_plain, get_cached: the fast paths for GET, with and without disk access.
         on_change: called after `reader` or a fast path may have changed.
     """
@@ -44,6 +51,8 @@ class LocalState:
         """Replaces the state, for example after a snapshot was installed."""
         self.writer = machine
         self._avoids_plain_reads = False
+        if machine is not None:
+            machine.locks.on_change = lambda: self.read_from(self.reader)
         self.read_from(machine)
 
     def read_from(self, machine: Machine | None) -> None:
@@ -66,10 +75,18 @@ class LocalState:
         if usage is None:
             self.get_plain, self.get_cached = machine.get_plain, machine.cache.get_cached
         else:  # a cache hit would not be counted as an access
-            self.get_plain = usage.noting(machine.get_plain)
+            self.get_plain = usage.recording_uses(machine.get_plain)
+        if machine.locks.are_held:
+            self._bypass_locked_keys(machine.locks.covers)
+
+    def _bypass_locked_keys(self, is_locked: Callable[[bytes], bool]) -> None:
+        """Makes GET's fast paths decline the keys that a cross-shard transaction has locked."""
+        get_plain, get_cached = self.get_plain, self.get_cached
+        self.get_plain = lambda slot, key: False if is_locked(key) else get_plain(slot, key)
+        self.get_cached = lambda key: None if is_locked(key) else get_cached(key)
 
     def observe(self, observer: Observer | None) -> None:
-        """Reports applied changes to `observer` from now on. None stops reporting."""
+        """Reports key changes to `observer`, for keyspace notifications and client-side caching. None stops that."""
         self._observer = observer
         self.read_from(self.reader)
 
@@ -79,11 +96,14 @@ class LocalState:
         self.read_from(self.reader)
 
     def set_encodings(self, encodings: Encodings) -> None:
-        """Sets the size limits of the compact encodings."""
+        """Sets the size limits of Redis's compact encodings, such as `hash-max-listpack-entries`."""
         self._encodings = encodings
         self.read_from(self.reader)
 
     def avoid_plain_reads(self) -> None:
-        """Disables the fast paths until the next `use`: only the slow path leaves corrupt values to another replica."""
+        """Disables GET's fast paths until the next `use`, after corruption was found.
+
+        Only normal execution lets another replica answer a read of a corrupt value.
+        """
         self._avoids_plain_reads = True
         self.read_from(self.reader)

@@ -3,6 +3,10 @@
 - `run` executes commands on the leader; see `respkv.shard.state.executor`.
 - `apply` appends the records of a committed entry, in log order. Any exception from it is fatal to the node.
 - `read` and `answer` serve a command from the applied state. The caller must ensure that this state is current.
+
+A run is the leader's execution of the commands for one log entry; a slow run is suspended between loop iterations. The
+*observer* collects key changes for keyspace notifications and client-side caching. The *shard's clock* is the Unix time
+by which its keys expire; it never goes backwards.
 """
 
 from __future__ import annotations
@@ -12,9 +16,10 @@ from typing import Final, Literal
 
 from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import COMMANDS, Spec
+from respkv.keyspace.collections.memory import SLICE_BYTES
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import RECORDS_BUCKET, RESERVED, name_of, prefix_of
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, name_of, prefix_of
 from respkv.keyspace.values import STRING
 from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
@@ -27,6 +32,7 @@ from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.executor import Executor, Result
+from respkv.shard.state.locks import Locks
 from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
@@ -35,6 +41,8 @@ from respkv.storage.engine import Engine, LargeValueReader
 from respkv.storage.record import LargeRecord
 
 _NEVER: Final = float("inf")
+_ONLY_INTENT: Final = [INTENT_KEY]
+READER_PAGES_BYTES: Final = 16 << 20
 
 
 class Machine:
@@ -59,12 +67,14 @@ class Machine:
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
         self.cache = engine.cache
+        self.locks = Locks(engine)
         self.watches = Watches()
         self.wait_queues = WaitQueues(engine.applied)
         self._forget_names()
         self.db.awaited = self.wait_queues.of_key
         self.time = ShardTime(engine, clock_ms)
         self._clock_ms = clock_ms
+        self._reader: Machine | None = None
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
         self._executor = executor = Executor(self.db, self.wait_queues, self.watches, self.settings, self.lookups)
         self._context, self.scripts = executor.context, executor.scripts
@@ -78,10 +88,20 @@ class Machine:
         return machine
 
     def reader(self) -> Machine:
-        """Returns a second machine on the same state, which serves reads while a run of this one is suspended."""
-        reader = type(self)(self.engine, self._clock_ms, self.settings, self.lookups, self.db.reader())
-        reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
-        reader.watches = reader._executor.watches = self.watches
+        """Returns a second machine on the same state, which serves reads while a run of this one is suspended.
+
+        It is reused with its caches, because a run is suspended whenever it waits for another shard.
+        """
+        reader = self._reader
+        if reader is None:
+            reader = type(self)(self.engine, self._clock_ms, self.settings, self.lookups, self.db.reader())
+            reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
+            reader.watches = reader._executor.watches = self.watches
+            reader._executor.recent_writes = self._executor.recent_writes
+            self._reader = reader
+        reader.db.ahead_ms, reader._read_at = self.db.ahead_ms, _NEVER
+        reader.db.pages.limit(READER_PAGES_BYTES)
+        reader.db.pages.free(SLICE_BYTES)
         return reader
 
     @property
@@ -105,6 +125,11 @@ class Machine:
         `result` is given if this node executed the entry's commands, as the leader of `term`.
         """
         now_ms = max(self.engine.clock_ms, now_ms)
+        if columns.keys == _ONLY_INTENT and result is None:  # keeps the pages that the prepared run has changed
+            self.engine.append(index, term, now_ms, columns)
+            self._read_at = _NEVER
+            self.locks.refresh()
+            return
         self._announce(now_ms, columns, result)
         self.db.append(index, term, now_ms, columns, None if result is None else result.changes)
         self._applied(term, columns, result)
@@ -118,7 +143,7 @@ class Machine:
         body: Iterable[bytes | memoryview | LargeRecord],
         result: Result | None = None,
     ) -> Slices:
-        """Applies a chunked entry whose records are in `body`. Each yielded job must run, on any thread, before
+        """Applies a large entry whose records are in `body`. Each yielded job must run, on any thread, before
         resuming.
         """
         now_ms = max(self.engine.clock_ms, now_ms)
@@ -127,7 +152,7 @@ class Machine:
         self.db.applied(columns, None if result is None else result.changes)
         self._applied(term, columns, result)
 
-    def apply_nothing(self, index: int, term: int) -> None:
+    def apply_noop(self, index: int, term: int) -> None:
         """Applies the empty entry with which a leader starts its term."""
         self.db.discard_transaction()
         self.engine.append(index, term, self.engine.clock_ms, Columns([], [], [], b""))
@@ -137,11 +162,12 @@ class Machine:
         self.watches.clear()
         self.wait_queues.clear()
         self.scripts.invalidate()
+        self._reader = None
         self._forget_names()
         self.db.discard_transaction()
 
     def _forget_names(self) -> None:
-        """Restarts the search for orphaned records, because another leader may have created large collections."""
+        """Restarts the search for leftover records of deleted collections; another leader may have created some."""
         new_names = self.db.pages.new_names = set()
         self.orphans = Orphans(self.engine, new_names)
 
@@ -152,7 +178,7 @@ class Machine:
             return
         self.db.now_ms = now_ms
         if result is not None and result.observed is not None:
-            observer.give(result.observed)
+            observer.restore(result.observed)
         elif columns.fields or result is not None:  # commands ran elsewhere, or before the observer was set
             observer.before_apply(columns.keys, flushed=bool(columns.fields) and columns.fields[0] == CLEAR_FIELD)
         else:
@@ -166,25 +192,39 @@ class Machine:
             self.lookups.misses += result.misses
         if self.watches.watch_versions or (result is not None and result.changes.watch_versions):
             self.watches.applied(columns.keys, None if result is None else result.changes)
+        if self.settings.cross_shard is not None:
+            self._executor.recent_writes.note(self.engine.applied, columns)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
-            if result is None:
-                self.scripts.invalidate()  # another leader may have changed scripts or libraries
-            for bucket, key in zip(columns.buckets, columns.keys, strict=True):
-                if bucket == RECORDS_BUCKET and not key.startswith(RESERVED):
-                    self.settings.on_system(name_of(key), self.db.system_record(name_of(key)))
+            self._internal_records_applied(columns, result)
         if self.db.observer is not None:
             self.db.observer.committed(term)
+
+    def _internal_records_applied(self, columns: Columns, result: Result | None) -> None:
+        """Updates the caches of scripts, libraries, cluster-wide state and prepared cross-shard writes."""
+        keys = [key for bucket, key in zip(columns.buckets, columns.keys, strict=True) if bucket == RECORDS_BUCKET]
+        if not all(key.startswith(INTENT_KEY) for key in keys):
+            self._reader = None
+            if result is None or INTENT_KEY in keys:  # the caches were not updated by the last run
+                self.scripts.invalidate()
+        if INTENT_KEY in keys:
+            self.locks.refresh()
+        for key in keys:
+            if not key.startswith(RESERVED):
+                self.settings.on_system(name_of(key), self.db.system_record(name_of(key)))
 
     # -- reading
 
     def read(self, args: list[bytes], *, stale: bool = False) -> Reply:
-        """Executes a read-only command and returns its reply.
+        """Executes a read-only command and returns its reply. `stale` means that it need not be linearizable.
 
         Raises:
-            ReadNeedsLog: the command must go through the log. With `stale`, an expired key does not cause this.
+            ReadNeedsLog: the command must go through the Raft log, for example because a key has expired later
+                than the last entry's timestamp. With `stale`, an expired key does not cause this.
         """
         db = self.db
         db.now_ms = self.time.now_ms()
+        if self.locks.are_held and not stale:
+            self.locks.check(args)
         if not stale and self.engine.expiring_count:
             self.check_expiry_applied(keys_of(args))
         observer = self.db.observer
@@ -203,9 +243,11 @@ class Machine:
         return reply
 
     def answer(self, spec: Spec, args: list[bytes], keys: Sequence[bytes], now: float) -> Reply:
-        """Executes a read whose `spec` and `keys` are known. This fast path emits no `keymiss` events.
+        """Executes a read whose command table entry `spec` and `keys` are known.
 
-        Calls with the same `now` (from `Clock`) see the same shard time.
+        This fast path emits no `keymiss` events.
+
+        Calls with the same monotonic time `now` see the same reading of the shard's clock.
 
         Raises:
             ReadNeedsLog: the command must go through the log.
@@ -213,7 +255,9 @@ class Machine:
         """
         db = self.db
         self._read_as_of(now)
-        if self.engine.any_expiring(keys):
+        if self.locks.are_held:
+            self.locks.check_keys(keys)
+        if self.engine.expiring_count:
             self.check_expiry_applied(keys)
         assert spec.fn is not None
         self.suspender.begin_read()
@@ -232,12 +276,15 @@ class Machine:
         return reply
 
     def live_value(self, held: tuple[int, bytes], now: float) -> bytes | Literal[False]:
-        """Returns the value of a cached `(expire_ms, value)`, or False if it may have expired at `now`."""
+        """Returns the value of a read cache entry `(expire_ms, value)`, or False if it may have expired at `now`."""
         self._read_as_of(now)
         return held[1] if held[0] > self.db.now_ms else False
 
     def update_read_time(self) -> None:
-        """Sets the time for code that reads `db` directly. Inside a run (INFO in a script) the run's time stays."""
+        """Updates the time against which `db` checks expiry, for code that reads `db` directly.
+
+        Inside a run, as for INFO in a script, the run's timestamp stays in effect.
+        """
         if self.db.batch is None:
             self.db.now_ms = self.time.now_ms()
 
@@ -248,7 +295,9 @@ class Machine:
 
     def _count(self, keys: Sequence[bytes], reply: Reply) -> None:
         """Counts the hits and misses of a read other than MGET. The reply often proves that all keys exist."""
-        if (type(reply) is int and reply >= len(keys)) or (type(reply) is bytes and reply):
+        kind = type(reply)
+        has_content = (kind is bytes or (kind is dict and len(keys) == 1)) and bool(reply)
+        if has_content or (type(reply) is int and reply >= len(keys)):
             self.lookups.hits += len(keys)
             return
         found = sum(map(self.db.exists, keys))
@@ -259,19 +308,27 @@ class Machine:
         for key in keys:
             self.db.check_expiry_applied(key)
 
-    def is_as_watched(self, watched: Watched, *, vouch: bool) -> bool:
-        """Whether a key has the fingerprint that it had at WATCH. `vouch` also checks its version on the leader."""
+    def is_unchanged_since_watch(self, watched: Watched, *, check_version: bool) -> bool:
+        """Whether a key's contents have the same checksum (fingerprint) as at WATCH.
+
+        `check_version`, for use on the leader, also requires that no applied entry has written the key since.
+        """
         self.db.now_ms = self.time.now_ms()
-        if vouch and not self.watches.is_current(watched):
+        if check_version and not self.watches.is_current(watched):
             return False
         return self.db.fingerprint(watched.key) == watched.fingerprint
 
     def large_value(self, args: list[bytes]) -> LargeValueReader | None:
-        """Opens the value of a GET for reading in pieces. Returns None for a small value or another command."""
+        """Opens the value of a GET for reading in pieces. Returns None for a small value or another command.
+
+        Raises `ChangeInFlight` if a cross-shard transaction has locked the key, so that the read must wait.
+        """
         database, args = command_of(args)
         if len(args) != 2 or COMMANDS.get(args[0]) is not COMMANDS[b"GET"]:
             return None
         key = prefix_of(database) + args[1]
+        if self.locks.are_held:
+            self.locks.check_keys([key])
         found = self.engine.read_long(key, self.engine.bucket_of(key), LARGE_READ_BYTES)
         if found is None:
             return None

@@ -1,7 +1,7 @@
 """Enforces the reply size limit (`respkv.reply_limit`) on commands that a shard executes.
 
 A refused command is not applied. A read gets an error as its reply. For anything that may have written (a pop, a
-transaction, a script) `Ended` is raised: the leader discards the run, and executes the batch again with the error in
+transaction, a script) `Ended` is raised: the leader rolls back the whole batch, and executes it again with the error in
 place of that command.
 """
 
@@ -9,27 +9,28 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from respkv import reply_limit
 from respkv.reply import Reply, RespError
-from respkv.reply_limit import SCALARS, backlog_full, check_size, is_large, size_of, too_large
+from respkv.reply_limit import backlog_full, check_size, size_of, too_large
 from respkv.scripting import Ended
 from respkv.shard.protocol.operations import can_read
 
 Admit = Callable[[int, int], bool]
-"""Takes a command's position in the run and the size of its large reply, and returns whether the reply is allowed."""
+"""Takes a command's position among those executed together and its reply's size. Returns whether it is allowed."""
 
 
 def bounded(args: list[bytes], reply: Reply, admit: Admit | None = None, position: int = 0) -> Reply:
-    """Returns the reply to `args`, or an error if the reply is too large or not admitted.
+    """Returns `reply`, the reply to the command `args`, or an error if it is too large or `admit` refuses it.
+
+    `admit` is called with `position`, the command's index in its batch, and the size of a large reply.
 
     Raises:
         Ended: the reply is refused, and the command may have written.
     """
-    if type(reply) in SCALARS:
-        return reply
     if type(reply) is RespError and reply.is_oversize:
         return _refuse(args, too_large())
-    size = size_of(reply)
-    if not is_large(size):
+    size = len(reply) if type(reply) is bytes else size_of(reply)
+    if size <= reply_limit.LARGE_REPLY_BYTES:
         return reply
     try:
         check_size(size)

@@ -1,4 +1,7 @@
-"""A decision of admission control, which scripts enforce as well as the command pipeline."""
+"""A rule that rejects commands while memory or disk space is short, or a script keeps the shard busy.
+
+It applies to the commands of clients and, if space is short, to those that scripts call.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from respkv.reply import RespError
 
 
 class Restriction(NamedTuple):
-    """Rejects with `error` every command whose growth is `least` or more."""
+    """Rejects with `error` every command whose `Growth`, a rank of how much space it can use, is `least` or higher."""
 
     error: RespError
     least: Growth

@@ -20,15 +20,16 @@ from respkv.commands.core.table import COMMANDS, Growth
 from respkv.keyspace.system import TYPE, library_key, script_key
 from respkv.reply import Reply, RespError
 from respkv.scripting.header import ALLOW_CROSS_SLOT, ALLOW_OOM, FLAGS, NO_CLUSTER, NO_WRITES, split_header
+from respkv.shard.protocol.operations import TRANSACTIONS
 from respkv.shard.protocol.runs import AS_OP, BY_OP
-from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
+from respkv.shard.protocol.transaction import transaction_of
 from respkv.shard.state.libraries import Libraries
 from respkv.shard.state.script_calls import Running, Script, ScriptHost
 from respkv.shard.state.settings import MachineSettings
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
-    from respkv.scripting.engine import Engine
+    from respkv.scripting.engine import Engine, Function
 
 TEXTS_BYTES_MAX: Final = 16 << 20
 """The limit on the total size of a shard's scripts. Beyond it, the least recently run scripts are evicted."""
@@ -38,10 +39,10 @@ _NAMES: Final = frozenset((b"EVAL", b"EVALSHA", b"EVAL_RO", b"EVALSHA_RO", b"FCA
 
 
 def runs_scripts(args: list[bytes]) -> bool:
-    """Whether a command in a batch runs a script, also inside a wrapper or a transaction."""
+    """Whether a command in a batch runs a script, including inside a transaction or an internal wrapper."""
     if args[0] == BY_OP:
         args = args[2:]
-    if args[0] == EXEC_OP:
+    if args[0] in TRANSACTIONS:
         return any(map(runs_scripts, transaction_of(args).commands))
     return args[0] == AS_OP or args[0].upper() in _NAMES
 
@@ -64,6 +65,22 @@ def _flags(body: bytes) -> frozenset[bytes] | None:
         if flag not in FLAGS:
             raise errors.generic(f"Unexpected flag in script shebang: {flag.decode(errors='replace')}")
     return frozenset(flags)
+
+
+def _apply_flags(script: Script, flags: frozenset[bytes]) -> None:
+    """Applies the flags that a script or function declares. Raises RespError if they forbid running it now."""
+    restriction = script.restriction
+    if script.reads and NO_WRITES not in flags:
+        raise errors.generic("Can not execute a script with write flag using *_ro command.")
+    if restriction is not None and restriction.least <= Growth.ADDS and not flags & {NO_WRITES, ALLOW_OOM}:
+        raise RespError(restriction.error.text)
+    script.restriction = None if ALLOW_OOM in flags else restriction
+    script.reads = NO_WRITES in flags
+    if script.host.clustered:
+        if NO_CLUSTER in flags:
+            raise errors.generic("Can not run script on cluster, 'no-cluster' flag is set.")
+        if ALLOW_CROSS_SLOT not in flags:
+            script.slots = set(map(slot_of, script.running.keys))
 
 
 class CachedScript:
@@ -110,7 +127,7 @@ class Scripts:
         return self._engine
 
     def _discard_exhausted_engine(self) -> None:
-        """Frees what earlier scripts have retained. Stored scripts are compiled again when they are needed."""
+        """Discards the Lua engine if earlier scripts have exhausted its memory. Scripts are recompiled when needed."""
         if self._engine is not None and self._engine.is_exhausted:
             self._engine = self._texts = None
 
@@ -131,7 +148,7 @@ class Scripts:
     def add(self, body: bytes, *, broadcast: bool = False) -> bytes:
         """Compiles and stores a script, and returns its SHA-1. `broadcast` also loads a new one on other shards."""
         sha = self.compile(body)
-        if not self.knows(sha) and len(body) < TEXTS_BYTES_MAX:
+        if not self.is_loaded(sha) and len(body) < TEXTS_BYTES_MAX:
             if self._bytes > TEXTS_BYTES_MAX:
                 self._evict(sha)
             self._db.written.put(script_key(sha), body, TYPE)
@@ -144,11 +161,14 @@ class Scripts:
         scripts, libraries = (len(self._db.system_keys(key(b""))) for key in (script_key, library_key))
         return scripts, self.libraries.function_count, libraries
 
-    def knows(self, sha: bytes) -> bool:
+    def is_loaded(self, sha: bytes) -> bool:
         return self._db.has_record(script_key(sha.lower()))
 
     def find(self, sha: bytes) -> bytes:
-        """Compiles the known script `sha` if necessary, and returns it in lower case. Raises RespError (NOSCRIPT)."""
+        """Compiles the cached script `sha` if necessary, and returns `sha` in lower case.
+
+        Raises RespError (NOSCRIPT) if the script is unknown.
+        """
         sha = sha.lower()
         self._discard_exhausted_engine()
         text = self._cache().get(sha)
@@ -159,7 +179,10 @@ class Scripts:
         return sha
 
     def declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
-        """Whether a command runs a script or function with the `no-writes` flag. None if not yet known here."""
+        """Whether a command runs a script or function with the `no-writes` flag.
+
+        None if this replica does not have that script or function.
+        """
         name, flags = args[0].upper(), None
         if name == b"FCALL" and len(args) > 1:
             function = self.libraries.functions.get(args[1].lower())
@@ -175,7 +198,10 @@ class Scripts:
         return flags is not None and NO_WRITES in flags
 
     def may_read(self, args: Sequence[bytes]) -> bool:
-        """Whether a command's script may read keys. False only if it names its calls and none is a read."""
+        """Whether a command's script may read keys.
+
+        False only if its source names every called command literally, and none of them is read-only.
+        """
         name, body = args[0].upper(), None
         if name in (b"EVAL", b"EVAL_RO"):
             body = args[1]
@@ -199,7 +225,7 @@ class Scripts:
         self._texts, self._bytes, self._engine = {}, 0, None
 
     def invalidate(self) -> None:
-        """Invalidates the caches after a discarded run or a leader change, when the records may differ from them."""
+        """Invalidates the caches after a rollback or a leader change, when the stored scripts may differ from them."""
         self._texts = None
         self.libraries.invalidate()
 
@@ -218,7 +244,7 @@ class Scripts:
             if self._bytes <= TEXTS_BYTES_MAX * 3 // 4:
                 break
             self._bytes -= texts.pop(old).bytes
-            if self.knows(old):
+            if self.is_loaded(old):
                 self._db.written.delete(script_key(old))
 
     # -- running scripts
@@ -227,52 +253,32 @@ class Scripts:
         """Runs a compiled script in `db`. `reads` forbids writes. Raises RespError."""
         texts = self._cache()
         text = texts[sha] = texts.pop(sha)
-        running = Running(sha, keys, args, is_function=False)
-        return self._run(db, self.engine, text.function, running, self._script(db, text.flags, running, reads=reads))
+        return self._run(db, self.engine, text, Running(sha, keys, args, is_function=False), reads=reads)
 
     def call(self, db: Db, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
         """Runs a library function in `db`. `reads` forbids writes. Raises RespError."""
         function = self.libraries.functions[name.lower()]
         running = Running(function.name, keys, args, is_function=True)
-        script = self._script(db, function.flags, running, reads=reads)
-        return self._run(db, self.libraries.engine, function.function, running, script)
+        return self._run(db, self.libraries.engine, function, running, reads=reads)
 
-    def _run(self, db: Db, engine: Engine, function: Any, running: Running, script: Script) -> Reply:
+    def _run(self, db: Db, engine: Engine, code: CachedScript | Function, running: Running, *, reads: bool) -> Reply:
+        settings = self._settings
+        script = Script(self.host, settings.script_server, running, db, settings.restriction(), reads)
+        self.host.allows_oom = code.flags is not None and ALLOW_OOM in code.flags
+        if code.flags is not None:
+            _apply_flags(script, code.flags)
         if db.batch is None:
-            return engine.run(function, running.name, running.keys, running.args, script)
+            return engine.run(code.function, running.name, running.keys, running.args, script)
         self.running = running
         try:
-            return engine.run(function, running.name, running.keys, running.args, script)
+            return engine.run(code.function, running.name, running.keys, running.args, script)
         finally:
             self.running = None
 
     def kill(self, *, is_function: bool) -> None:
-        """Marks the running script as killed. Raises RespError if there is none, or if it is of the other kind."""
+        """Implements SCRIPT KILL, or FUNCTION KILL with `is_function`. Raises RespError if no such script runs."""
         if self.running is None:
             raise RespError("NOTBUSY No scripts in execution right now.")
         if self.running.is_function != is_function:
             raise self.running.busy()
         self.running.is_killed = True
-
-    def _script(self, db: Db, flags: frozenset[bytes] | None, running: Running, *, reads: bool) -> Script:
-        restriction, script_server = self._settings.restriction(), self._settings.script_server
-        if flags is None:
-            return Script(self.host, script_server, running, db, restriction, reads=reads)
-        if reads and NO_WRITES not in flags:
-            raise errors.generic("Can not execute a script with write flag using *_ro command.")
-        if restriction is not None and restriction.least <= Growth.ADDS and not flags & {NO_WRITES, ALLOW_OOM}:
-            raise RespError(restriction.error.text)
-        script = Script(
-            self.host,
-            script_server,
-            running,
-            db,
-            None if ALLOW_OOM in flags else restriction,
-            reads=reads or NO_WRITES in flags,
-        )
-        if self.host.clustered:
-            if NO_CLUSTER in flags:
-                raise errors.generic("Can not run script on cluster, 'no-cluster' flag is set.")
-            if ALLOW_CROSS_SLOT not in flags:
-                script.slots = set(map(slot_of, running.keys))
-        return script

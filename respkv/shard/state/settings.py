@@ -1,6 +1,7 @@
 """The settings and counters that all state machines of one replica share.
 
-A replica gets a new `Machine` when it installs a snapshot, and a second one while a run is suspended.
+A replica gets a new `Machine` when it installs a snapshot, and a second one that serves reads while a slow command is
+executing.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from respkv.keyspace.system import SystemRecord
+from respkv.shard.state.cross_shard_hooks import CrossShardHooks
 from respkv.shard.state.restriction import Restriction
 from respkv.shard.state.script_calls import NoServer, ScriptServer
 
@@ -23,11 +25,19 @@ class MachineSettings:
     busy_s: float = 0.0
     """Commands that wait for a script get BUSY once it has run for this long. 0 disables the limit."""
     on_system: Callable[[bytes, SystemRecord], None] = lambda _name, _record: None
-    """Called with each system record that an entry changes."""
+    """Called with each system record (cluster-wide state, such as the ACL users) that an entry changes."""
     script_server: ScriptServer = field(default_factory=NoServer)
-    """The server functions that scripts call."""
+    """What scripts need from the server: ACL checks, statistics and commands such as PUBLISH."""
+    cross_shard: CrossShardHooks | None = None
+    """Executes the operations of cross-shard transactions. None if there is only one shard."""
     restriction: Callable[[], Restriction | None] = lambda: None
-    """Returns the admission control decision that applies to writes of scripts."""
+    """Returns the rule that rejects the writes of scripts while memory or disk space is short, or None."""
+    is_cluster_upgraded: Callable[[], bool] = lambda: True
+    """Returns whether SCAN may return a cursor that points inside a slot.
+
+    That requires every node to be newer than build `bf34db6`, which ends a SCAN at any cursor that is not a slot
+    number.
+    """
 
 
 @dataclass(slots=True)

@@ -3,7 +3,13 @@
 A client's node sends the command as a `Block` operation. If there is nothing to return, the leader adds a waiter to the
 queue of each key. Directly after a command, transaction or script that adds data to a key, the leader executes the
 commands in its queue in arrival order, while the key has data. Their writes and replies are in the same entry as the
-write that woke them, so all of it is atomic.
+write that woke them, so all of it is atomic. A client whose command has completed is *served*. A *run* is the leader's
+execution of the commands for one entry.
+
+A key has one queue for each distinct `Condition` (what a command needs from the key), such as one per consumer group.
+The queues are merged in arrival order, and the rest of a queue is skipped as soon as its first waiter cannot be served.
+The cost of a write therefore depends on the number of conditions and of clients served, not on the number of clients
+that keep waiting.
 
 Waiters exist only in the leader's memory; `respkv.shard.pipeline.blocked` registers them again with the next leader.
 Every replica remembers the last `_SERVED_MAX` clients that entries have served, so that no leader serves a client
@@ -12,41 +18,38 @@ twice. A leader whose history does not reach back far enough replies `UNKNOWN`.
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_left, insort
 from collections.abc import Callable
+from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple
 
 from respkv import errors
-from respkv.commands.core.table import resolve
-from respkv.commands.waiting import for_key, group_deleted_error, resolve_stream_ids, wait_of
+from respkv.commands.waiting import Condition, conditions_of, for_key, group_deleted_error, resolve_stream_ids, wait_of
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import client_key, prefix_of
-from respkv.keyspace.values import LIST, SORTED_SET, STREAM
+from respkv.keyspace.values import STREAM
 from respkv.reply import NULL_ARRAY, Reply, RespError
-from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw
+from respkv.shard.protocol.blocking import PEEK_OP, UNKNOWN, WAITING, Block, Withdraw, without_peek
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.runs import command_of, wrap_like
 
 _SERVED_MAX: Final = 10_000
-_TYPES: Final = {"list": LIST, "sorted-set": SORTED_SET, "stream": STREAM}
 
 Name = tuple[str, int]
 """Identifies a waiter by the client's node and a number that this node never reuses."""
 
 
 class Waiter(NamedTuple):
-    """A waiter: a blocked client in the wait queues.
+    """A blocked client in the wait queues.
 
-    `type` is the value type that its command reads, and `keys` are the stored keys that it waits for. `needs_group` is
-    set for XREADGROUP, which must also be woken when its stream or consumer group disappears.
+    `conditions` has the keys that it waits for, with their database prefix. Waiters sort by arrival time, which is the
+    order in which they are served.
     """
 
     arrived_ms: int
     name: Name
     command: list[bytes]
-    type: int
-    keys: list[bytes]
-    needs_group: bool
+    conditions: dict[bytes, Condition]
 
 
 Served = tuple[Name, Any]
@@ -57,12 +60,12 @@ class WaitQueues:
     """The wait queues of one shard. `applied` is the log index at which this replica starts to record served clients.
 
     Attributes:
-        of_key: the waiters of each key, in the order in which they are served.
+        of_key: the waiters of each key by condition, in the order in which they are served.
         known_from: the last entry that may have served clients without this replica remembering it.
     """
 
     def __init__(self, applied: int) -> None:
-        self.of_key: dict[bytes, list[Waiter]] = {}
+        self.of_key: dict[bytes, dict[Condition, list[Waiter]]] = {}
         self._waiters: dict[Name, Waiter] = {}
         self.known_from = applied
         self._served: dict[Name, tuple[int, bytes]] = {}  # entry index and encoded reply; oldest first
@@ -93,7 +96,8 @@ class WaitQueues:
                 known_reply: Reply = served if served is UNKNOWN else served[0]
                 return known_reply
         reply = run(command)
-        database, words = command_of(command)
+        database, sent = command_of(command)
+        words = without_peek(sent)
         wait = wait_of(words)
         assert wait is not None
         stays = not is_new and isinstance(reply, RespError) and not wait.needs_group  # a key's type changed meanwhile
@@ -101,16 +105,17 @@ class WaitQueues:
             if not is_new:  # its node may register it more than once
                 self._now_served[name] = reply
             return reply
-        keys = [prefix_of(database) + key for key in dict.fromkeys(wait.keys)]
-        if is_new:  # a command that is sent again already has its stream IDs resolved
-            command = wrap_like(command, resolve_stream_ids(db.database(database), words))
-        waiter = Waiter(arrived_ms, name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
+        if is_new and words is sent:  # a peek, or a command that is sent again, has its stream IDs resolved
+            words = resolve_stream_ids(db.database(database), words)
+            command = wrap_like(command, words)
+        conditions = {prefix_of(database) + key: condition for key, condition in conditions_of(words, wait).items()}
+        waiter = Waiter(arrived_ms, name, command, conditions)
         self._enqueue(waiter)
         self._undo_log.append((waiter, True))
         return [WAITING, db.engine.applied, *command]
 
     def withdraw(self, args: list[bytes]) -> Reply:
-        """Executes a `Withdraw` operation, and returns its reply."""
+        """Dequeues a client that timed out or disconnected. For one that is not queued, replies as `_reply_to` does."""
         node, number, known = Withdraw.decode(args)
         name = node, number
         if name in self._waiters:
@@ -133,22 +138,30 @@ class WaitQueues:
         while db.ready:
             key = next(iter(db.ready))
             del db.ready[key]
-            waiters = list(self.of_key.get(key, ()))
-            if not db.exists(key):
-                waiters = [waiter for waiter in waiters if waiter.needs_group]
-            for waiter in waiters:
-                found = db.type_of(key)
-                if not (found or waiter.needs_group):
-                    break
-                if found != waiter.type and not waiter.needs_group:
-                    continue
-                words = for_key(command_of(waiter.command)[1], client_key(key)[1])
-                reply = run(wrap_like(waiter.command, words))
-                if waiter.needs_group and type(reply) is RespError:
-                    reply = group_deleted_error(has_stream=found == waiter.type)
-                if reply is not None and reply is not NULL_ARRAY:
-                    self._remove(waiter)
-                    self._now_served[waiter.name] = reply
+            self._serve_key(db, key, run)
+
+    def _serve_key(self, db: Db, key: bytes, run: Callable[[list[bytes]], Reply]) -> None:
+        """Serves the waiters of `key` in arrival order. A served command that writes `key` makes it ready again."""
+        queues = self.of_key.get(key, {})
+        heads = [queue[0] for queue in queues.values()]
+        heapify(heads)
+        while heads:
+            waiter = heappop(heads)
+            condition = waiter.conditions[key]
+            if not condition.may_hold(db, key):
+                continue
+            words = command_of(waiter.command)[1]
+            if words[0] != PEEK_OP:
+                words = for_key(words, client_key(key)[1])
+            reply = run(wrap_like(waiter.command, words))
+            if reply is None or reply is NULL_ARRAY:
+                continue
+            if condition.group is not None and type(reply) is RespError:
+                reply = group_deleted_error(has_stream=db.type_of(key) == STREAM)
+            self._remove(waiter)
+            self._now_served[waiter.name] = reply
+            if condition in queues:
+                heappush(heads, queues[condition][0])
 
     def take_served(self) -> list[Served]:
         """Returns the clients that the run has served, and resets the list. Call it at the end of the run."""
@@ -157,8 +170,8 @@ class WaitQueues:
 
     def _enqueue(self, waiter: Waiter) -> None:
         self._waiters[waiter.name] = waiter
-        for key in waiter.keys:
-            insort(self.of_key.setdefault(key, []), waiter)
+        for key, condition in waiter.conditions.items():
+            insort(self.of_key.setdefault(key, {}).setdefault(condition, []), waiter)
 
     def _remove(self, waiter: Waiter) -> None:
         """Removes a waiter during a run, and records that in the undo log."""
@@ -168,10 +181,13 @@ class WaitQueues:
     def _dequeue(self, waiter: Waiter) -> None:
         if self._waiters.pop(waiter.name, None) is None:
             return
-        for key in waiter.keys:
-            queue = self.of_key[key]
-            queue.remove(waiter)
+        for key, condition in waiter.conditions.items():
+            queues = self.of_key[key]
+            queue = queues[condition]
+            del queue[bisect_left(queue, waiter)]
             if not queue:
+                del queues[condition]
+            if not queues:
                 del self.of_key[key]
 
     # -- outside a run
@@ -181,6 +197,10 @@ class WaitQueues:
         self._served[name] = index, reply
         if len(self._served) > _SERVED_MAX:
             self.known_from = self._served.pop(next(iter(self._served)))[0]
+
+    def numbers_of(self, node: str) -> list[int]:
+        """Returns the identifying numbers of the waiters whose clients are connected to `node`."""
+        return [number for origin, number in self._waiters if origin == node]
 
     def clear(self) -> None:
         """Drops all waiters, after this node's role or term has changed."""

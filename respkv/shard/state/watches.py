@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -31,7 +32,8 @@ class Watches:
     """
 
     def __init__(self) -> None:
-        self.watch_versions: dict[bytes, tuple[int, float]] = {}
+        # A plain dict would find its first key more slowly with every key that is removed from the front.
+        self.watch_versions: dict[bytes, tuple[int, float]] = OrderedDict()
         self._numbers = itertools.count(random.getrandbits(62))  # random, to differ from other leaders and restarts
 
     def clear(self) -> None:
@@ -39,7 +41,7 @@ class Watches:
         self.watch_versions.clear()
 
     def issue(self, db: Db, keys: list[bytes]) -> list[Any]:
-        """Executes `WATCH_OP`: returns the fingerprint and the version of each key, in one flat list."""
+        """Executes WATCH: returns the fingerprint (content checksum) and the version of each key, in one flat list."""
         found: list[Any] = []
         now = Clock.now()
         for key in keys:
@@ -62,7 +64,10 @@ class Watches:
             del watch_versions[oldest]
 
     def applied(self, keys: Iterable[bytes], changes: Changes | None) -> None:
-        """Invalidates the versions of the keys that an applied entry wrote. `changes` is given if it ran here."""
+        """Invalidates the versions of the keys that an applied Raft entry wrote.
+
+        `changes` is given if this node executed the entry's commands.
+        """
         watch_versions = self.watch_versions
         if changes is not None and changes.batch.forgot:
             watch_versions.clear()

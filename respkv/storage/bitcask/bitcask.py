@@ -3,6 +3,11 @@
 The design follows "Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (Sheehy, Smith, 2010). It adds atomic
 batches that carry the caller's log index, so after any crash `applied` is exactly the index of the recovered state.
 
+Each batch is written as one *frame*. The in-memory index, the *keydir*, maps each key to a *location*: the file number,
+offset and size of its record. A full data file is *sealed* and never changes again. A record is *live* until it is
+overwritten or deleted, and *dead* afterwards. The *active* file is the one being appended to. Keys are partitioned into
+*buckets*, such as hash slots. `clock_ms` is the timestamp that the caller passed with the last commit.
+
 Guarantees:
 
 - A commit is one append. A crash recovers the state after some commit, no earlier than the last one known to be synced.
@@ -36,7 +41,8 @@ from respkv.fileio.disk import DIRECTORY_MODE, Disk
 from respkv.storage.batch import Batch
 from respkv.storage.bitcask import chain, snapshot
 from respkv.storage.bitcask.chain import CHAIN_MIN, newest
-from respkv.storage.bitcask.datafile import DataFile, lock
+from respkv.storage.bitcask.data_meter import DataMeter
+from respkv.storage.bitcask.datafile import LOCK_NAME, DataFile, lock
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
 from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, FILES_MAX, Keydir, locate, locate_all
 from respkv.storage.bitcask.maintenance import Maintenance
@@ -44,6 +50,7 @@ from respkv.storage.bitcask.queries import KeydirQueries
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.bitcask.slices import Task, slices
 from respkv.storage.bitcask.syncing import SyncPoint
+from respkv.storage.bitcask.tail import Tail
 from respkv.storage.bitcask.write_times import WriteTimes
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed
@@ -63,7 +70,7 @@ class Bitcask(KeydirQueries):
 
     Args:
         path: the directory, which is created if it is missing.
-        buckets: the number of dicts in the keydir. It is not stored, so it may differ at each opening.
+        buckets: the number of tables in the keydir. It is not stored, so it may differ at each opening.
         bucket_of: maps a key to its bucket, `0 <= bucket < buckets`; by default its crc32 modulo `buckets`.
         hidden: the buckets (a range, or a count from the end) for the caller's internal keys, which are neither
             counted nor listed.
@@ -74,8 +81,9 @@ class Bitcask(KeydirQueries):
         merge_dead_ratio: a sealed file is merged when more than this fraction of its bytes is dead.
         cache_bytes: memory for caching. Two thirds hold strings that were read (`respkv.storage.cache`), and one third
             the newest bytes of the log (`respkv.storage.bitcask.tail`).
+        pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
 
-    Raises `Locked`, `Damaged` and `OSError`.
+    Raises `Locked` if the directory is already open, `Damaged` if its data is corrupt, and `OSError` if I/O fails.
     """
 
     def __init__(
@@ -90,6 +98,7 @@ class Bitcask(KeydirQueries):
         disk: Disk | None = None,
         merge_dead_ratio: float = 0.5,
         cache_bytes: int = 0,
+        pause: Callable[[], None] = lambda: None,
     ) -> None:
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
             raise ValueError(f"segment_bytes must be from 1024 to {FILE_BYTES_MAX - 1}, not {segment_bytes}")
@@ -100,6 +109,7 @@ class Bitcask(KeydirQueries):
         self.failed = False
         """Set when a write or sync fails. Only reads are allowed until the directory is reopened."""
         self._write_times = WriteTimes()
+        self._meter: DataMeter | None = None
         self._appended = (0, 0, 0)  # file number, start and end of the records of the last frame
         self.written_bytes = 0
         """The bytes that commits have appended since the directory was opened."""
@@ -113,7 +123,7 @@ class Bitcask(KeydirQueries):
         self._lock_fd = lock(self.path)
         try:
             snapshot.finish_install(self.path, disk)
-            recovery = Recovery(self.path, self._keydir, segment_bytes, disk)
+            recovery = Recovery(self.path, self._keydir, segment_bytes, disk, pause)
             recovery.run()
             self._start(recovery)
         except BaseException:
@@ -126,7 +136,7 @@ class Bitcask(KeydirQueries):
         """The data files, oldest first; the last one is active. Callers must not modify this list."""
         self.numbered = list(self.files)
         self._last_reused = -1
-        self._track_expires()
+        self._track_expiries()
         self._salt = int.from_bytes(os.urandom(8), "little") if recovery.salt is None else recovery.salt
         last = self.files[-1] if self.files else None
         self.applied = last.index if last else 0
@@ -157,13 +167,14 @@ class Bitcask(KeydirQueries):
             self._merge_dead_ratio = ratio
             self._maintenance.expect_dead()
 
-    def appended_stamps(self) -> Container[int]:
+    def appended_versions(self) -> Container[int]:
         """The range of locations that the records of the last commit occupy."""
         number, start, end = self._appended
         return range(locate(number, start, 0), locate(number, end, 0))
 
     def mark_time(self) -> None:
-        """Records how far the log has grown by `clock_ms`, for `written_ms`. Call it about once a second."""
+        """Records the active file's length with the last commit's timestamp, from which `written_ms` estimates write
+        times. Call it about once a second."""
         self._write_times.mark(self.files, self.clock_ms)
 
     def written_ms(self, keys: Iterable[bytes]) -> list[int]:
@@ -177,9 +188,10 @@ class Bitcask(KeydirQueries):
     def append(
         self, index: int, term: int, clock_ms: int, columns: Columns, written: Mapping[bytes, object] = _NOTHING
     ) -> None:
-        """Appends `columns` as one frame and applies them. An empty frame records only the index.
+        """Appends `columns` (encoded records, with the bucket, key and size of each) as one frame and applies it. An
+        empty frame records only the index.
 
-        `written` holds the new values that the caller knows (`Batch.changes`), for the cache.
+        `written` maps keys to their new values, where the caller has them, so that cached keys need not be evicted.
 
         Raises `ValueError` unless `index` is above `applied`. If the write fails, its `OSError` propagates, nothing is
         applied, and later writes raise `Failed`, because the file's content is then unknown.
@@ -263,14 +275,17 @@ class Bitcask(KeydirQueries):
 
     def _apply_records(self, columns: Columns, offset: int, written: Mapping[bytes, object] = _NOTHING) -> None:
         """Updates the keydir and the caches for records that were written at `offset` of the active file."""
-        active, keydir = self._active, self._keydir
+        active, keydir, meter = self._active, self._keydir, self._meter
         buckets, keys, sizes, _, fields = columns
         if fields and fields[0] == CLEAR_FIELD:
             for key in keys[: fields.count(CLEAR_FIELD)]:
                 keydir.clear(key)
             self.cache.clear()
-            self._track_expires()
             self._maintenance.expect_dead()
+            if meter is not None:
+                meter.restart()
+        if meter is not None:
+            meter.total_bytes -= meter.counted_bytes(buckets, keys)
         if self.cache:
             self.cache.changed(keys, written)
         tombstone_bytes_added = 0
@@ -285,8 +300,10 @@ class Bitcask(KeydirQueries):
                 tombstone_bytes_added += size
                 if field == TOMBSTONE_FIELD:
                     keydir.delete(bucket, key)
-        if fields and self._deadlines is not None:
-            self._deadlines.add_records(keys, fields)
+        if meter is not None:
+            meter.total_bytes += meter.counted_bytes(buckets, keys)
+        if self.expiring_count != self.deadlines.count:
+            self._track_expiries()
         self._appended = active.number, offset, active.length
         active.rows += len(keys)
         active.put_bytes += sum(sizes) - tombstone_bytes_added
@@ -295,9 +312,9 @@ class Bitcask(KeydirQueries):
     def _append(self, body: bytes, index: int, term: int, clock_ms: int) -> int:
         """Writes one frame to the active file, or to a new one, and returns the offset of its first record."""
         self._check_next(index)
-        wanted = FRAME_HEAD_BYTES + len(body)
+        needed_bytes = FRAME_HEAD_BYTES + len(body)
         try:
-            active = self._file_for(wanted)
+            active = self._file_for(needed_bytes)
             offset = active.length
             head = encode_head(active.seed, offset, len(body), index, term, clock_ms, self.synced)
             if len(body) <= _JOIN_BYTES_MAX:
@@ -310,7 +327,7 @@ class Bitcask(KeydirQueries):
         except BaseException:
             self.failed = True
             raise
-        self._record_append(wanted, index, term, clock_ms)
+        self._record_append(needed_bytes, index, term, clock_ms)
         offset += FRAME_HEAD_BYTES
         self._tail.append(active.number, offset, body)
         return offset
@@ -428,9 +445,21 @@ class Bitcask(KeydirQueries):
                 self._close_cleanly()
         finally:
             self.closed = True
-            for file in self.files:
-                file.close()
+            for file in self.numbered:  # unlike `files`, this includes the inputs of an unfinished merge
+                if file is not None:
+                    file.close()
             os.close(self._lock_fd)
+
+    def free_index(self) -> Iterator[None]:
+        """Empties the keydir and caches of a closed engine in slices: freeing millions of keys takes seconds."""
+        assert self.closed
+        self.cache.clear()
+        self._tail, self._positions = Tail(0), None
+        yield
+        self._keydir.clear()
+        self._track_expiries()
+        while self._keydir.discard():
+            yield
 
     def _close_cleanly(self) -> None:
         """Syncs, then appends an empty frame that records the sync, so that recovery need not rewrite any data."""
@@ -469,11 +498,11 @@ class Bitcask(KeydirQueries):
     def reclaim(self, *, wholly: bool = False) -> None:
         """Asks `maintain` to free space on a nearly full disk. `reclaiming` is true until it has done so.
 
-        Maintenance counts the dead bytes, ends the active file if much of it is dead, and does one merge, even for a
+        Maintenance counts the dead bytes, rotates the active file if much of it is dead, and does one merge, even for a
         small gain. With `wholly`, it keeps merging as long as there is any gain.
         """
         self._maintenance.reclaiming = True
-        self._maintenance.reclaims_wholly = wholly or self._maintenance.reclaims_wholly
+        self._maintenance.is_full_reclaim = wholly or self._maintenance.is_full_reclaim
 
     @property
     def reclaiming(self) -> bool:
@@ -483,7 +512,7 @@ class Bitcask(KeydirQueries):
     def verify(self) -> Iterator[Callable[[], None] | None]:
         """Verifies everything written so far, in slices like `maintain`. Do not interleave the two.
 
-        Raises `Damaged`, after calling `on_damage`.
+        Raises `Damaged` for corruption, after passing the error to the `on_damage` callback.
         """
         try:
             for file in self.files.copy():
@@ -491,8 +520,8 @@ class Bitcask(KeydirQueries):
                     raise Damaged(file.path, 0, "the file header is corrupt")
                 for step in slices(file):
                     yield step if isinstance(step, Task) else None
-        except Damaged as damaged:
-            self.on_damage(damaged)
+        except Damaged as corruption:
+            self.on_damage(corruption)
             raise
 
     def snapshot(self) -> Snapshot:
@@ -507,6 +536,17 @@ class Bitcask(KeydirQueries):
         """
         snapshot.install(Path(path), Path(incoming), disk or Disk())
 
+    def move_to(self, path: Path) -> None:
+        """Moves this directory's files to `path`, replacing the data there like `install`. The engine stays open. Call
+        it before any maintenance."""
+        (self.path / LOCK_NAME).unlink()
+        snapshot.install(path, self.path, self.disk)
+        old_lock_fd, self._lock_fd = self._lock_fd, lock(path)
+        os.close(old_lock_fd)
+        self.path = path
+        for file in self.files:
+            file.path = path / file.path.name
+
     @property
     def file_count(self) -> int:
         """The number of open data files."""
@@ -519,8 +559,21 @@ class Bitcask(KeydirQueries):
 
     @property
     def live_bytes(self) -> int:
-        """An estimate of the live part of `file_bytes`, as of the last tally. Newer files count in full."""
+        """An estimate of the live part of `file_bytes`, as of maintenance's last count. Newer files count in full."""
         return sum(file.live_bytes if file.tallied else file.length for file in self.files)
+
+    def measure_data(self) -> int:
+        """The total size of the live records. The keydir is scanned incrementally, a bounded number of keys per call,
+        so the result is too low until the scan is complete. From then on it is exact."""
+        if self.closed:
+            return 0
+        if self._meter is None:
+            self._meter = DataMeter(self.buckets, self.numbered)
+        self._meter.count_slice()
+        return self._meter.total_bytes
+
+    def stop_measuring_data(self) -> None:
+        self._meter = None
 
     @property
     def dead_ratio(self) -> float:
@@ -529,7 +582,7 @@ class Bitcask(KeydirQueries):
 
     @property
     def spare_bytes(self) -> float:
-        """The bytes that maintenance may write without using the reserve."""
+        """The bytes that maintenance may write while leaving `reserve_bytes` of the disk free."""
         if not self.reserve_bytes:
             return math.inf
         try:
@@ -538,13 +591,13 @@ class Bitcask(KeydirQueries):
             return math.inf
 
     def require_room(self, size_bytes: int) -> None:
-        """Raises `OSError` (ENOSPC) if maintenance cannot write `size_bytes` without using the reserve."""
+        """Raises `OSError` (ENOSPC) if maintenance cannot write `size_bytes` and leave `reserve_bytes` free."""
         if size_bytes > self.spare_bytes:
             reason = f"less than the reserve of {self.reserve_bytes} bytes would be free"
             raise OSError(errno.ENOSPC, reason, str(self.path))
 
     def end_file(self) -> None:
-        """Starts a new active file. Maintenance calls this, but never while `is_appending`."""
+        """Starts a new active file. Maintenance calls this, but never during an `append_in_slices`."""
         self._roll_over(0)
 
     def replace_files(self, merged: list[DataFile], into: DataFile) -> None:
@@ -553,7 +606,8 @@ class Bitcask(KeydirQueries):
         self.files[start : start + len(merged)] = [into]
 
     def relocate(self, key: bytes, old: int, new: int) -> None:
-        """Points the keydir at the copy `new` of a merged record of `key`, if it still points at `old`."""
+        """Updates the keydir after a merge has copied a record of `key` from location `old` to `new`, unless that
+        record is dead by now."""
         bucket = self.buckets[self.bucket_of(key)]
         entry = bucket.get(key)
         if entry == old:
@@ -562,11 +616,12 @@ class Bitcask(KeydirQueries):
             bucket[key] = chain.relinked(entry, old, new)
 
     def let_go(self, file: DataFile) -> None:
-        """Releases a merged file, to which no location refers any more."""
+        """Closes an input file of a merge, to which no location refers any more, once no pending sync needs it."""
         self.numbered[file.number] = None
         self._measured.clear()
         file.retire()
 
     def discard(self) -> bool:
-        """Frees part of the memory of cleared keys. Returns False when nothing is left to free."""
+        """Frees part of the keydir memory of the keys that a `Batch.clear` has deleted. Returns False when nothing is
+        left to free."""
         return self._keydir.discard()

@@ -1,8 +1,12 @@
 """Chains: how the keydir locates a key's base record and the deltas written since (`respkv.storage.delta`).
 
+A *base* record holds a complete value, and a *delta* changes part of it; an *empty* delta changes only the expiry. A
+*location* is one int with a record's file number, offset and size.
+
 A chain is one int. From the most significant end, it holds the 64-bit locations of its records, the newest last; one
 bit that says whether the newest record is an empty delta; and twelve set bits. A chain is therefore larger than any
-location, and code that reads its size field sees the value for "large" and takes the slow path.
+location, and its size field (the low twelve bits) reads as 4095, "size unknown". Code that reads a small record
+straight from its location therefore skips chains without an extra test.
 """
 
 from __future__ import annotations
@@ -20,14 +24,16 @@ _LINKS_SHIFT = OFFSET_SHIFT + 1
 
 
 def extended(before: int, location: int, field: int) -> int:
-    """Returns the chain that adds the delta at `location` to `before`, which is a location or a chain."""
+    """Returns the chain that adds the delta at `location` to `before`, which is a location or a chain. `field` is the
+    delta's `expire_ms` field, whose flags say whether it is empty and whether it replaces all earlier deltas."""
     if before >= CHAIN_MIN:
         ends_empty, before = before & _ENDS_EMPTY, before >> _LINKS_SHIFT
         if ~field & JOINED:
             before >>= (before.bit_length() - 1) // 64 * 64
         elif ends_empty:
             before >>= 64
-    return (before << 64 | location) << _LINKS_SHIFT | (_ENDS_EMPTY if ~field & EMPTY else 0) | SIZE_MASK
+    link = location << _LINKS_SHIFT | (_ENDS_EMPTY if ~field & EMPTY else 0) | SIZE_MASK
+    return before << 64 + _LINKS_SHIFT | link  # each operation on `before` copies up to 650 bytes
 
 
 def links(entry: int) -> list[int]:

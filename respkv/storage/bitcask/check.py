@@ -1,7 +1,10 @@
 """Offline verification of every byte in a Bitcask directory. It modifies nothing.
 
 It finds more than recovery, which trusts valid hints and leaves their records to be verified when they are read. If all
-files are intact, it also checks that every chain can be applied (`respkv.storage.bitcask.chain`).
+files are intact, it also checks every *chain*: that a key's *deltas* (partial updates) apply to its *base*, its last
+complete value.
+
+A *frame* is one atomic batch of records, and the *seal* is the empty frame that ends a full file.
 """
 
 from __future__ import annotations
@@ -39,8 +42,16 @@ def check(
 ) -> list[Finding]:
     """Verifies all files of the directory and returns the findings, which are empty if it is intact.
 
-    `seen` is called with each data file after it was read. The other arguments are those of `Bitcask`. Chains are not
-    checked if a cleared group is missing from `groups`. Raises `Locked` if the directory is open, and `NewerFormat`.
+    Args:
+        path: the directory.
+        buckets: the number of tables in the in-memory key index that the check builds.
+        bucket_of: maps a key to its table; by default its crc32 modulo `buckets`.
+        hidden: the tables (a range, or a count from the end) that hold the caller's internal keys.
+        groups: ranges of tables that one record can clear together, such as the tables of one database. Chains are not
+            checked if the log clears a range that is not listed here.
+        seen: called with each data file after it was read.
+
+    Raises `Locked` if the directory is open, and `NewerFormat` if a later version of respkv wrote one of its files.
     """
     path = Path(path)
     refuse_newer(path)
@@ -73,16 +84,19 @@ def _classify_torn_tails(path: Path, findings: list[Finding]) -> list[Finding]:
         return findings
     try:
         last_index(path)
-    except Damaged as damaged:
+    except Damaged as corruption:
         certain = [finding for finding in findings if finding.kind != "torn"]
         if any(finding.is_damage for finding in certain):
             return findings
-        return [*certain, Finding(damaged.file, damaged.offset, "damage", damaged.reason)]
+        return [*certain, Finding(corruption.file, corruption.offset, "damage", corruption.reason)]
     return findings
 
 
 def last_index(path: Path) -> int:
-    """Returns the index that recovery would reach, or 0 if there is no data. Raises `Damaged`."""
+    """Returns the log index of the last frame that recovery would keep, or 0 if there is no data.
+
+    Raises `Damaged` if the log is corrupt.
+    """
     if not path.is_dir():
         return 0
     with Recovery(path, Keydir(1, None, groups=[range(1)]), 1024, _ReadOnlyDisk()).dry_run() as index:
@@ -90,7 +104,8 @@ def last_index(path: Path) -> int:
 
 
 class _OrphanTrackingKeydir(Keydir):
-    """A keydir that tracks deltas without a base, until a later record shows that they are dead."""
+    """A keydir (Bitcask's in-memory index) that collects deltas without a base in `orphans`, and drops each when a
+    later record overwrites or deletes its key."""
 
     def __init__(
         self, buckets: int, bucket_of: Callable[[bytes], int] | None, hidden: int | range, groups: Sequence[range]
@@ -104,10 +119,10 @@ class _OrphanTrackingKeydir(Keydir):
             self.orphans[key] = location
         super().put(bucket, key, location, field)
 
-    def load(self, number: int, keys: list[bytes], extents: Iterable[int]) -> None:
+    def load_bucket(self, bucket: int, keys: Sequence[bytes], locations: Iterable[int], fields: Sequence[int]) -> None:
         for key in keys if self.orphans else ():
             self.orphans.pop(key, None)
-        super().load(number, keys, extents)
+        super().load_bucket(bucket, keys, locations, fields)
 
     def delete(self, bucket: int, key: bytes) -> None:
         self.orphans.pop(key, None)
@@ -120,7 +135,7 @@ class _OrphanTrackingKeydir(Keydir):
 
 
 def _check_chains(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
-    """Returns a finding for each live delta that cannot be applied."""
+    """Returns a finding for each key whose current deltas cannot be applied to its base."""
     findings: list[Finding] = []
     disk = _ReadOnlyDisk()
     recovery = Recovery(path, keydir, 1024, disk)
@@ -133,8 +148,8 @@ def _check_chains(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
         for key in [key for bucket in keydir.buckets for key, location in bucket.items() if location >= CHAIN_MIN]:
             try:
                 reader.get(key)
-            except Damaged as damaged:
-                findings.append(Finding(damaged.file, damaged.offset, "damage", damaged.reason))
+            except Damaged as corruption:
+                findings.append(Finding(corruption.file, corruption.offset, "damage", corruption.reason))
     return findings
 
 
@@ -155,8 +170,8 @@ def _check(path: Path, seen: Callable[[Path], None]) -> list[Finding]:
     findings: list[Finding] = []
     try:
         listing = list_directory(path)
-    except Damaged as damaged:
-        return [Finding(damaged.file, damaged.offset, "damage", damaged.reason)]
+    except Damaged as corruption:
+        return [Finding(corruption.file, corruption.offset, "damage", corruption.reason)]
     findings += [Finding(leftover, 0, "leftover", "will be removed") for leftover in listing.leftovers]
     index = 0
     salt: int | None = None
@@ -176,8 +191,8 @@ def _check(path: Path, seen: Callable[[Path], None]) -> list[Finding]:
             next_base_index = None if newest else _base_index(path, listing.names[position + 1])
             findings += _check_content(file, next_base_index, name in listing.hints)
             index = file.index
-        except Damaged as damaged:
-            findings.append(Finding(damaged.file, damaged.offset, "damage", damaged.reason))
+        except Damaged as corruption:
+            findings.append(Finding(corruption.file, corruption.offset, "damage", corruption.reason))
         finally:
             file.close()
             seen(file.path)
@@ -190,9 +205,9 @@ def _open(path: Path, name: Name, newest: bool) -> tuple[DataFile | None, list[F
     size = os.fstat(fd).st_size
     try:
         head = FileHead.decode(Contents(file_path, fd, size, Damaged, ahead_bytes=0)[0:FILE_HEAD_BYTES])
-    except Damaged as damaged:
+    except Damaged as corruption:
         os.close(fd)
-        return None, [Finding(file_path, 0, "damage", damaged.reason)]
+        return None, [Finding(file_path, 0, "damage", corruption.reason)]
     if head is None or (head.first_id, head.last_id, head.generation) != name:
         os.close(fd)
         detail = "no file header" if head is None else "the header belongs to another file"
@@ -201,7 +216,7 @@ def _open(path: Path, name: Name, newest: bool) -> tuple[DataFile | None, list[F
 
 
 def _base_index(path: Path, name: Name) -> int:
-    """Returns the index at which the file `name` starts, or -1 if its header is unreadable."""
+    """Returns the log index of the last frame before the file `name`, or -1 if its header is unreadable."""
     file, _ = _open(path, name, newest=True)
     if file is None:
         return -1

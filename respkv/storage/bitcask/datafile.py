@@ -25,17 +25,14 @@ from typing import NamedTuple
 
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
-from respkv.storage import record
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead
-from respkv.storage.columns import Records
 from respkv.storage.errors import Damaged, Locked
-from respkv.system import platform
 
 DATA_SUFFIX = ".data"
 HINT_SUFFIX = ".hint"
 TEMPORARY_SUFFIX = ".tmp"
+LOCK_NAME = "lock"
 
-_VALUELESS = (record.TOMBSTONE, record.CLEAR)
 _NAME = re.compile(r"(\d{6,})(?:-(\d{6,}))?\.(\d+)\.(data|hint)")
 
 
@@ -99,11 +96,11 @@ def list_directory(path: Path) -> Listing:
 
 
 class DataFile:
-    """An open data file. It is writable until it is sealed.
+    """An open data file. It is writable until it is *sealed*: synced, given an end marker and truncated.
 
     `number` identifies it in keydir locations; a merge result has a different number from its sources (see
     `Bitcask.take_number`). `length` is the number of bytes in use, and `size` the size of the file, which is larger and
-    zero-filled until it is sealed. `index`, `term` and `clock_ms` come from the last frame.
+    zero-filled until it is sealed. `index`, `term` and `clock_ms` come from the last frame (atomic batch of records).
     """
 
     __slots__ = (
@@ -161,7 +158,7 @@ class DataFile:
     def create(
         cls, directory: Path, head: FileHead, number: int, size: int, disk: Disk, *, synced: bool = False
     ) -> DataFile:
-        """Creates an empty data file of `size` bytes. If that fails, no file is left.
+        """Creates a data file of `size` bytes that holds only the file header `head`. If that fails, no file is left.
 
         With `synced`, the file appears atomically with a durable header, and the caller must sync the directory.
         Otherwise nothing is synced.
@@ -188,18 +185,12 @@ class DataFile:
 
     @property
     def clean(self) -> bool:
-        """Whether all records with a value were live at the last tally."""
+        """Whether none of the file's values had been overwritten or deleted when live bytes were last counted."""
         return self.tallied and self.live_bytes == self.put_bytes
 
-    def count(self, records: Records) -> None:
-        """Adds `records` to the file's record count and byte totals."""
-        gone = sum(records.row(position)[4] for position, (kind, _) in records.specials.items() if kind in _VALUELESS)
-        self.rows += len(records.keys)
-        self.put_bytes += records.size - gone
-        self.tombstone_bytes += gone
-
     def contents(self, *, ahead_bytes: int = AHEAD_BYTES) -> Contents:
-        """Returns a buffer view of the file at its current size. Read errors raise `Damaged`."""
+        """Returns an object that reads the file, up to its current size, when it is sliced. `ahead_bytes` is the
+        read-ahead. Read errors raise `Damaged`."""
         return Contents(self.path, self.fd, self.size, Damaged, ahead_bytes=ahead_bytes, read=self.disk.read)
 
     def truncate(self, size: int) -> None:
@@ -207,13 +198,13 @@ class DataFile:
         self.size = size
 
     def unpin(self) -> None:
-        """Releases a sync point's hold on `fd`."""
+        """Releases the reference that a pending sync holds on `fd`."""
         self.pins -= 1
         if self.retired:
             self.retire()
 
     def retire(self) -> None:
-        """Closes the descriptor as soon as no sync point needs it."""
+        """Closes the descriptor as soon as no pending sync needs it."""
         self.retired = True
         if not self.pins:
             self.close()
@@ -225,16 +216,14 @@ class DataFile:
 
 
 def lock(path: Path) -> int:
-    """Takes the lock of a directory and returns the descriptor that holds it. Raises `Locked`."""
-    fd = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    """Takes the lock of a directory and returns the descriptor that holds it.
+
+    Raises `Locked` if the lock is already held.
+    """
+    fd = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         os.close(fd)
         raise Locked(path) from None
     return fd
-
-
-def is_last(fd: int) -> bool:
-    """Whether `fd` is the last reference to its file: it has no links and no process has it open otherwise."""
-    return not (os.fstat(fd).st_nlink or platform.is_open_elsewhere(fd))

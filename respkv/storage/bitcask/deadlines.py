@@ -1,143 +1,240 @@
-"""An index of a shard's keys by expiry time, for active expiry and exact key counts.
+"""The expiries of a Bitcask's keys, and the search for those that are due.
 
-The engine's `expires` (key to deadline) is authoritative. `Deadlines` is notified when a deadline is set, but not when
-one is replaced or removed, so it checks each entry against `expires` when the entry falls due.
+A key's *deadline* is its expiry time, and the key is *due* from then on. Each *bucket* (a partition of the keys, such
+as a hash slot) has a table from key to deadline, made of one or more dicts called *leaves*. Nothing else is stored per
+key. Renewing or removing a deadline therefore leaves nothing behind, and there is no index to rebuild.
 
-Keys are grouped in lists by the second in which they expire, and only the current second is sorted. When more than
-three quarters of the entries are stale, each new deadline also cleans part of a list.
+Due keys are found through lower bounds on the earliest deadline: one for each *block* of 128 buckets, one for each
+bucket, and one for each large leaf. A write can only lower a bound. When a bound has passed, the keys under it are
+examined and the bound becomes exact again. A large leaf also remembers its earliest keys (`_Front`), so that it is
+examined in full only after those have expired.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping, Sequence
-from heapq import heapify, heappop, heappush
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import compress
+from math import isqrt
+from typing import Any, Final
 
-from respkv.storage.delta import expiry_of
-from respkv.storage.record import CLEAR_FIELD
+from respkv.storage.bitcask.table import LEAF_KEYS_MAX, Leaf, Positions, SplitTable, Table, bounded, leaves_of
 
-_SECOND_BITS: Final = 10  # a "second" here is 1024 ms
-_SLACK: Final = 1000  # stale entries that are tolerated without cleaning
-_CLEANED_AT_ONCE: Final = 2000
-_SECONDS_SAMPLED: Final = 1000
+_NEVER: Final = 1 << 62
+_BLOCK_BUCKETS: Final = 128
+_SMALL_LEAF_KEYS: Final = 64  # a bucket up to this size has no front
+_FRONT_KEYS_MAX: Final = 512
+# The work of a search is counted in deadlines examined.
+_LEAF_WORK: Final = 32  # the fixed cost of visiting a leaf
+_SEARCH_WORK: Final = 50_000
+_WORK_PER_KEY: Final = 64  # allowed in addition for each key that the caller asks for
+_NO_KEYS: Final[Leaf] = {}  # shared by all buckets without expiries, and never written
+
+
+class _Front:
+    """The keys of one leaf that expire first.
+
+    Attributes:
+        keys: includes every key of the leaf whose deadline is before `horizon_ms`.
+        earliest_ms: no deadline in the leaf is before this time.
+    """
+
+    __slots__ = ("earliest_ms", "horizon_ms", "keys")
+
+    def __init__(self) -> None:
+        self.keys: dict[bytes, None] = {}
+        self.earliest_ms = self.horizon_ms = 0
+
+    def add(self, key: bytes, at_ms: int) -> None:
+        """Adds `key`, whose deadline `at_ms` is before `horizon_ms`. If that makes too many keys, all are dropped, and
+        the next search examines the whole leaf."""
+        self.earliest_ms = min(self.earliest_ms, at_ms)
+        self.keys[key] = None
+        if len(self.keys) > _FRONT_KEYS_MAX:
+            self.keys, self.horizon_ms = {}, self.earliest_ms
+
+    def due(self, leaf: Leaf, now_ms: int) -> list[bytes]:
+        """Returns the keys of `leaf` that are due, and updates the bounds."""
+        if now_ms < self.horizon_ms:
+            near = {key: at_ms for key in self.keys if (at_ms := leaf.get(key, _NEVER)) < self.horizon_ms}
+        else:
+            later = sorted([at_ms for at_ms in leaf.values() if at_ms > now_ms])
+            size = isqrt(len(leaf))
+            self.horizon_ms = horizon_ms = later[size] if size < len(later) else _NEVER
+            near = {key: at_ms for key, at_ms in leaf.items() if at_ms < horizon_ms}
+        self.earliest_ms = min(near.values(), default=self.horizon_ms)
+        if len(near) > _FRONT_KEYS_MAX:
+            self.keys, self.horizon_ms = {}, self.earliest_ms
+        else:
+            self.keys = dict.fromkeys(near)
+        return [key for key, at_ms in near.items() if at_ms <= now_ms]
 
 
 class Deadlines:
-    """Indexes `expires`, a mapping from key to Unix milliseconds that the caller keeps up to date."""
+    """The deadlines, in Unix milliseconds, of the keys in `buckets` buckets. Implements `ExpiryIndex`.
 
-    def __init__(self, expires: Mapping[bytes, int]) -> None:
-        self._expires = expires
-        self._keys: dict[int, list[bytes]] = {}  # by second
-        self._seconds: list[int] = []  # a heap of the seconds in `_keys`
-        self._entries = 0  # the number of entries in all lists
-        self._near: list[tuple[int, bytes]] = []  # a heap of the entries that expire in the current second
-        self._due: dict[bytes, int] = {}
-        self._to_clean: list[int] = []  # seconds; the last one is being cleaned
-        self._cleaned: list[bytes] = []  # the live entries found in that second so far
-        self.add_all(expires, expires.values())
+    Attributes:
+        tables: the deadlines by bucket. Callers must not modify them.
+        count: the number of keys that have a deadline.
+        work: the work that all searches have done, in deadlines examined.
+    """
 
-    def add_all(self, keys: Iterable[bytes], deadlines: Iterable[int]) -> None:
-        """Indexes deadlines that were just set in `expires`."""
-        by_second, count = self._keys, 0
-        for key, at_ms in zip(keys, deadlines, strict=True):
-            second = at_ms >> _SECOND_BITS
-            count += 1
-            if second in by_second:
-                by_second[second].append(key)
-            else:
-                by_second[second] = [key]
-                heappush(self._seconds, second)
-        self._entries += count
-        if self._entries > 4 * len(self._expires) + _SLACK:
-            self._clean(2 * count)
+    def __init__(self, buckets: int) -> None:
+        self.tables: list[Table] = [_NO_KEYS] * buckets
+        self.count = 0
+        self.work = 0
+        self._earliest_ms = [_NEVER] * buckets
+        self._block_earliest_ms = [_NEVER] * -(-buckets // _BLOCK_BUCKETS)
+        self._horizon_ms = [_NEVER] * buckets  # a deadline from this time on affects no bound or front of the bucket
+        self._end = 0  # no bucket from this one on has ever had a deadline
+        self._fronts: dict[int, dict[int, _Front]] = {}  # by bucket, then by the lowest hash of the leaf
 
-    def add_records(self, keys: Sequence[bytes], fields: Sequence[int]) -> None:
-        """Indexes the expiries among the records of one commit. `fields` is `Columns.fields`."""
-        if min(fields) > 0:
-            self.add_all(keys, fields)
+    # --- writing
+
+    def set_all(self, buckets: Iterable[int], keys: Iterable[bytes], deadlines: Iterable[int]) -> None:
+        """Sets the deadline of each key, in order. A deadline of 0 removes it."""
+        tables, horizons_ms, count = self.tables, self._horizon_ms, self.count
+        for bucket, key, at_ms in zip(buckets, keys, deadlines, strict=True):
+            table = tables[bucket]
+            if not at_ms:
+                if table.pop(key, None):
+                    count -= 1
+                continue
+            size = len(table)
+            if not size:
+                table = tables[bucket] = {}
+                self._fronts.pop(bucket, None)
+                if bucket >= self._end:
+                    self._end = bucket + 1
+            table[key] = at_ms
+            count += len(table) - size
+            if size >= LEAF_KEYS_MAX:
+                tables[bucket] = bounded(table)
+            if at_ms < horizons_ms[bucket]:
+                self._lower_bounds(bucket, key, at_ms)
+        self.count = count
+
+    def set_in_bucket(self, bucket: int, keys: Sequence[bytes], deadlines: Sequence[int]) -> None:
+        """Like `set_all`, but faster for many keys of one bucket."""
+        table, earliest_ms = self.tables[bucket] or {}, min(deadlines)
+        if not earliest_ms or bucket in self._fronts:
+            if table or any(deadlines):
+                self.set_all([bucket] * len(keys), keys, deadlines)
             return
-        expiring = [(key, expiry_of(field)) for key, field in zip(keys, fields, strict=True) if field > CLEAR_FIELD]
-        expiring = [(key, at_ms) for key, at_ms in expiring if at_ms]
-        self.add_all([key for key, _ in expiring], [at_ms for _, at_ms in expiring])
+        size = len(table)
+        table.update(zip(keys, deadlines, strict=True))
+        self.count += len(table) - size
+        self.tables[bucket] = bounded(table)
+        self._end = max(self._end, bucket + 1)
+        self._lower_bounds(bucket, keys[deadlines.index(earliest_ms)], earliest_ms)
+
+    def remove(self, bucket: int, key: bytes) -> None:
+        if self.tables[bucket].pop(key, None):
+            self.count -= 1
+
+    def clear(self, buckets: range) -> list[dict[bytes, Any]]:
+        """Removes the deadlines of `buckets`, and returns the dicts that held them, for the caller to free."""
+        span = slice(buckets.start, buckets.stop)
+        leaves: list[dict[bytes, Any]] = leaves_of(self.tables[span])
+        self.count -= sum(map(len, leaves))
+        self.tables[span] = [_NO_KEYS] * len(buckets)
+        self._earliest_ms[span] = self._horizon_ms[span] = [_NEVER] * len(buckets)
+        for bucket in [bucket for bucket in self._fronts if bucket in buckets]:
+            leaves += [front.keys for front in self._fronts.pop(bucket).values()]
+        return leaves
+
+    def _lower_bounds(self, bucket: int, key: bytes, at_ms: int) -> None:
+        if at_ms < self._earliest_ms[bucket]:
+            self._earliest_ms[bucket] = at_ms
+            block = bucket // _BLOCK_BUCKETS
+            if at_ms < self._block_earliest_ms[block]:
+                self._block_earliest_ms[block] = at_ms
+        fronts = self._fronts.get(bucket)
+        if fronts is None:
+            self._horizon_ms[bucket] = self._earliest_ms[bucket]
+            return
+        table = self.tables[bucket]
+        front = fronts.get(table.starts[table.index_of(key)] if isinstance(table, SplitTable) else 0)
+        if front is not None and at_ms < front.horizon_ms:
+            front.add(key, at_ms)
+
+    # --- searching
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
-        """Returns up to `limit` keys that expire at or before `now_ms`. A key is returned again until it is deleted."""
-        self._advance(now_ms)
-        expires = self._expires
-        found: list[bytes] = []
-        stale: list[bytes] = []
-        for key, at_ms in self._due.items():
-            if at_ms > now_ms or expires.get(key) != at_ms:
-                stale.append(key)
-            elif len(found) < limit:
-                found.append(key)
-            else:
+        """Returns up to `limit` keys that expire at or before `now_ms`. Its work is bounded, so it may miss some."""
+        found: dict[bytes, int] = {}
+        work_max = self.work + _SEARCH_WORK + _WORK_PER_KEY * limit
+        for leaf, keys in self._search(range(len(self.tables)), now_ms):
+            found.update(zip(keys, map(leaf.__getitem__, keys), strict=True))
+            if len(found) >= limit or self.work >= work_max:
                 break
-        self._drop(stale)
-        return found
+        return sorted(found, key=found.__getitem__)[:limit]
 
-    def due_keys(self, now_ms: int) -> Iterable[bytes]:
-        """All keys whose deadline is at or before `now_ms`. Valid until the next call."""
-        self._advance(now_ms)
-        expires = self._expires
-        self._drop([key for key, at_ms in self._due.items() if at_ms > now_ms or expires.get(key) != at_ms])
-        return self._due.keys()
+    def due_in(self, buckets: range, now_ms: int) -> Iterator[list[bytes]]:
+        """Yields all keys of `buckets` that expire at or before `now_ms`, one leaf at a time."""
+        return (keys for _, keys in self._search(buckets, now_ms))
 
-    def sample(self, wanted: int, rng: random.Random) -> list[bytes]:
-        """Random keys that have a deadline; fewer than `wanted` if many entries are stale."""
-        seconds = self._seconds
-        if len(seconds) > _SECONDS_SAMPLED:
-            seconds = [seconds[rng.randrange(len(seconds))] for _ in range(_SECONDS_SAMPLED)]
-        if not self._entries:
-            return []
-        weights = [len(self._keys[second]) for second in seconds]
-        chosen = [(second, rng.choice(self._keys[second])) for second in rng.choices(seconds, weights, k=wanted)]
-        return [key for second, key in chosen if self._expires.get(key, -1) >> _SECOND_BITS == second]
+    def estimate_due(self, buckets: range, now_ms: int) -> int:
+        """The number of keys that `due_in` yields, or an estimate from a sample if counting them is too much work."""
+        count, work_max = 0, self.work + _SEARCH_WORK
+        for _, keys in self._search(buckets, now_ms):
+            count += len(keys)
+            if self.work >= work_max:
+                return max(count, self._extrapolate_due(buckets, now_ms))
+        return count
 
-    def _advance(self, now_ms: int) -> None:
-        """Moves keys that have fallen due to `_due`."""
-        due, near, expires, seconds = self._due, self._near, self._expires, self._seconds
-        now = now_ms >> _SECOND_BITS
-        while seconds and seconds[0] <= now:
-            second = heappop(seconds)
-            keys = self._keys.pop(second)
-            self._entries -= len(keys)
-            if self._to_clean and self._to_clean[-1] == second:
-                keys += self._cleaned
-                self._entries -= len(self._cleaned)
-                self._to_clean.pop()
-                self._cleaned = []
-            if second < now:
-                due.update({key: expires[key] for key in keys if expires.get(key, -1) >> _SECOND_BITS == second})
-            else:
-                near += {(expires[key], key) for key in keys if expires.get(key, -1) >> _SECOND_BITS == second}
-                heapify(near)
-        while near and near[0][0] <= now_ms:
-            at_ms, key = heappop(near)
-            if expires.get(key) == at_ms:
-                due[key] = at_ms
+    def _extrapolate_due(self, buckets: range, now_ms: int) -> int:
+        leaves = leaves_of(self.tables[buckets.start : buckets.stop])
+        total = sum(map(len, leaves))
+        sampled = [at_ms for leaf in leaves[:: 1 + total // _SEARCH_WORK] for at_ms in leaf.values()]
+        return total * sum(map(now_ms.__ge__, sampled)) // max(1, len(sampled))
 
-    def _drop(self, stale: list[bytes]) -> None:
-        """Removes keys from `_due` whose deadline has changed, or is in the future because the clock went back."""
-        for key in stale:
-            at_ms = self._due.pop(key)
-            if self._expires.get(key) == at_ms:
-                heappush(self._near, (at_ms, key))
+    def _search(self, buckets: range, now_ms: int) -> Iterator[tuple[Leaf, list[bytes]]]:
+        """Yields each leaf whose lower bound is at or before `now_ms`, with its due keys. The blocks with the earliest
+        bounds come first.
 
-    def _clean(self, count: int) -> None:
-        """Examines up to `count` entries and drops the stale ones."""
-        count = min(count, _CLEANED_AT_ONCE)
-        if not self._to_clean:
-            self._to_clean = list(self._keys)
-        second = self._to_clean[-1]
-        keys = self._keys.get(second, [])
-        part = keys[-count:]
-        del keys[-count:]
-        live = [key for key in dict.fromkeys(part) if self._expires.get(key, -1) >> _SECOND_BITS == second]
-        self._cleaned += live
-        self._entries -= len(part) - len(live)
-        if not keys:
-            keys += self._cleaned
-            self._to_clean.pop()
-            self._cleaned = []
+        The bounds are valid at every yield, so the caller may stop there or start another search.
+        """
+        block_earliest_ms, earliest_ms = self._block_earliest_ms, self._earliest_ms
+        covering = range(buckets.start // _BLOCK_BUCKETS, -(-buckets.stop // _BLOCK_BUCKETS))
+        blocks = [block for block in covering if block_earliest_ms[block] <= now_ms]
+        for block in sorted(blocks, key=block_earliest_ms.__getitem__):
+            start, stop = block * _BLOCK_BUCKETS, (block + 1) * _BLOCK_BUCKETS
+            for bucket in compress(range(start, stop), map(now_ms.__ge__, earliest_ms[start:stop])):
+                if bucket in buckets:
+                    yield from self._search_bucket(bucket, now_ms)
+            block_earliest_ms[block] = min(earliest_ms[start:stop])
+
+    def _search_bucket(self, bucket: int, now_ms: int) -> Iterator[tuple[Leaf, list[bytes]]]:
+        table = self.tables[bucket]
+        if isinstance(table, dict) and len(table) <= _SMALL_LEAF_KEYS:
+            self.work += _LEAF_WORK + len(table)
+            self._fronts.pop(bucket, None)
+            self._earliest_ms[bucket] = self._horizon_ms[bucket] = min(table.values(), default=_NEVER)
+            yield table, [key for key, at_ms in table.items() if at_ms <= now_ms]
+            return
+        leaves: Mapping[int, Leaf] = (
+            {0: table} if isinstance(table, dict) else dict(zip(table.starts, table.leaves, strict=True))
+        )
+        fronts = self._fronts.setdefault(bucket, {})
+        self._horizon_ms[bucket] = _NEVER  # until all fronts are known
+        for start, leaf in leaves.items():
+            front = fronts.get(start) or fronts.setdefault(start, _Front())
+            if front.earliest_ms <= now_ms:
+                self.work += _LEAF_WORK + (len(front.keys) if now_ms < front.horizon_ms else 2 * len(leaf))
+                yield leaf, front.due(leaf, now_ms)
+        self._earliest_ms[bucket] = min(front.earliest_ms for front in fronts.values())
+        self._horizon_ms[bucket] = max(front.horizon_ms for front in fronts.values())
+
+    def count_in(self, buckets: range) -> int:
+        """The number of keys in `buckets` that have a deadline."""
+        if not self.count:
+            return 0
+        if 2 * len(buckets) <= len(self.tables):
+            return sum(map(len, self.tables[buckets.start : buckets.stop]))
+        others = self.tables[: buckets.start] + self.tables[buckets.stop : self._end]
+        return self.count - sum(map(len, filter(None, others)))
+
+    def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
+        """`sample_size` random keys that have a deadline, or all of them if there are fewer."""
+        return Positions(self.tables).sample(sample_size, rng)

@@ -1,7 +1,7 @@
-"""Hint files: the keys and record locations of one sealed data file, so that recovery need not read the values.
+"""Hint files: the keys and record locations of one sealed (immutable) data file, so that recovery skips the values.
 
-A hint can be rebuilt from its data file at any time. It is trusted only if both of its checksums are valid and its seed
-matches the data file; otherwise recovery scans the data file.
+A hint can be rebuilt from its data file at any time. It is trusted only if both of its checksums are valid and its
+*seed*, a checksum of the data file's identity, matches that file; otherwise recovery scans the data file.
 
 The layout is columnar, so that loading takes a few passes in C. All integers are little endian.
 
@@ -24,6 +24,10 @@ The layout is columnar, so that loading takes a few passes in C. All integers ar
 |                |                                | tombstone, and -2^63 + 1 for a clear with a key               |
 | key_blob_bytes | keys                           | concatenated                                                  |
 
+A *row* describes one record, and its *extent* is that record's offset and size. A *frame* is one atomic batch of
+records in the data file. A *clear* is a record that deletes all keys or, if it has a key, one group of keys, such as a
+database.
+
 A key may be listed several times; its last row wins. Overwritten rows are listed too, because the record that overwrote
 them may not be durable yet.
 """
@@ -32,7 +36,9 @@ from __future__ import annotations
 
 import sys
 from array import array
-from itertools import accumulate
+from collections import deque
+from collections.abc import Callable
+from itertools import accumulate, compress
 from pathlib import Path
 from struct import Struct
 
@@ -40,7 +46,7 @@ from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import DataFile
-from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, split_keys
+from respkv.storage.bitcask.keydir import LOAD_SLICE_KEYS, Keydir, split_keys
 from respkv.storage.bitcask.slices import Steps, Task
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK, Records
 
@@ -48,11 +54,9 @@ MAGIC = b"RKVHINT1"
 _HEAD = Struct("<8sIIII6Q3Q")
 _COLUMN_CRC = Struct("<I")
 _SUMMED = Struct("<II6Q3Q")
-_TOMBSTONE = -(1 << 63)
-_CLEAR = _TOMBSTONE + 1
 
 
-def _little(column: array[int]) -> array[int]:
+def _little_endian(column: array[int]) -> array[int]:
     """Converts a column between native and little-endian byte order, in either direction."""
     if sys.byteorder == "little":
         return column
@@ -116,7 +120,7 @@ class Hint:
             return
         if record_type in (record.TOMBSTONE, record.CLEAR):
             self.tombstone_bytes += size
-            expire_ms = _TOMBSTONE if record_type == record.TOMBSTONE else _CLEAR
+            expire_ms = record.TOMBSTONE_FIELD if record_type == record.TOMBSTONE else record.CLEAR_FIELD
         else:
             self.put_bytes += size
         if expire_ms:
@@ -129,9 +133,13 @@ class Hint:
     def extend(self, records: Records) -> None:
         """Adds several records, which the caller has verified."""
         if records.specials:
-            for row in records.rows():
-                self.add(*row)
-            return
+            types, expiries = zip(*records.specials.values(), strict=True)
+            if record.TOMBSTONE in types or record.CLEAR in types:
+                for row in records.rows():
+                    self.add(*row)
+                return
+            self._special_rows.extend(map(len(self).__add__, compress(records.specials, expiries)))
+            self._expiries.extend(filter(None, expiries))
         self.put_bytes += records.size
         self._extents.extend(records.extents())
         self._lengths.extend(map(len, records.keys))
@@ -163,33 +171,26 @@ class Hint:
                 column.byteswap()
         self._blob = bytearray(columns[ends[-1] :])
 
-    def apply(self, keydir: Keydir, number: int) -> None:
-        """Updates the keydir as replaying the data file would, given that file's `number`."""
+    def apply(self, keydir: Keydir, number: int, pause: Callable[[], None]) -> None:
+        """Updates the keydir as replaying the data file would. `number` identifies that file in the keydir, and `pause`
+        is called periodically so that the caller can limit its CPU usage."""
         if self.cleared:
             keydir.clear()
-        keys = split_keys(self._blob, self._lengths)
-        if not self._special_rows:
-            keydir.load(number, keys, self._extents)
-            return
-        expiries = [0] * len(keys)
-        for row, expire_ms in zip(self._special_rows, self._expiries, strict=True):
-            expiries[row] = expire_ms
-        base = number << NUMBER_SHIFT
-        bucket_of, put, delete = keydir.bucket_of, keydir.put, keydir.delete
-        for key, extent, expire_ms in zip(keys, self._extents, expiries, strict=True):
-            if expire_ms == _TOMBSTONE:
-                delete(bucket_of(key), key)
-            elif expire_ms == _CLEAR:
-                keydir.clear(key)
-            else:
-                put(bucket_of(key), key, base | extent, expire_ms)
+        fields = self._expiries
+        if 0 < len(fields) < len(self):
+            fields = array("q", bytes(8 * len(self)))
+            for start in range(0, len(self._expiries), LOAD_SLICE_KEYS):
+                part = slice(start, start + LOAD_SLICE_KEYS)
+                deque(map(fields.__setitem__, self._special_rows[part], self._expiries[part]), maxlen=0)
+                pause()
+        keydir.load(number, split_keys(self._blob, self._lengths), self._extents, fields, pause)
 
     def equals(self, other: Hint) -> bool:
         """Whether both hints have the same content."""
         return all(getattr(self, name) == getattr(other, name) for name in self.__slots__)
 
     def write(self, path: Path, seed: int, disk: Disk) -> Steps:
-        """Writes and syncs a hint file. The hint must not be modified meanwhile."""
+        """Yields the blocking tasks that write and sync a hint file. The hint must not be modified meanwhile."""
         fd = disk.create(path)
         try:
             yield Task(lambda: self._write(fd, seed, disk), optional=True)
@@ -199,16 +200,16 @@ class Hint:
 
     def _write(self, fd: int, seed: int, disk: Disk) -> None:
         columns: list[array[int] | bytearray] = [
-            _little(self._extents),
-            _little(self._lengths),
-            _little(self._special_rows),
-            _little(self._expiries),
+            _little_endian(self._extents),
+            _little_endian(self._lengths),
+            _little_endian(self._special_rows),
+            _little_endian(self._expiries),
             self._blob,
         ]
         column_crc = 0
         for column in columns:
             column_crc = crc32(column, column_crc)
-        summed = self._summed(column_crc, seed)
+        summed = self._checksummed_bytes(column_crc, seed)
         disk.write(fd, MAGIC + crc32(summed).to_bytes(4, "little") + summed, 0)
         offset = _HEAD.size
         for column in columns:
@@ -217,7 +218,7 @@ class Hint:
                 disk.write(fd, data, offset)
                 offset += len(data)
 
-    def _summed(self, column_crc: int, seed: int) -> bytes:
+    def _checksummed_bytes(self, column_crc: int, seed: int) -> bytes:
         last_frame = (self.data_bytes, self.index, self.term, self.clock_ms)
         sizes = (self.put_bytes, self.tombstone_bytes, len(self._extents), len(self._special_rows), len(self._blob))
         return _COLUMN_CRC.pack(column_crc) + _SUMMED.pack(seed, self.cleared, *last_frame, *sizes)

@@ -3,26 +3,44 @@
 A location is one int, `number << 44 | offset << 12 | size`. `number` identifies an open data file (see `DataFile`),
 `offset` is the record's first byte, and `size` is its length, where 4095 means "4095 or more; read the record's
 header". A location has at most 64 bits, and takes 32 bytes of memory for file numbers below 65,536 and a few more
-above. A key with deltas has several live records, which one larger int locates: see `respkv.storage.bitcask.chain`.
+above. A key with *deltas* (partial updates) has several live records, which one larger int locates: see
+`respkv.storage.bitcask.chain`.
 
-Keys are divided into `buckets`, one dict each, so that a caller who buckets by hash slot can count, scan and move a
-slot's keys. Only keys with an expiry are also in `expires`. The `hidden` buckets hold the caller's internal keys, which
-are neither counted nor listed.
+Keys are divided into `buckets`, one table each (`respkv.storage.bitcask.table`), so that a caller who buckets by hash
+slot can count, scan and move a slot's keys. Only keys with an expiry are also in `deadlines`. The `hidden` buckets hold
+the caller's internal keys, which are neither counted nor listed. A *group* is a range of buckets that one *clear*
+record empties. The dicts that make up a table are its *leaves*.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from array import array
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, chain, islice, pairwise, repeat
+from itertools import accumulate, chain, compress, count, islice, pairwise, repeat
 from operator import contains, itemgetter, or_
+from typing import TypeVar
 
 from respkv.fileio.checksum import crc32
-from respkv.storage import record
 from respkv.storage.bitcask.chain import extended
-from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK, Records
+from respkv.storage.bitcask.deadlines import Deadlines
+from respkv.storage.bitcask.table import (
+    LEAF_KEYS_MAX,
+    FrozenValues,
+    Leaf,
+    SplitTable,
+    Table,
+    bounded,
+    leaves_of,
+    preserve,
+    walk,
+)
+from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import expiry_of
 from respkv.storage.errors import UnknownGroup
+from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD
+
+T = TypeVar("T")
 
 NUMBER_SHIFT = 44
 OFFSET_MASK = 0xFFFFFFFF
@@ -32,7 +50,8 @@ FILE_BYTES_MAX = 1 << 32
 FILES_MAX = 1 << 64 - NUMBER_SHIFT
 """The number of distinct file numbers in a location."""
 
-_DISCARD_BUCKETS = 16  # kept small: near the end the allocator releases whole arenas, which is slow
+LOAD_SLICE_KEYS = 1000
+_DISCARD_LEAVES = 16  # kept small: near the end the allocator releases whole arenas, which is slow
 
 
 def locate(number: int, offset: int, size: int) -> int:
@@ -71,23 +90,41 @@ class Keydir:
         self.hidden = range(buckets - hidden, buckets) if isinstance(hidden, int) else hidden
         if not 0 <= self.hidden.start <= self.hidden.stop <= buckets or len(self.hidden) == buckets:
             raise ValueError(f"there must be at least one bucket that is not hidden: {self.hidden} of {buckets}")
-        self.buckets: list[dict[bytes, int]] = [{} for _ in range(buckets)]
-        self.expires: dict[bytes, int] = {}
+        self.buckets: list[Table] = [{} for _ in range(buckets)]
+        self.deadlines = Deadlines(buckets)
         self.bucket_of = bucket_of or (lambda key: crc32(key) % buckets)
         self._groups = groups
-        self._discarded: list[dict[bytes, int]] = []
-
-    def __len__(self) -> int:
-        return sum(map(len, self.buckets)) - sum(map(len, self.buckets[self.hidden.start : self.hidden.stop]))
+        edges = {0, buckets} | {edge for each in (self.hidden, *groups) for edge in (each.start, each.stop)}
+        self.visible = [range(*span) for span in pairwise(sorted(edges)) if span[0] not in self.hidden]
+        """The buckets that are not hidden, divided at the boundaries of the groups."""
+        self._discarded: list[Leaf] = []
+        self._readers: list[FrozenValues] = []  # shared with the split tables that they have frozen
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yields every key that is not hidden. Each bucket's keys are copied when the iteration reaches it."""
+        """Yields every key that is not hidden. Each leaf's keys are copied when the iteration reaches it."""
         shown = chain(islice(self.buckets, self.hidden.start), islice(self.buckets, self.hidden.stop, None))
         for bucket in filter(None, shown):
-            yield from list(bucket)
+            for leaf in walk(bucket):
+                yield from list(leaf)
+
+    def freeze(self, buckets: range) -> FrozenValues:
+        """Returns a point-in-time view of the entries of `buckets`. Small tables are copied now, and large ones are
+        copied on write."""
+        tables = list(filter(None, self.buckets[buckets.start : buckets.stop]))
+        frozen = FrozenValues(leaves_of(tables))
+        for table in tables:
+            if isinstance(table, SplitTable):
+                table.readers = self._readers
+            else:
+                frozen.preserve(table)
+        self._readers[:] = [reader for reader in (*self._readers, frozen) if reader.shares_leaves]
+        return frozen
 
     def group_of(self, key: bytes) -> range:
-        """Returns the group of buckets that contains the bucket of `key`. Raises `UnknownGroup`."""
+        """Returns the group of buckets that contains the bucket of `key`.
+
+        Raises `UnknownGroup` if no group contains it.
+        """
         bucket = self.bucket_of(key)
         for group in self._groups:
             if bucket in group:
@@ -96,37 +133,25 @@ class Keydir:
 
     def clear(self, key: bytes = b"") -> None:
         """Removes every key at once, or every key in the group of `key`. `discard` frees the memory later."""
-        if key:
-            group = self.group_of(key)
-            gone = list(filter(None, self.buckets[group.start : group.stop]))
-            self.buckets[group.start : group.stop] = [{} for _ in group]
-            for bucket in gone if self.expires else ():
-                for each in self.expires.keys() & bucket.keys():
-                    del self.expires[each]
-            self._discarded += gone
-            return
-        self._discarded += filter(None, self.buckets)
-        if self.expires:
-            self._discarded.append(self.expires)
-        self.buckets[:] = [{} for _ in self.buckets]  # in place, because other objects refer to the list
-        self.expires = {}
+        group = self.group_of(key) if key else range(len(self.buckets))
+        self._discarded += leaves_of(self.buckets[group.start : group.stop])
+        self._discarded += self.deadlines.clear(group)
+        self.buckets[group.start : group.stop] = [{} for _ in group]  # in place: other objects refer to the list
 
     def discard(self) -> bool:
         """Frees part of the memory that `clear` left. Returns False when nothing is left to free."""
         keys = 0
-        for _ in range(_DISCARD_BUCKETS):
-            if not self._discarded or keys > 20_000:
+        for _ in range(_DISCARD_LEAVES):
+            if not self._discarded or keys >= LEAF_KEYS_MAX:
                 break
-            last = self._discarded[-1]
-            for _ in range(min(len(last), 20_000)):
-                last.popitem()
-                keys += 1
-            if not last:
-                self._discarded.pop()
+            leaf = self._discarded.pop()
+            keys += len(leaf)
+            preserve(self._readers, leaf)
+            leaf.clear()
         return bool(self._discarded)
 
     def put(self, bucket: int, key: bytes, location: int, field: int) -> None:
-        """Makes the record at `location` the newest of `key`. `field` is the record's `expire_ms` field."""
+        """Makes the record at `location` the newest of `key`. `field` is its `expire_ms`, negative for a delta."""
         keys, expire_ms = self.buckets[bucket], field
         if field < 0:
             before = keys.get(key)
@@ -134,22 +159,26 @@ class Keydir:
                 return
             location, expire_ms = extended(before, location, field), expiry_of(field)
         keys[key] = location
+        if len(keys) > LEAF_KEYS_MAX:
+            self.buckets[bucket] = bounded(keys)
         if expire_ms:
-            self.expires[key] = expire_ms
-        elif self.expires:
-            self.expires.pop(key, None)
+            self.deadlines.set_all((bucket,), (key,), (expire_ms,))
+        elif self.deadlines.count:
+            self.deadlines.remove(bucket, key)
 
     def put_all(
         self, buckets: list[int], keys: list[bytes], locations: Iterable[int], fields: Sequence[int] = ()
     ) -> None:
-        """Calls the equivalent of `put` for each key with its bucket, location and field. Without `fields` no key
-        expires.
+        """Does `put` for each key, with the corresponding element of `buckets`, `locations` and `fields` (the records'
+        `expire_ms`). Without `fields`, none of the keys has an expiry.
 
-        The cost is almost all cache misses, so the work is split into passes that do little per bucket, which lets the
-        CPU overlap the misses. The passes find the dicts, touch their tables, and then update them.
+        The cost is almost all CPU cache misses, so the work is split into passes that do little per bucket, which lets
+        the CPU overlap the misses. The passes find the dicts, touch their tables, and then update them.
         """
         chosen = itemgetter(*buckets)(self.buckets) if len(buckets) > 1 else [self.buckets[one] for one in buckets]
-        deque(map(contains, chosen, repeat(None)), maxlen=0)
+        largest = max(map(len, chosen)) if chosen else 0
+        if largest <= LEAF_KEYS_MAX:  # a `SplitTable` would gain nothing
+            deque(map(contains, chosen, repeat(b"")), maxlen=0)
         expiries = fields
         if fields and min(fields) < 0:
             expiries = list(map(expiry_of, fields))
@@ -164,46 +193,73 @@ class Keydir:
         else:
             for bucket, key, location in zip(chosen, keys, locations, strict=True):
                 bucket[key] = location
-        expires = self.expires
-        if not expiries:
-            if expires:
-                for key in keys:
-                    expires.pop(key, None)
-        elif min(expiries) > 0:
-            expires.update(zip(keys, expiries, strict=True))
-        else:
-            for key, expire_ms in zip(keys, expiries, strict=True):
-                if expire_ms:
-                    expires[key] = expire_ms
-                else:
-                    expires.pop(key, None)
+        if largest + len(keys) > LEAF_KEYS_MAX:
+            for number in set(buckets):
+                self.buckets[number] = bounded(self.buckets[number])
+        deadlines = self.deadlines
+        if expiries:
+            deadlines.set_all(buckets, keys, expiries)
+        elif deadlines.count:
+            tables = deadlines.tables
+            for number, key in zip(buckets, keys, strict=True):
+                if key in tables[number]:
+                    deadlines.remove(number, key)
 
     def delete(self, bucket: int, key: bytes) -> None:
         self.buckets[bucket].pop(key, None)
-        self.expires.pop(key, None)
+        self.deadlines.remove(bucket, key)
 
-    def replay(self, number: int, records: Records) -> None:
-        """Applies the records of file `number` in order."""
-        if not records.specials:
-            self.load(number, records.keys, records.extents())
+    def load(
+        self, number: int, keys: list[bytes], extents: Sequence[int], fields: Sequence[int], pause: Callable[[], None]
+    ) -> None:
+        """Applies records of file `number`, which are given in log order. `extents` are their locations without the
+        file number, and `fields` holds each one's `expire_ms`, `TOMBSTONE_FIELD` or `CLEAR_FIELD`, or is empty if all
+        are 0. `pause` is called between slices of the work.
+
+        Between clears, the records are applied one bucket at a time, which avoids most CPU cache misses.
+        """
+        base, start = number << NUMBER_SHIFT, 0
+        for stop in [*_rows_of_clears(fields, pause), len(keys)]:
+            rows_of: defaultdict[int, array[int]] = defaultdict(lambda: array("I"))
+            for first in range(start, stop, LOAD_SLICE_KEYS):
+                end = min(first + LOAD_SLICE_KEYS, stop)
+                groups = map(rows_of.__getitem__, map(self.bucket_of, keys[first:end]))
+                deque(map(array.append, groups, range(first, end)), maxlen=0)
+                pause()
+            for bucket, rows in rows_of.items():
+                for at in range(0, len(rows), LEAF_KEYS_MAX):
+                    part = rows[at : at + LEAF_KEYS_MAX]
+                    locations = map(or_, _select(extents, part), repeat(base))
+                    self.load_bucket(bucket, _select(keys, part), locations, _select(fields, part) if fields else ())
+                    pause()
+            if stop < len(keys):
+                self.clear(keys[stop])
+            start = stop + 1
+
+    def load_bucket(self, bucket: int, keys: Sequence[bytes], locations: Iterable[int], fields: Sequence[int]) -> None:
+        """Applies puts, deltas and tombstones of one bucket in order."""
+        if fields and min(fields) < 0:
+            for key, location, field in zip(keys, locations, fields, strict=True):
+                if field == TOMBSTONE_FIELD:
+                    self.delete(bucket, key)
+                else:
+                    self.put(bucket, key, location, field)
             return
-        bucket_of = self.bucket_of
-        for record_type, expire_ms, key, offset, size in records.rows():
-            if record_type == record.TOMBSTONE:
-                self.delete(bucket_of(key), key)
-            elif record_type == record.CLEAR:
-                self.clear(key)
-            else:
-                self.put(bucket_of(key), key, locate(number, offset, size), expire_ms)
+        self.buckets[bucket].update(zip(keys, locations, strict=True))
+        self.buckets[bucket] = bounded(self.buckets[bucket])
+        self.deadlines.set_in_bucket(bucket, keys, fields or [0] * len(keys))
 
-    def load(self, number: int, keys: list[bytes], extents: Iterable[int]) -> None:
-        """Applies puts without expiry from file `number`. `extents` are their locations without the file number."""
-        locations = map(or_, extents, [number << NUMBER_SHIFT] * len(keys))
-        buckets = map(self.buckets.__getitem__, map(self.bucket_of, keys))
-        deque(map(dict.__setitem__, buckets, keys, locations), maxlen=0)
-        if self.expires:
-            for key in keys:
-                self.expires.pop(key, None)
+
+def _rows_of_clears(fields: Sequence[int], pause: Callable[[], None]) -> Iterator[int]:
+    """Yields the indexes in `fields` that mark a clear record. It searches in slices, because a call into C holds the
+    GIL."""
+    for start in range(0, len(fields), LOAD_SLICE_KEYS):
+        yield from compress(count(start), map(CLEAR_FIELD.__eq__, fields[start : start + LOAD_SLICE_KEYS]))
+        pause()
+
+
+def _select(column: Sequence[T], rows: Sequence[int]) -> Sequence[T]:
+    return itemgetter(*rows)(column) if len(rows) > 1 else [column[row] for row in rows]
 
 
 def split_keys(blob: bytes | bytearray, lengths: Iterable[int]) -> list[bytes]:

@@ -1,17 +1,20 @@
 """Finds the live records from the keydir, without reading the data files.
 
-The keydir is scanned in slices, between which commits may run. A record that is found may therefore have been
-overwritten since, but no live record is missed, because a dead record in a sealed file never becomes live again.
+A record is *live* if the keydir holds its *location*: one int with its file number, offset and size. The keydir is
+scanned in slices, between which commits may run. A record that is found may therefore have been overwritten since, but
+no live record is missed, because a dead record in a sealed (immutable) file never becomes live again.
 """
 
 from __future__ import annotations
 
+from array import array
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
 
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT
+from respkv.storage.bitcask.table import Table, walk
 from respkv.storage.columns import OFFSET_SHIFT
 
 SLICE_KEYS = 4000
@@ -23,7 +26,8 @@ class Pieces:
     """Collects locations in one file and returns them sorted by offset."""
 
     def __init__(self) -> None:
-        self._pieces: defaultdict[int, list[int]] = defaultdict(list)
+        # Arrays, because the garbage collector would visit every item of a list.
+        self._pieces: defaultdict[int, array[int]] = defaultdict(lambda: array("Q"))
 
     def add(self, location: int) -> None:
         self._pieces[location >> _PIECE_SHIFT].append(location)
@@ -34,21 +38,23 @@ class Pieces:
             yield from sorted(self._pieces.pop(piece))
 
 
-def locations(buckets: list[dict[bytes, int]]) -> Iterator[list[int]]:
-    """Yields the locations of all live records, one slice at a time."""
+def locations(buckets: list[Table]) -> Iterator[list[int]]:
+    """Yields the locations of all live records, in bounded batches."""
     entries: list[int] = []
     cost = 0
     for number in range(len(buckets)):
-        entries += buckets[number].values()
-        cost += _BUCKET_COST
-        if len(entries) + cost >= SLICE_KEYS:
-            yield from _slices(entries)
-            entries, cost = [], 0
+        table = buckets[number]
+        for leaf in (table,) if isinstance(table, dict) else walk(table):
+            entries += leaf.values()
+            cost += _BUCKET_COST
+            if len(entries) + cost >= SLICE_KEYS:
+                yield from _slices(entries)
+                entries, cost = [], 0
     yield from _slices(entries)
 
 
 def _slices(entries: list[int]) -> Iterator[list[int]]:
-    """Expands keydir entries, which are locations or chains, into slices of locations."""
+    """Expands keydir entries into slices of locations. The entry of a key with partial updates holds several."""
     if entries and max(entries) >= CHAIN_MIN:
         found: list[int] = []
         for entry in entries:
@@ -62,13 +68,13 @@ def _slices(entries: list[int]) -> Iterator[list[int]]:
         yield entries[start : start + SLICE_KEYS]
 
 
-def find(buckets: list[dict[bytes, int]], files: Iterable[DataFile]) -> Generator[None, None, dict[int, Pieces]]:
+def find(buckets: list[Table], files: Iterable[DataFile]) -> Generator[None, None, dict[int, Pieces]]:
     """Returns the locations of the live records in `files`, by file number. Yields after each slice."""
     pieces = {file.number: Pieces() for file in files}
     for part in locations(buckets):
         for location in part:
-            wanted = pieces.get(location >> NUMBER_SHIFT)
-            if wanted is not None:
-                wanted.add(location)
+            file_pieces = pieces.get(location >> NUMBER_SHIFT)
+            if file_pieces is not None:
+                file_pieces.add(location)
         yield None
     return pieces

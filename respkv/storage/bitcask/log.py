@@ -1,4 +1,7 @@
-"""The view of a `Bitcask` that its syncs, snapshots, merges and maintenance work with."""
+"""`Log`: the part of `Bitcask`'s interface that the modules for syncs, snapshots, merges and maintenance use.
+
+`Bitcask` imports those modules, so they depend on this protocol to avoid an import cycle.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,18 @@ from typing import Protocol
 
 from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.datafile import DataFile
+from respkv.storage.bitcask.table import Table
 from respkv.storage.engine import PendingSync
 
 
 class Log(Protocol):
-    """The data files and the keydir of an open `Bitcask`, which documents each member."""
+    """The data files and the keydir of an open `Bitcask`, with the operations that sync, add and replace files."""
 
     path: Path
     disk: Disk
     files: list[DataFile]
     numbered: list[DataFile | None]
-    buckets: list[dict[bytes, int]]
+    buckets: list[Table]
     bucket_of: Callable[[bytes], int]
     applied: int
     applied_term: int

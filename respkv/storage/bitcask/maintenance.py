@@ -1,21 +1,28 @@
-"""Schedules the background work on the log, and runs it in slices.
+"""Schedules a Bitcask's background work on its data files (the *log*), and runs it in slices of about 2 ms.
 
-Files are finished in log order. When a new active file starts, the previous one is *sealed* (fdatasync, seal frame,
+A record is *live* until it is overwritten or deleted, and *dead* afterwards.
+
+Files are sealed in log order. When a new active file starts, the previous one is *sealed* (fdatasync, seal frame,
 truncation to its length, fdatasync) and never changes again. It then gets a hint unless it is merged first: when the
 same keys are overwritten repeatedly, most of a file is dead by the time it is full, and is never read again. Under
-heavy write load (`Bitcask.is_busy`) the newest sealed file is skipped until the next one is full, which leaves less to
-copy.
+heavy write load (`Bitcask.is_busy`) the newest sealed file is neither merged nor given a hint until the next one is
+full, which leaves less to copy.
 
 A *tally* scans the keydir and sums the live bytes of each file; commits do not track them. An outdated tally can only
 be too high, because sealed files gain no records.
 
-The tally determines what to *merge* (see the module `merge`): runs of adjacent files whose dead fraction exceeds the
-configured ratio, or many small files. A tombstone is needed as long as an older file may hold a record of its key. A
-file is *clean* if all its records with a value are live, so that no tombstone has anything to hide in it. Tombstones
+The tally determines what to *merge* (see the module `merge`): sequences of adjacent files whose dead fraction exceeds
+the configured ratio, or many small files. A tombstone is needed as long as an older file may hold a record of its key.
+A file is *clean* if all its records with a value are live, so that no tombstone has anything to hide in it. Tombstones
 are therefore dropped once every older file is clean. If they accumulate after files with a few dead records, those
 files are merged first.
 
-To *reclaim* space on a nearly full disk, even a small gain justifies a merge, and the active file is ended early if
+A *run* is one call of `Bitcask.maintain`, and a *segment* is the target size of a data file. Tallies are due after a
+segment's worth of writes. Deletes write little, so there is also a periodic *sweep*: it tallies, and rotates the active
+file if that is worth merging. A sweep happens every `SWEEP_RUNS` runs (less often for a large keydir) if anything was
+written since the last one and the load is not heavy.
+
+To *reclaim* space on a nearly full disk, even a small gain justifies a merge, and the active file is rotated early if
 much of it is dead. Merges and hints leave `Bitcask.reserve_bytes` free; those that do not fit are not chosen.
 
 A merge or hint that runs out of space is undone and retried many runs later. A file that is found to be corrupt gets no
@@ -54,8 +61,12 @@ SMALL_FILES = 4
 """This many adjacent small files (at most an eighth of a segment each) are merged even without dead bytes."""
 NO_SPACE_RUNS = 60
 """The number of `Bitcask.maintain` runs that skip merges, or hints, after one ran out of space."""
+SWEEP_RUNS = 20
+"""The minimum number of `Bitcask.maintain` runs between two sweeps."""
+_SWEPT_KEYS_PER_RUN = 20_000  # a larger keydir is swept less often
 RECLAIM_DEAD_RATIO = 0.1
-"""The fallback for `merge_dead_ratio` when a reclaim finds nothing to merge with that."""
+"""The dead fraction that justifies a merge on a nearly full disk, if no file exceeds `merge_dead_ratio`."""
+_END_DIVISOR = 16  # the active file is rotated early only if its dead bytes exceed a segment divided by this
 _ALL_BUT_OFFSET = -1 << NUMBER_SHIFT | SIZE_MASK  # masks the offset out of a location
 _EMPTY_BYTES = FILE_HEAD_BYTES + FRAME_HEAD_BYTES
 
@@ -71,13 +82,15 @@ class Maintenance:
         self._tallied_at = NEVER  # `written_bytes` at the last tally
         self._choice_due = False
         self._runs = 0
+        self._swept_at = NEVER  # `written_bytes` at the last sweep
+        self._next_sweep_run = SWEEP_RUNS
         self._merges_from = self._hints_from = 0  # the first run that may try each again
         self._corrupt_files: set[Path] = set()
         self.reclaiming = False
-        self.reclaims_wholly = False
+        self.is_full_reclaim = False
 
     def run(self) -> Iterator[Task | None]:
-        """See `Bitcask.maintain`."""
+        """Runs the work that is due. Yields None after each slice, or a blocking task to run before resuming."""
         self._runs += 1
         while not (self._closed or self._cask.failed):
             if self._task is not None and not self._task.done:  # the previous caller did not run it
@@ -102,7 +115,8 @@ class Maintenance:
                 yield None
 
     def close(self) -> None:
-        """Abandons the work in progress and releases the log. The next opening removes incomplete files."""
+        """Abandons the work in progress and drops the reference to the `Bitcask`. The next opening removes incomplete
+        files."""
         steps, self._steps, self._task = self._steps, None, None
         if steps is not None:
             steps.close()
@@ -110,7 +124,7 @@ class Maintenance:
         del self._cask  # break the reference cycle, so that no garbage collection is needed
 
     def expect_dead(self) -> None:
-        """Makes the next run tally and merge, even if the disk was recently full. Call it when much may be dead."""
+        """Makes the next run tally and merge, even if the disk was recently full. Call it after mass deletes."""
         self._tallied_at = NEVER
         self._merges_from = self._hints_from = 0
 
@@ -123,7 +137,7 @@ class Maintenance:
                 yield from self._seal(unsealed[0])
             elif self.reclaiming:
                 has_merged = yield from self._reclaim()
-                self.reclaiming = self.reclaims_wholly = self.reclaims_wholly and has_merged
+                self.reclaiming = self.is_full_reclaim = self.is_full_reclaim and has_merged
             elif self._tally_is_due():
                 yield from self._tally()
             elif self._choice_due:
@@ -131,44 +145,67 @@ class Maintenance:
                 self._choice_due = False  # if the merge fails, other work continues and the next tally retries
                 if run:
                     yield from self._merge(run)
+            elif self._sweep_is_due():
+                yield from self._sweep()
             elif unhinted := self._unhinted():
                 yield from self._write_hint(unhinted[0])
             else:
                 return
 
     def _reclaim(self) -> Generator[Task | None, None, bool]:
-        """See `Bitcask.reclaim`. Returns whether there was something to merge."""
+        """Frees space on a nearly full disk with one merge. Returns whether there was something to merge."""
         cask = self._cask
         if self._runs < self._merges_from:
             return False
         if self._tallied_at != cask.written_bytes:
             yield from self._tally()
-        if self._should_end(cask.files[-1]):
-            try:
-                cask.end_file()
-            except OSError as error:
-                self._raise_unless_disk_full(error)
-                return False
-            yield from self._seal(cask.files[-2])
-            yield from self._tally()
+        if not (yield from self._end_active_file(RECLAIM_DEAD_RATIO)):
+            return False
         for dead_ratio in (cask.merge_dead_ratio, RECLAIM_DEAD_RATIO):
             if run := self._choose(dead_ratio):
                 yield from self._merge(run)
                 return True
         return False
 
-    def _should_end(self, active: DataFile) -> bool:
-        needed = self._needed(active, not all(file.clean for file in self._cask.files[:-1]))
-        has_enough_dead_bytes = active.length - needed > self._cask.segment_bytes // 16
-        return (
-            has_enough_dead_bytes and self._is_dirty(active, needed, RECLAIM_DEAD_RATIO) and not self._cask.is_appending
-        )
+    def _sweep_is_due(self) -> bool:
+        cask = self._cask
+        if self._runs < max(self._next_sweep_run, self._merges_from) or cask.is_busy:
+            return False
+        return self._swept_at != cask.written_bytes and cask.file_bytes > cask.segment_bytes // _END_DIVISOR
+
+    def _sweep(self) -> Steps:
+        cask = self._cask
+        self._swept_at = cask.written_bytes
+        self._next_sweep_run = self._runs + max(SWEEP_RUNS, sum(map(len, cask.buckets)) // _SWEPT_KEYS_PER_RUN)
+        yield from self._tally()
+        yield from self._end_active_file(cask.merge_dead_ratio)
+
+    def _end_active_file(self, dead_ratio: float) -> Generator[Task | None, None, bool]:
+        """After a tally, seals the active file if more than `dead_ratio` of it is dead, so that it can be merged.
+
+        Returns False if there is no space for a new active file.
+        """
+        cask = self._cask
+        active = cask.files[-1]
+        needed = self._needed(active, not all(file.clean or not file.live_bytes for file in cask.files[:-1]))
+        has_enough_dead_bytes = active.length - needed > cask.segment_bytes // _END_DIVISOR
+        if not has_enough_dead_bytes or not self._is_dirty(active, needed, dead_ratio) or cask.is_appending:
+            return True
+        try:
+            cask.end_file()
+        except OSError as error:
+            self._raise_unless_disk_full(error)
+            return False
+        while unsealed := [file for file in cask.files[:-1] if not file.sealed]:  # files are sealed in order
+            yield from self._seal(unsealed[0])
+        yield from self._tally()
+        return True
 
     def _merge(self, run: list[DataFile]) -> Steps:
         cask = self._cask
-        hides = not all(older.clean for older in cask.files[: cask.files.index(run[0])])
+        needs_tombstones = not all(older.clean for older in cask.files[: cask.files.index(run[0])])
         try:
-            yield from Merge(cask, run, hides).steps()
+            yield from Merge(cask, run, needs_tombstones).steps()
             self._choice_due = True
         except OSError as error:
             self._raise_unless_disk_full(error)
@@ -177,7 +214,7 @@ class Maintenance:
             self._tallied_at = NEVER
 
     def _raise_unless_disk_full(self, error: OSError) -> None:
-        """Re-raises `error` unless it only means that the disk is full."""
+        """Re-raises `error` unless the disk is full and the storage engine has not been marked as failed."""
         if self._cask.failed or not is_out_of_space(error):
             raise error
 
@@ -187,7 +224,7 @@ class Maintenance:
         """Returns the files that are ready to get a hint."""
         if self._runs < self._hints_from:
             return []
-        return [file for file in self._settled() if not (file.hinted or file.path in self._corrupt_files)]
+        return [file for file in self._sealed_files() if not (file.hinted or file.path in self._corrupt_files)]
 
     def _write_hint(self, file: DataFile) -> Steps:
         hint = Hint()
@@ -250,22 +287,23 @@ class Maintenance:
 
     # ------------------------------------------------------------------ tally
 
-    def _settled(self) -> list[DataFile]:
+    def _sealed_files(self) -> list[DataFile]:
         """Returns the sealed files that may be tallied, merged and hinted."""
         sealed = [file for file in self._cask.files if file.sealed]
         return sealed[:-1] if self._cask.is_busy and not self.reclaiming else sealed
 
     def _tally_is_due(self) -> bool:
-        """Whether to tally: sooner for a new file, so that this precedes its hint, and less often for a large log."""
-        cask, settled = self._cask, self._settled()
-        if not settled or self._runs < self._merges_from:
+        """Whether enough bytes were written for another tally: a segment, or half of one if a sealed file has no tally
+        yet (so that it is tallied before it gets a hint), and at least an eighth of the log's size."""
+        cask, sealed = self._cask, self._sealed_files()
+        if not sealed or self._runs < self._merges_from:
             return False
-        every_bytes = cask.segment_bytes if all(file.tallied for file in settled) else cask.segment_bytes // 2
+        every_bytes = cask.segment_bytes if all(file.tallied for file in sealed) else cask.segment_bytes // 2
         return cask.written_bytes - self._tallied_at >= max(every_bytes, cask.file_bytes // 8)
 
     def _tally(self) -> Steps:
         cask = self._cask
-        counted = self._settled()
+        counted = self._sealed_files()
         self._tallied_at = cask.written_bytes
         live: Counter[int] = Counter()
         for part in locations(cask.buckets):
@@ -295,34 +333,35 @@ class Maintenance:
     # ------------------------------------------------------------------ choosing a merge
 
     def _choose(self, dead_ratio: float) -> list[DataFile]:
-        """The next run of files to merge; empty when there is none."""
+        """The adjacent files to merge next; empty if there are none."""
         cask = self._cask
         run_bytes_max = min(cask.segment_bytes, cask.spare_bytes)
         run: list[DataFile] = []
         run_bytes = 0
-        hides = hides_before_run = False
+        needs_tombstones = hides_before_run = False
         for file in cask.files:
             if not (file.sealed and file.tallied):
                 break
             if not run:
-                hides_before_run = hides
+                hides_before_run = needs_tombstones
             needed = self._needed(file, hides_before_run)
             is_due = self._is_dirty(file, needed, dead_ratio) or self._is_small(file)
-            wanted = is_due and self._can_merge(file, needed)
-            if run and not (wanted and run_bytes + needed <= run_bytes_max):
+            should_merge = is_due and self._can_merge(file, needed)
+            if run and not (should_merge and run_bytes + needed <= run_bytes_max):
                 if self._is_worthwhile(run, hides_before_run, dead_ratio):
                     return run
-                run, run_bytes, hides_before_run = [], 0, hides
-                needed = self._needed(file, hides)
-            if wanted and file.length < FILE_BYTES_MAX - (64 << 20):  # room for the copy's frames
+                run, run_bytes, hides_before_run = [], 0, needs_tombstones
+                needed = self._needed(file, needs_tombstones)
+            if should_merge and file.length < FILE_BYTES_MAX - (64 << 20):  # room for the copy's frames
                 run.append(file)
                 run_bytes += needed
-            hides = hides or not file.clean
+            needs_tombstones = needs_tombstones or not file.clean
         return run if self._is_worthwhile(run, hides_before_run, dead_ratio) else self._choose_unclean(dead_ratio)
 
-    def _needed(self, file: DataFile, hides: bool) -> int:
-        """Returns the bytes of the file's records that a merge would keep."""
-        return file.live_bytes + (file.tombstone_bytes if hides else 0)
+    def _needed(self, file: DataFile, needs_tombstones: bool) -> int:
+        """Returns the bytes that a merge would copy from `file`: its live records and, with `needs_tombstones`, its
+        tombstones."""
+        return file.live_bytes + (file.tombstone_bytes if needs_tombstones else 0)
 
     def _can_merge(self, file: DataFile, needed: int) -> bool:
         return file.path not in self._corrupt_files and needed <= self._cask.spare_bytes
@@ -330,7 +369,8 @@ class Maintenance:
     def _is_dirty(self, file: DataFile, needed: int, dead_ratio: float) -> bool:
         """Whether the file's dead fraction exceeds `dead_ratio`.
 
-        Until its first merge, which combines frames, their headers count as dead.
+        Until the file is first merged, the headers of its frames (commits) count as dead, because a merge combines
+        frames.
         """
         records = file.put_bytes + file.tombstone_bytes
         total = records if file.name.generation else file.length - _EMPTY_BYTES
@@ -339,14 +379,14 @@ class Maintenance:
     def _is_small(self, file: DataFile) -> bool:
         return file.length <= self._cask.segment_bytes // 8
 
-    def _is_worthwhile(self, run: list[DataFile], hides: bool, dead_ratio: float) -> bool:
+    def _is_worthwhile(self, run: list[DataFile], needs_tombstones: bool, dead_ratio: float) -> bool:
         if len(run) >= SMALL_FILES:
             return True
-        return any(self._is_dirty(file, self._needed(file, hides), dead_ratio) for file in run)
+        return any(self._is_dirty(file, self._needed(file, needs_tombstones), dead_ratio) for file in run)
 
     def _choose_unclean(self, dead_ratio: float) -> list[DataFile]:
-        """Returns the oldest file that is not clean, if the tombstones that such files retain outweigh the cost of
-        merging them.
+        """Returns the oldest file that is not clean, as a list, if merging such files is worthwhile: the later
+        tombstones that they keep from being dropped exceed `dead_ratio` times the bytes to copy. Otherwise returns [].
         """
         first: DataFile | None = None
         cost = tombstones = 0

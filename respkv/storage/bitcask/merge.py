@@ -1,4 +1,7 @@
-"""One merge, which replaces a run of adjacent sealed files with one file of the next generation that covers their ids.
+"""One merge, which replaces a *run* of adjacent sealed (immutable) data files with one file that covers their ids.
+
+The new file's *generation* is one above the highest in the run. A *clear* is a record that deletes many keys at once. A
+record is *live* while the keydir points at it, and *dead* afterwards.
 
 1. The needed records are copied in order to a `.tmp` file: those that the keydir points at, and tombstones and clears
    that may still hide older records (a tombstone is not needed if its key exists again). The files are scanned in full,
@@ -21,10 +24,11 @@ from functools import partial
 import structlog
 
 from respkv.fileio.checksum import crc32
+from respkv.fileio.disk import is_last
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage import record
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
-from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, TEMPORARY_SUFFIX, DataFile, Name, is_last
+from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, TEMPORARY_SUFFIX, DataFile, Name
 from respkv.storage.bitcask.frame import FRAME_HEAD_BYTES, SEAL_MAGIC, FileHead, encode_head
 from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, locate, offset_of
@@ -46,13 +50,16 @@ _DENSE = 8
 
 
 class Merge:
-    """The merge of the files in `run`. `hides` says whether their tombstones may hide records in older files."""
+    """The merge of the files in `run`.
 
-    def __init__(self, cask: Log, run: list[DataFile], hides: bool) -> None:
+    `needs_tombstones` says whether their tombstones may hide records in older files.
+    """
+
+    def __init__(self, cask: Log, run: list[DataFile], needs_tombstones: bool) -> None:
         self._cask = cask
         self._disk = cask.disk
         self._run = run
-        self._hides = hides
+        self._needs_tombstones = needs_tombstones
         first, last = run[0], run[-1]
         self._name = Name(first.name.first_id, last.name.last_id, max(file.name.generation for file in run) + 1)
         self._head = FileHead(
@@ -98,13 +105,13 @@ class Merge:
 
     def _prefers_keydir_scan(self) -> bool:
         """Whether scanning the keydir is faster than scanning the files, and no tombstones need to be copied."""
-        if self._hides and any(file.tombstone_bytes for file in self._run):
+        if self._needs_tombstones and any(file.tombstone_bytes for file in self._run):
             return False
         dead = sum(file.rows * (1 - file.live_bytes / max(1, file.put_bytes)) for file in self._run)
         return sum(map(len, self._cask.buckets)) <= _KEYS_PER_RECORD * dead
 
     def _copy_live_records(self) -> Steps:
-        used = [file for file in self._run if file.live_bytes]  # a tally is never too low, so the others are dead
+        used = [file for file in self._run if file.live_bytes]  # `live_bytes` is never too low: the others are dead
         if used:
             found = yield from find(self._cask.buckets, used)
             for file in used:
@@ -117,21 +124,22 @@ class Merge:
             offset, size = offset_of(location), location & SIZE_MASK
             if size == SIZE_MASK:
                 size = record.size_at(contents, offset)
-            if size >= LARGE_BYTES:
-                yield from verify_large(file, contents, offset, offset + size)
-                yield self._large_copy_task(file, contents, row_at(contents, offset, offset, size))
-                continue
-            if near and (len(near) >= SLICE_RECORDS or offset + size - near[0][0] > SLICE_BYTES):
-                self._copy_near(file, contents, near)
+            is_large = size >= LARGE_BYTES
+            if near and (is_large or len(near) >= SLICE_RECORDS or offset + size - near[0][0] > SLICE_BYTES):
+                self._copy_near(file, contents, near)  # first, because recovery applies deltas in file order
                 near = []
                 yield None
-            near.append((offset, size))
+            if is_large:
+                yield from verify_large(file, contents, offset, offset + size)
+                yield self._large_copy_task(file, contents, row_at(contents, offset, offset, size))
+            else:
+                near.append((offset, size))
         if near:
             self._copy_near(file, contents, near)
             yield None
 
     def _copy_near(self, file: DataFile, contents: Contents, locations: list[tuple[int, int]]) -> None:
-        """Verifies and copies nearby records, given as (offset, size) in order. Raises `Damaged`."""
+        """Verifies and copies nearby records, given as (offset, size) in order. Raises `Damaged` if one is corrupt."""
         start, end = locations[0][0], sum(locations[-1])
         if sum(size for _, size in locations) * _DENSE >= end - start:
             span = contents[start:end]
@@ -146,8 +154,8 @@ class Merge:
 
     def _copy_by_file_scan(self) -> Steps:
         for file in self._run:
-            if not file.live_bytes and not (self._hides and file.tombstone_bytes):
-                continue  # a tally is never too low, so nothing in the file is needed
+            if not file.live_bytes and not (self._needs_tombstones and file.tombstone_bytes):
+                continue  # `live_bytes` is never too low, so nothing in the file is needed
             contents = file.contents()
             for step in slices(file):
                 if isinstance(step, Task):
@@ -161,10 +169,10 @@ class Merge:
                     yield None
 
     def _needed(self, file: DataFile, records: Records) -> list[Row]:
-        """Returns the rows of the records that the merge must keep."""
+        """Returns (type, expire_ms, key, offset, size) for each of `records` that the merge must keep."""
         keys, base = records.keys, file.number << NUMBER_SHIFT
         buckets = map(self._cask.buckets.__getitem__, map(self._cask.bucket_of, keys))
-        locations = list(map(dict.get, buckets, keys))
+        locations = [bucket.get(key) for bucket, key in zip(buckets, keys, strict=True)]
         chains = {location for location in locations if location is not None and location >= CHAIN_MIN}
         linked = {link for chain in chains for link in links(chain)}
         needed = [
@@ -173,7 +181,7 @@ class Merge:
             if location == base | at or base | at in linked
         ]
         hiding = []
-        if self._hides:
+        if self._needs_tombstones:
             for position, (record_type, _) in records.specials.items():
                 if record_type == record.CLEAR or (record_type == record.TOMBSTONE and locations[position] is None):
                     hiding.append(position)
@@ -209,7 +217,8 @@ class Merge:
             self._originals.append(locate(file.number, offset, size) if has_value else 0)
 
     def _frame_head(self, body_bytes: int, *magic: bytes) -> bytes:
-        """Encodes a frame header. Every frame has the run's last index, because the file appears atomically."""
+        """Encodes the header of a frame, a batch of records. Every frame has the run's last log index, because the file
+        appears atomically."""
         last = self._run[-1]
         numbers = (body_bytes, last.index, last.term, last.clock_ms, last.index)
         return encode_head(self._head.seed, self._length, *numbers, *magic)
@@ -227,7 +236,7 @@ class Merge:
         yield from self._hint.write(self._hint_tmp, self._head.seed, self._disk)
 
     def _publish(self) -> DataFile:
-        """Renames the copy to its final name and replaces the originals with it in the log."""
+        """Renames the merged file to its final name, and substitutes it for the originals in the list of data files."""
         cask = self._cask
         merged = DataFile(self._path, self._name, self._head, cask.take_number(), self._fd, self._length, self._disk)
         self._disk.rename(self._data_tmp, self._path)

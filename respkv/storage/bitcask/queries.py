@@ -1,40 +1,45 @@
-"""The queries that a Bitcask answers from memory alone: presence, expiries, stamps, counts, scans and samples.
+"""The queries that a Bitcask answers from memory alone: presence, expiries, versions, counts, scans and samples.
 
-`respkv.storage.engine.Engine` specifies them. A stamp is the location of a record.
+`respkv.storage.engine.Engine` specifies them. A version is the *location* of a record: its file number, offset and
+size. A value is a *base* record followed by any *deltas* (partial updates); their locations form its *chain*. Keys are
+partitioned into *buckets*, such as hash slots, and *hidden* buckets hold internal keys.
 """
 
 from __future__ import annotations
 
 import random
-from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import accumulate, chain, compress, islice
+from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import chain, compress
 from pathlib import Path
 from sys import getsizeof
 from typing import Final
 
 from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.chain import CHAIN_MIN, base_of, links, newest
-from respkv.storage.bitcask.deadlines import Deadlines
+from respkv.storage.bitcask.frozen import FrozenView
 from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.bitcask.reading import Reader
-from respkv.storage.engine import ExpiryIndex
+from respkv.storage.bitcask.table import Positions, walk
 
-_SAMPLE_TRIES_MIN: Final = 1000
+_NO_EXPIRIES: Final[dict[bytes, int]] = {}
 
 
 class KeydirQueries(Reader):
-    """Adds keydir queries to `Reader`. Counts are cached until `applied` changes."""
+    """Adds keydir queries to `Reader`, the read path. Key counts are cached until the applied log index changes."""
 
     applied: int
 
     def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int) -> None:
         super().__init__(path, keydir, disk, cache_bytes)
-        self.expiry: Callable[[bytes], int | None] = self.expires.get
-        """Maps a key to its expiry. This is the dict's own method, because most commands call it."""
-        self._deadlines: Deadlines | None = None
+        self.deadlines = keydir.deadlines
+        self.expiring_count = 0
+        """The number of keys that have an expiry."""
+        self.expiry: Callable[[bytes], int | None] = _NO_EXPIRIES.get
+        """Maps a key to its expiry. Most commands call it, so it computes no bucket while no key has an expiry."""
+        tables, bucket_of = self._expiries, self.bucket_of
+        self._look_up_expiry: Callable[[bytes], int | None] = lambda key: tables[bucket_of(key)].get(key)
         self._key_counts: tuple[int, dict[range | None, int]] = (-1, {})
-        self._running_totals: tuple[int, range | None, list[int]] = (-1, None, [])
+        self._positions: tuple[int, range, Positions] | None = None
 
     # --- one key
 
@@ -44,20 +49,21 @@ class KeydirQueries(Reader):
 
     def is_live(self, key: bytes, now_ms: int) -> bool:
         """Whether `key` is stored and has not expired at `now_ms`."""
-        at_ms = self.expires.get(key)
-        return at_ms > now_ms if at_ms else key in self.buckets[self.bucket_of(key)]
+        bucket = self.bucket_of(key)
+        at_ms = self._expiries[bucket].get(key)
+        return at_ms > now_ms if at_ms else key in self.buckets[bucket]
 
-    def stamp(self, key: bytes) -> int | None:
+    def record_version(self, key: bytes) -> int | None:
         """The location of the newest record of `key`; None if it is absent."""
         entry = self.buckets[self.bucket_of(key)].get(key)
         return entry if entry is None or entry < CHAIN_MIN else newest(entry)
 
-    def value_stamp(self, key: bytes) -> int | None:
+    def value_version(self, key: bytes) -> int | None:
         """The location of the base of `key` if only its expiry has changed since, otherwise its whole chain."""
         entry = self.buckets[self.bucket_of(key)].get(key)
         return entry if entry is None or entry < CHAIN_MIN else base_of(entry)
 
-    def base_stamp(self, key: bytes) -> int | None:
+    def base_version(self, key: bytes) -> int | None:
         """The location of the base of `key`; None if it is absent."""
         entry = self.buckets[self.bucket_of(key)].get(key)
         return None if entry is None else links(entry)[-1]
@@ -81,78 +87,64 @@ class KeydirQueries(Reader):
             self._key_counts = (self.applied, {})
         counts = self._key_counts[1]
         if buckets not in counts:
-            counts[buckets] = (
-                len(self._keydir) if buckets is None else sum(map(len, self.buckets[buckets.start : buckets.stop]))
-            )
+            if buckets is None:  # a caller that also counts each group visits the buckets only once
+                counts[None] = sum(map(self.key_count, self._keydir.visible))
+            else:
+                tables = self.buckets[buckets.start : buckets.stop]
+                counts[buckets] = sum(map(len, tables)) if any(tables) else 0  # most groups are empty
         return counts[buckets]
 
     def bucket_size(self, bucket: int) -> int:
         return len(self.buckets[bucket])
 
-    def scan(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
-        """Yields the number and the keys of each of `buckets` that is not empty, without copying the keys."""
+    def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
+        """Yields (bucket, keys) for each non-empty bucket. A large bucket is yielded in ascending ranges of key hashes,
+        starting with the range that contains `first_hash`. No keys are copied."""
         tables = self.buckets
-        for number in compress(buckets, islice(tables, buckets.start, buckets.stop)):
-            yield number, tables[number]
+        for number in compress(buckets, map(tables.__getitem__, buckets)):
+            table = tables[number]
+            if isinstance(table, dict):
+                yield number, table
+            else:
+                yield from ((number, leaf) for leaf in walk(table, first_hash) if leaf)
+
+    def freeze(self, buckets: range) -> FrozenView:
+        """A point-in-time view of `buckets`. It holds up to 8 bytes per key and a descriptor per data file."""
+        return FrozenView(self._keydir.freeze(buckets), filter(None, self.numbered), self._read, self._corruption_at)
 
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position` in the concatenation of `buckets`."""
-        if self._running_totals[:2] != (self.applied, buckets):
-            sizes = map(len, islice(self.buckets, buckets.start, buckets.stop))
-            self._running_totals = (self.applied, buckets, list(accumulate(sizes)))
-        totals = self._running_totals[2]
-        at = bisect_right(totals, position)
-        table = self.buckets[buckets.start + at]
-        return next(islice(table, position - (totals[at] - len(table)), None))
+        return self._positions_in(buckets).key_at(position)
 
-    def sample(self, buckets: range, wanted: int, rng: random.Random) -> list[bytes]:
-        """About `wanted` keys, collected by taking all keys of randomly chosen `buckets`."""
-        count = self.key_count(buckets)
-        if not count:
-            return []
-        found: list[bytes] = []
-        tables, first, choices, pick = self.buckets, buckets.start, len(buckets), rng.random
-        for _ in range(max(_SAMPLE_TRIES_MIN, 2 * wanted * choices // count)):
-            found += tables[first + int(pick() * choices)]
-            if len(found) >= wanted:
-                return found[: 2 * wanted]
-        return found or list(islice(chain.from_iterable(islice(tables, first, buckets.stop)), wanted))
+    def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
+        """`sample_size` random keys of `buckets`, or all of them if there are fewer."""
+        return self._positions_in(buckets).sample(sample_size, rng)
+
+    def _positions_in(self, buckets: range) -> Positions:
+        if self._positions is None or self._positions[:2] != (self.applied, buckets):
+            self._positions = (self.applied, buckets, Positions(self.buckets[buckets.start : buckets.stop]))
+        return self._positions[2]
 
     # --- expiries
 
-    def _track_expires(self) -> None:
-        """Switches to the keydir's table of expiries, which the keydir replaces when all keys are cleared."""
-        if self.expires is not self._keydir.expires:
-            self.expires = self._keydir.expires
-            self.expiry = self.expires.get
-            if self._deadlines is not None:
-                self._deadlines = Deadlines(self.expires)
+    def _track_expiries(self) -> None:
+        """After the keydir has changed, updates the count of keys with an expiry and rebinds `expiry`, the function
+        that looks up a key's expiry, to a cheaper one while that count is 0."""
+        self.expiring_count = self.deadlines.count
+        self.expiry = self._look_up_expiry if self.expiring_count else _NO_EXPIRIES.get
 
     @property
-    def deadlines(self) -> ExpiryIndex:
-        """The keys that have an expiry, ordered by time."""
-        return self.index_expiries()
+    def expires(self) -> Mapping[bytes, int]:
+        """A read-only view of the expiry times in Unix milliseconds, by key. It reflects later writes."""
+        return _Expiries(self)
 
-    def index_expiries(self) -> Deadlines:
-        """Builds the index of expiries on the first call; writes update it from then on. A caller that never expires
-        keys does not pay for it."""
-        if self._deadlines is None:
-            self._deadlines = Deadlines(self.expires)
-        return self._deadlines
+    def expiring_count_in(self, buckets: range) -> int:
+        """The number of keys in `buckets` that have an expiry."""
+        return self.deadlines.count_in(buckets)
 
-    @property
-    def expiring_count(self) -> int:
-        """The number of keys that have an expiry."""
-        return len(self.expires)
-
-    def any_expiring(self, keys: Iterable[bytes]) -> bool:
-        """Whether at least one of `keys` has an expiry."""
-        expires = self.expires
-        return not expires.keys().isdisjoint(keys) if expires else False
-
-    def expiring(self, keys: Iterable[bytes] | None = None) -> Iterator[bytes]:
-        """Yields those of `keys`, or of all keys, that have an expiry."""
-        return iter(self.expires) if keys is None else filter(self.expires.__contains__, keys)
+    def expiring(self, buckets: range) -> Iterator[bytes]:
+        """Yields the keys of `buckets` that have an expiry."""
+        return chain.from_iterable(filter(None, self._expiries[buckets.start : buckets.stop]))
 
     # --- memory
 
@@ -162,13 +154,32 @@ class KeydirQueries(Reader):
 
     @property
     def expiry_index_bytes(self) -> int:
-        """The memory used by the hash table of expiries."""
-        return getsizeof(self.expires)
+        """The memory used by the hash tables of expiries."""
+        return sum(map(getsizeof, filter(None, self._expiries))) if self.expiring_count else 0
 
     def key_index_bytes(self, key: bytes) -> int:
         """The memory used by `key`, including its share of its bucket and of the table of expiries."""
-        usage = getsizeof(key)
-        for table in (self.buckets[self.bucket_of(key)], self.expires):
+        usage, bucket = getsizeof(key), self.bucket_of(key)
+        for table in (self.buckets[bucket], self._expiries[bucket]):
             if key in table:
                 usage += getsizeof(table[key]) + getsizeof(table) // len(table)
         return usage
+
+
+class _Expiries(Mapping[bytes, int]):
+    """Presents the expiry tables of all buckets as one mapping."""
+
+    def __init__(self, cask: KeydirQueries) -> None:
+        self._cask = cask
+
+    def __getitem__(self, key: bytes) -> int:
+        at_ms = self._cask.expiry(key)
+        if at_ms is None:
+            raise KeyError(key)
+        return at_ms
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._cask.expiring(range(len(self._cask.buckets)))
+
+    def __len__(self) -> int:
+        return self._cask.expiring_count

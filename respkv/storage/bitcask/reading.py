@@ -1,7 +1,11 @@
-"""Reads values from an open log by key, either whole or, for large values, in chunks.
+"""Reads values from a Bitcask's data files by key, either whole or, for large values, in chunks.
 
 Every record is verified before any of it is returned. The only exception is the tail cache
-(`respkv.storage.bitcask.tail`), whose bytes never left memory.
+(`respkv.storage.bitcask.tail`), an in-memory copy of the newest writes, which were not read back from disk.
+
+A value is a *base* record followed by any *deltas*, which are partial updates. The keydir holds a record's *location*
+(file number, offset and size), or a *chain* of locations for a key with deltas. A location stores sizes only below
+`SIZE_MASK` (4095 bytes). A *bucket* is a partition of the keydir, such as a hash slot.
 """
 
 from __future__ import annotations
@@ -42,8 +46,8 @@ class Reader:
         self._read = disk.read
         self._keydir = keydir
         self.hidden = keydir.hidden
-        self.buckets: list[dict[bytes, int]] = keydir.buckets
-        self.expires: dict[bytes, int] = keydir.expires
+        self.buckets = keydir.buckets
+        self._expiries = keydir.deadlines.tables
         self.bucket_of = keydir.bucket_of
         self.group_of = keydir.group_of
         self.numbered: list[DataFile | None] = []
@@ -58,9 +62,10 @@ class Reader:
         """Called with each corruption that a read detects, before the error is raised."""
 
     def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
-        """The fast path of GET: returns the value of a small string without expiry.
+        """A shortcut for GET: returns the value of a small string without expiry.
 
-        Returns None if `key` is absent, and False for any other value, which the caller must `get`. Raises `Damaged`.
+        Returns None if `key` is absent, and False for any other value, which the caller must read with `get`. Raises
+        `Damaged` if the record is corrupt.
         """
         value = self._cached(key)
         if value is not None:
@@ -68,20 +73,21 @@ class Reader:
         location = self.buckets[bucket].get(key)
         if location is None:
             return None
-        if location & SIZE_MASK == SIZE_MASK or key in self.expires:
+        if location & SIZE_MASK == SIZE_MASK or key in self._expiries[bucket]:
             return False
-        found = self._find_short(location, key)
+        found = self._find_short(location, key, 0)
         return found if isinstance(found, bytes) else False
 
     def is_short(self, key: bytes) -> bool:
         """Whether `key` is stored as a single record of less than 4 KiB."""
         return self.buckets[self.bucket_of(key)].get(key, SIZE_MASK) & SIZE_MASK < SIZE_MASK
 
-    def find(self, key: bytes) -> bytes | Record | Measure | None:
-        """Looks up `key`, expired or not, without returning a large value. Raises `Damaged`.
+    def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
+        """Looks up `key`, expired or not, without returning a large value. Raises `Damaged` if a record is corrupt.
 
-        Returns None if it is absent, `bytes` for a string without expiry, a `Measure` for a large value, and a `Record`
-        for any other value, including a small string with a very long key.
+        Returns None if it is absent, `bytes` for a string without expiry, a `Measure` (metadata only) for a large
+        value, and a `Record` for any other value, including a small string with a very long key. `before_read(key)` is
+        called before a record that may be large is read from disk.
         """
         value = self._cached(key)
         if value is not None:
@@ -93,26 +99,34 @@ class Reader:
         if location >= CHAIN_MIN:
             location = chain.base_of(location)
         if location & SIZE_MASK == SIZE_MASK:
+            if before_read is not None and location not in self._measured:
+                before_read(key)  # a merge may move the record meanwhile, so `location` is not used again
             return self.measure(key, bucket) or self.get(key, bucket)
-        return self._find_short(location, key)
+        return self._find_short(location, key, self._expiries[bucket].get(key, 0))
 
-    def _find_short(self, location: int, key: bytes) -> bytes | Record:
+    def _find_short(self, location: int, key: bytes, expire_ms: int) -> bytes | Record:
         """Implements `find` for a value in the single record at `location`, which is shorter than `SIZE_MASK`."""
         data = self._read_short(location, key)
-        value, expire_ms = data[HEADER_BYTES + len(key) : -TRAILER_BYTES], self.expires.get(key, 0)
+        value = data[HEADER_BYTES + len(key) : -TRAILER_BYTES]
         if data[0] == STRING:
             self._add_to_cache(key, (expire_ms, value) if expire_ms else value)
         return Record(data[0], expire_ms, value) if expire_ms or data[0] != STRING else value
 
     def type_of(self, key: bytes) -> int:
-        """Returns the record type of `key`, expired or not; 0 if it is absent. Raises `Damaged`."""
+        """Returns the record type of `key`, expired or not; 0 if it is absent.
+
+        Raises `Damaged` if the record is corrupt.
+        """
         entry = self.buckets[self.bucket_of(key)].get(key)
         if entry is None:
             return 0
         return STRING if self._cached(key) is not None else self._measure_at(links(entry)[-1], key)[0]
 
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
-        """Returns the record of `key`, expired or not; None if it is absent. Raises `Damaged`."""
+        """Returns the record of `key`, expired or not; None if it is absent.
+
+        Raises `Damaged` if a record is corrupt.
+        """
         entry = self.buckets[self.bucket_of(key) if bucket is None else bucket].get(key)
         if entry is None:
             return None
@@ -126,14 +140,17 @@ class Reader:
         return Record(base.type, expiry_of(deltas[-1].expire_ms), value)
 
     def base(self, key: bytes, bucket: int) -> Record | None:
-        """Returns the base record of `key`, without its deltas; None if it is absent. Raises `Damaged`."""
+        """Returns the base record of `key`, without its deltas; None if it is absent.
+
+        Raises `Damaged` if the record is corrupt.
+        """
         entry = self.buckets[bucket].get(key)
         return None if entry is None else self._record_at(links(entry)[-1], key)
 
     def versions(self, key: bytes, bucket: int) -> list[Record]:
         """Returns the base record of `key` and its deltas, oldest first; empty if it is absent or a string.
 
-        Raises `Damaged`.
+        Raises `Damaged` if a record is corrupt.
         """
         entry = self.buckets[bucket].get(key)
         if entry is None:
@@ -206,7 +223,8 @@ class Reader:
         record_type, value_bytes = self._measure_at(base, key)
         if record_type == STRING:
             value_bytes = self._length_after(deltas, key) or value_bytes
-        return Measure(record_type, self.expires.get(key, 0), value_bytes) if value_bytes >= LARGE_BYTES else None
+        expire_ms = self._expiries[bucket].get(key, 0)
+        return Measure(record_type, expire_ms, value_bytes) if value_bytes >= LARGE_BYTES else None
 
     def _measure_at(self, location: int, key: bytes) -> tuple[int, int]:
         """Returns the type and value length of one record.
@@ -224,7 +242,7 @@ class Reader:
         return found
 
     def stored_bytes(self, key: bytes) -> int:
-        """Returns the disk space used by the live records of `key`; 0 if it is absent."""
+        """Returns the disk space used by the base and deltas of `key`; 0 if it is absent."""
         entry, total = self.buckets[self.bucket_of(key)].get(key), 0
         for location in () if entry is None else links(entry):
             size = location & SIZE_MASK
@@ -234,7 +252,8 @@ class Reader:
         return total
 
     def _length_after(self, deltas: list[int], key: bytes) -> int:
-        """Returns the string's length after `deltas`, which are newest first; 0 if all of them are empty."""
+        """Returns the string's length after the deltas at the locations `deltas`, which are newest first; 0 if all of
+        them change only the expiry."""
         values = (self._record_at(delta, key).value for delta in deltas)
         return next((length_of(value) for value in values if value), 0)
 
@@ -265,11 +284,11 @@ class Reader:
             return None
         *delta_locations, base = links(entry)
         file, offset = self._file_of(base), offset_of(base)
-        damaged = partial(self._corruption_at, file, offset)
+        make_error = partial(self._corruption_at, file, offset)
         try:
             record_type, expire_ms, _, value_bytes = record.header_at(file.contents(ahead_bytes=0), offset)
         except Damaged as error:
-            raise damaged(error) from error
+            raise make_error(error) from error
         if delta_locations and record_type != STRING:
             return None
         if (self._length_after(delta_locations, key) or value_bytes) < value_bytes_min:
@@ -279,7 +298,7 @@ class Reader:
             expire_ms = expiry_of(deltas[-1].expire_ms)
         changes = self._combine(entry, value_bytes, deltas)
         return LargeValueReader(
-            file.path, offset, key, record_type, expire_ms, value_bytes, changes, damaged, self._read
+            file.path, offset, key, record_type, expire_ms, value_bytes, changes, make_error, self._read
         )
 
     def _file_of(self, location: int) -> DataFile:
@@ -294,10 +313,10 @@ class Reader:
     def _corruption_at(self, file: DataFile, offset: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
         """Builds the error for a corrupt record, and calls `on_damage` unless the file is already closed or merged."""
         reason = "a live record " + ("is corrupt" if error is None else f"cannot be read: {error}")
-        damaged = Damaged(file.path, offset, reason)
+        corruption = Damaged(file.path, offset, reason)
         if not (self.closed or file.retired):
-            self.on_damage(damaged)
-        return damaged
+            self.on_damage(corruption)
+        return corruption
 
     def _check_open(self) -> None:
         if self.closed:
@@ -333,14 +352,14 @@ class LargeValueReader:
         expire_ms: int,
         base_bytes: int,
         changes: tuple[int, list[Piece]],
-        damaged: Callable[[OSError | None], Damaged],
+        make_error: Callable[[OSError | None], Damaged],
         read: Read,
     ) -> None:
         self.type = type
         self.expire_ms = expire_ms
         self.value_bytes, self._pieces = changes
         self._base_bytes = base_bytes
-        self._make_error = damaged
+        self._make_error = make_error
         self._read = read
         self._offset = offset
         self._key = key

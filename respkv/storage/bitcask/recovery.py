@@ -1,5 +1,7 @@
 """Recovery: rebuilds the keydir from the log, truncates a torn tail, and refuses corrupt data.
 
+A *frame* is one atomic batch of records, with its log index. The *seal* is the empty frame that ends a full file.
+
 The files are replayed in order, from their hints where those are valid and frame by frame otherwise. The first
 incomplete frame, or the first file that does not continue its predecessor, after index `i` is one of two things:
 
@@ -18,7 +20,7 @@ fdatasync, such bytes may exist only in the page cache, marked as clean.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -50,15 +52,21 @@ _COPY_BYTES = 8 << 20
 
 
 class Recovery:
-    """One recovery of one directory. `run` fills the keydir and leaves the open data files in `files`, in order."""
+    """One recovery of one directory. `run` fills the keydir and leaves the open data files in `files`, in order.
 
-    def __init__(self, path: Path, keydir: Keydir, segment_bytes: int, disk: Disk) -> None:
+    `pause` is called between slices of the work.
+    """
+
+    def __init__(
+        self, path: Path, keydir: Keydir, segment_bytes: int, disk: Disk, pause: Callable[[], None] = lambda: None
+    ) -> None:
         self.files: list[DataFile] = []
         self.salt: int | None = None
         self._path = path
         self._keydir = keydir
         self._segment_bytes = segment_bytes
         self._disk = disk
+        self._pause = pause
         self._index = 0
         self._term = 0
         self._clock_ms = 0
@@ -83,7 +91,8 @@ class Recovery:
 
     @contextmanager
     def dry_run(self) -> Iterator[int]:
-        """Yields the last index that `run` would reach, with the files open for reading. Raises like `run`.
+        """A context manager that provides the last log index that `run` would recover, and keeps the files open for
+        reading. Raises like `run`.
 
         The `disk` must ignore modifications.
         """
@@ -123,7 +132,8 @@ class Recovery:
                 raise
 
     def _check_missing_head(self, path: Path, fd: int, contents: Contents, names: list[Name]) -> None:
-        """Raises `Damaged` unless the file with an invalid header can be a new one whose header was never synced."""
+        """Raises `Damaged` for the invalid header of the file at `path`, unless a crash before its first sync can
+        explain it. `names` are that file and all later ones."""
         # The first file's header is synced at creation, so it can be missing only if that file is otherwise empty.
         first = self.salt is None and (
             len(names) > 1
@@ -168,14 +178,14 @@ class Recovery:
         loaded.copy_sizes_to(file)
         file.length = file.size
         file.sealed = file.hinted = True
-        loaded.apply(self._keydir, file.number)
+        loaded.apply(self._keydir, file.number, self._pause)
         return True
 
     def _scan(self, file: DataFile) -> None:
         """Fills the keydir from the file's frames, up to the seal or the first incomplete frame."""
         offset = FILE_HEAD_BYTES
         file.term, file.clock_ms = self._term, self._clock_ms
-        contents = file.contents()
+        contents, found = file.contents(), hint.Hint()
         for frame in frames(contents, file.seed, offset, file.size):
             if frame.index < file.index or frame.is_seal:
                 if frame.is_seal and frame.body_end == file.size:
@@ -188,17 +198,23 @@ class Recovery:
             except record.BadRecord:
                 break
             for records in parts:
-                self._keydir.replay(file.number, records)
-                file.count(records)
+                found.extend(records)
+                file.rows += len(records.keys)
             file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
             self.synced_index = max(self.synced_index, frame.synced_index)
             offset = frame.body_end
+            self._pause()
         file.length = offset
+        file.put_bytes, file.tombstone_bytes = found.put_bytes, found.tombstone_bytes
+        found.apply(self._keydir, file.number, self._pause)
         if file.name.generation and not file.sealed:
             raise Damaged(file.path, self._bad_offset(file), "a merged file is incomplete")
 
     def _handle_break(self, position: int) -> None:
-        """Handles a log that breaks off in the file at `position`: raises `Damaged`, or truncates the log there."""
+        """Truncates a log whose valid data ends in `files[position]`.
+
+        Raises `Damaged` instead if there is evidence that the data after that point was once durable.
+        """
         file = self.files[position]
         reason = self._durability_evidence(position)
         if reason:
@@ -261,9 +277,8 @@ class Recovery:
         return FileHead(self.salt or 0, name.first_id, name.last_id, 0, name.generation).seed
 
     def _bad_offset(self, file: DataFile) -> int:
-        """Returns the offset of the first corrupt record in the first bad frame, or of that frame
-        if its header is bad.
-        """
+        """Returns the offset of the first corrupt record in the first bad frame, or of the frame if its header is
+        bad."""
         contents = file.contents()
         frame = decode_head(contents, file.seed, file.length, file.size)
         if frame is None:
@@ -293,9 +308,9 @@ class Recovery:
                 file.synced_length = file.length
                 continue
             available = file.length + FRAME_HEAD_BYTES + 1
-            wanted = max(available, self._segment_bytes if file is self.files[-1] else file.size)
-            if file.size < wanted:
-                file.truncate(wanted)
+            needed_bytes = max(available, self._segment_bytes if file is self.files[-1] else file.size)
+            if file.size < needed_bytes:
+                file.truncate(needed_bytes)
             self._rewrite_unsynced(file)
             self._disk.sync(file.fd)
             file.synced_length = file.length
@@ -311,12 +326,14 @@ class Recovery:
         self._disk.sync(file.fd)
 
     def _rewrite_unsynced(self, file: DataFile) -> None:
-        """Rewrites the data that no frame proves to be synced, including the file header if no frame is proven."""
+        """Rewrites in place the frames of `file` that are not known to be synced, so that the next sync writes them to
+        disk. If that is all of its frames, the file header is rewritten too."""
         start, contents = 0, file.contents()
         for frame in frames(contents, file.seed, FILE_HEAD_BYTES, file.length):
             if frame.index > self.synced_index:
                 break
             start = frame.body_end
+            self._pause()
         for at in range(start, file.length, _COPY_BYTES):
             self._disk.write(file.fd, contents[at : min(at + _COPY_BYTES, file.length)], at)
 

@@ -1,4 +1,4 @@
-"""Splits background work into slices that are short enough not to block the caller."""
+"""Splits background work on data files into *slices*: steps short enough not to block the event loop."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SLICE_BYTES = 256 << 10
 
 
 class Task:
-    """A blocking job, to be called once, in any thread. It records its outcome for the step that waits for it.
+    """A blocking job, to be called once, in any thread. It sets `done` and `error` for the generator that yielded it.
 
     If an `optional` task finds the disk full, it records the error without raising it.
     """
@@ -45,9 +45,11 @@ Steps = Generator[Task | None, None, None]
 
 
 def slices(file: DataFile) -> Iterator[Task | list[Records]]:
-    """Yields the file's current records in order, verified, one slice at a time. A large record forms its own slice.
+    """Yields all records that the file holds now, in order, verified, one slice at a time. A large record (1 MiB or
+    more) forms its own slice.
 
-    It also yields tasks that verify large records, which must be run before resuming. Raises `Damaged`.
+    It also yields tasks that verify large records, which must be run before resuming. Raises `Damaged` if a record is
+    corrupt.
     """
     parts: list[Records] = []
     count = size = 0
@@ -78,7 +80,10 @@ def slices(file: DataFile) -> Iterator[Task | list[Records]]:
 
 
 def verify_large(file: DataFile, contents: Contents, start: int, end: int) -> Iterator[Task]:
-    """Yields a task that verifies the large record at `start`; run it before resuming. Raises `Damaged`."""
+    """Yields a task that verifies the large record at `start`; run it before resuming.
+
+    Raises `Damaged` if the record is corrupt.
+    """
     results: list[bool] = []
     task = Task(lambda: results.append(record.intact(contents, start, end - start)))
     yield task

@@ -1,4 +1,4 @@
-"""Takes a snapshot, the state at one index as a set of files, and installs one in place of a directory's data.
+"""Takes and installs snapshots. A snapshot is a Bitcask's state at one log index, as a set of files.
 
 A snapshot consists of the log's data files (the active one up to a fixed length) and their existing hints. It holds its
 own descriptors, so later merges and writes do not change what it reads.
@@ -28,7 +28,8 @@ _MOVING = "moving"
 
 
 def take(cask: Log) -> Snapshot:
-    """Implements `Bitcask.snapshot`. Raises `OSError` if file descriptors run out."""
+    """Opens the data and hint files of `cask` as a snapshot at its applied index. Raises `OSError` if file descriptors
+    run out."""
     snapshot = Snapshot(cask.applied, cask.applied_term, cask.clock_ms, [])
     try:
         for file in cask.files:

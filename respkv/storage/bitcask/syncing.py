@@ -1,4 +1,4 @@
-"""Sync points, which make applied data durable, optionally from another thread."""
+"""`SyncPoint`: an fdatasync of everything that a Bitcask has written so far, which may run in another thread."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from respkv.storage.bitcask.log import Log
 
 
 class SyncPoint:
-    """The work that makes everything up to `index` durable. Made by `Bitcask.sync_point`."""
+    """A pending sync that makes all commits up to the log index `index` durable. Created by `Bitcask.sync_point`."""
 
     __slots__ = ("_cask", "_files", "_finished", "_name_new", "index")
 

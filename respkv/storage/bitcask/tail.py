@@ -1,4 +1,4 @@
-"""The tail cache: an in-memory copy of the newest bytes of the active file.
+"""The tail cache: an in-memory copy of the newest bytes of the data file that is being appended to.
 
 A read soon after a write then needs neither a system call nor a checksum.
 """
@@ -15,13 +15,14 @@ _BYTES_MIN: Final = mmap.PAGESIZE
 
 
 class Tail:
-    """A ring buffer whose size is the largest power of two within `limit_bytes`, or 0 if that is less than a page.
+    """A ring buffer whose size is the largest power of two within `limit_bytes`, or 0 if that is less than a memory
+    page.
 
     The byte at `offset` of the file is at `offset & mask` of `ring`. If a record wraps around, slicing the ring returns
     fewer bytes than the record has, and the caller must read it from the file.
 
     Attributes:
-        least, end: the cache holds the locations (see `respkv.storage.bitcask.keydir`) from `least` up to `end`.
+        least, end: the range of keydir locations (file number, offset and size in one int) that the cache holds.
     """
 
     __slots__ = ("end", "least", "mask", "ring")
@@ -54,6 +55,7 @@ class Tail:
             self.least = least
 
     def skip(self, number: int, offset: int) -> None:
-        """Invalidates everything before `offset` of file `number`."""
+        """Empties the cache, which then continues at `offset` of file `number`. Call it for a write that is not
+        cached."""
         start = number << NUMBER_SHIFT
         self.least, self.end = start | offset << OFFSET_SHIFT, start + (1 << NUMBER_SHIFT)

@@ -1,8 +1,9 @@
 """Estimates when a record was written from its position in the log, at no cost to reads and writes.
 
-`WriteTimes.mark` periodically records the length of the active file together with the clock. For a file without marks,
-one that was merged or written before the process started, only the time of its last write is known. So an estimate may
-be too late, but never too early.
+`WriteTimes.mark` periodically records the length of the active file together with `clock_ms`, the timestamp of the last
+applied log entry in Unix milliseconds. Each such sample is a *mark*. For a file without marks (a merge result, or one
+written before the process started), only the time of its last write is known. So an estimate may be too late, but never
+too early.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _MARKS_MAX: Final = 4096  # per file; beyond this, every second mark is dropped
 
 
 class WriteTimes:
-    """The time marks of one log. Each method takes the log's current data files and clock."""
+    """Samples of (file length, timestamp) for one Bitcask, which passes in its data files and latest timestamp."""
 
     def __init__(self) -> None:
         self._marks: dict[int, tuple[list[int], list[int]]] = {}  # file number -> lengths, and the clock at each
@@ -38,7 +39,8 @@ class WriteTimes:
             self._marks = {number: marks for number, marks in self._marks.items() if number in kept}
 
     def of(self, locations: Iterable[int], files: list[DataFile], clock_ms: int) -> list[int]:
-        """The estimated write time of the record at each of `locations`."""
+        """The estimated write time, in milliseconds, of the record at each of the keydir `locations` (file number,
+        offset and size). `clock_ms` is the estimate for a file that is not in `files`."""
         marks, found = self._marks, []
         last_write_ms = {file.number: file.clock_ms for file in files}
         for location in locations:

@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.table import Table
 
 # Failure messages that identify features outside respkv's scope.
-_ASIDE = (
+_EXPECTED_REASONS = (
     (r"'(zset|hash|list|set|stream|hll)-[a-z-]+'", "needs settings of collections"),
     (r"Command '\w+' not found|Invalid command specified", "needs other commands in its tables"),
     (r"unknown command '\w+'|\w+ command doesn't exist in Redis commands", "needs other commands"),
@@ -66,7 +66,7 @@ class Outcome:
             return "needs " + ", ".join(sorted(self.missing)).upper()
         if "CROSSSLOT" in self.message or "don't hash to the same slot" in self.message:
             return "keys in several slots"
-        for pattern, reason in _ASIDE:
+        for pattern, reason in _EXPECTED_REASONS:
             if re.search(pattern, self.message):
                 return reason
         return "differs"

@@ -64,7 +64,7 @@ class TclClient:
     connection: socket.socket
     buffer: bytes = b""
 
-    def tell(self, payload: str) -> None:
+    def send_message(self, payload: str) -> None:
         self.connection.sendall(f"{len(payload)}\n{payload}".encode())
 
     def message(self, timeout_s: float) -> tuple[str, str]:
@@ -181,7 +181,7 @@ class FileRun:
                 running_client(self.directory, self.ports, self.seen, self.options) as client,
                 closing(OwnServers(self.directory)) as servers,
             ):
-                client.tell(f"run {self.path}")
+                client.send_message(f"run {self.path}")
                 try:
                     self._follow(client, servers)
                     return self.outcomes
@@ -218,13 +218,13 @@ class FileRun:
             if status == "done":
                 return
             if status == "server-wanted":
-                client.tell(str(servers.start(data)))
+                client.send_message(str(servers.start(data)))
             elif status == "server-unwanted":
                 servers.stop(int(data))
             else:
-                self._told(status, data)
+                self._on_status(status, data)
 
-    def _told(self, status: str, data: str) -> None:
+    def _on_status(self, status: str, data: str) -> None:
         if status == "testing":
             self.current = data
         elif status == "ok":

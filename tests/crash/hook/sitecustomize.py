@@ -20,7 +20,7 @@ class Faults(ctypes.Structure):
 
     _fields_ = (
         ("clock_ms", ctypes.c_int64),
-        ("stood_ms", ctypes.c_int64),
+        ("frozen_ms", ctypes.c_int64),
         ("sync_errno", ctypes.c_int32),
         ("read_errno", ctypes.c_int32),
         ("write_errno", ctypes.c_int32),
@@ -67,9 +67,9 @@ def _install(faults: Faults) -> None:
     replace("posix_fallocate", "write_errno")
     replace("replace", "rename_errno", 1)
     time_ns, seconds, clock_gettime = time.time_ns, time.time, time.clock_gettime
-    time.time_ns = lambda: time_ns() + (faults.clock_ms - faults.stood_ms) * 1_000_000
-    time.time = lambda: seconds() + (faults.clock_ms - faults.stood_ms) / 1000
-    time.clock_gettime = lambda clock: clock_gettime(clock) - faults.stood_ms / 1000
+    time.time_ns = lambda: time_ns() + (faults.clock_ms - faults.frozen_ms) * 1_000_000
+    time.time = lambda: seconds() + (faults.clock_ms - faults.frozen_ms) / 1000
+    time.clock_gettime = lambda clock: clock_gettime(clock) - faults.frozen_ms / 1000
 
 
 if "CRASH_FAULTS" in os.environ:

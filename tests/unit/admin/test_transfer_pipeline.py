@@ -1,4 +1,4 @@
-"""`ReadingPipeline` retries commands that fail during a failover."""
+"""The pipelining clients of the transfer tools: retries during a failover, and SELECT."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import hiredis
 import pytest
 
-from respkv.admin.client import Address
+from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import pipeline
-from respkv.admin.transfer.pipeline import ReadingPipeline
+from respkv.admin.transfer.pipeline import Pipeline, ReadingPipeline
 
 
 def answer(listener: socket.socket, replies: Sequence[bytes], asked: list[bytes]) -> None:
@@ -38,3 +38,15 @@ def test_commands_with_transient_errors_are_retried(monkeypatch: pytest.MonkeyPa
         thread.join()
     assert (first, second, str(third)) == (b"1", b"2", "ERR wrong")
     assert asked == [b"GET a", b"GET b", b"GET c", b"GET b", b"GET b"]
+
+
+def test_select_tells_a_missing_database_from_other_errors() -> None:
+    missing = (b"-ERR DB index is out of range\r\n", b"-ERR SELECT is not allowed in cluster mode\r\n")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=answer, args=(listener, (b"+OK\r\n", *missing, b"-NOPERM denied\r\n"), []))
+        thread.start()
+        with Pipeline(Address(*listener.getsockname())) as server:
+            assert [server.select(database) for database in (1, 2, 3)] == [True, False, False]
+            with pytest.raises(ClientError, match="NOPERM"):
+                server.select(4)
+        thread.join()

@@ -23,16 +23,14 @@ from respkv.cluster.handshake import Handshake
 from respkv.cluster.messages import HELLO, PING
 from respkv.cluster.peers import LEAVE_S, Peers
 from respkv.cluster.topology import Node, Topology
+from tests.support.cluster import free_ports
 
 SECRET = b"secret"
 
 
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for probe in probes:
-            probe.bind(("127.0.0.1", 0))
-        return [probe.getsockname()[1] for probe in probes]
+def peer_ports(count: int) -> list[int]:
+    first = free_ports(count)
+    return list(range(first, first + count))
 
 
 def topology(ports: list[int], cluster: str = "c") -> Topology:
@@ -57,6 +55,7 @@ class End:
             connected=lambda peer: self.events.append(f"+{peer}"),
             disconnected=lambda peer: self.events.append(f"-{peer}"),
             dirty=lambda: asyncio.get_running_loop().call_soon(self.peers.flush) if self.turns else None,
+            configured=topology.nodes,
         )
         self.turns = False
 
@@ -105,14 +104,14 @@ def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., N
     return run
 
 
-class Stranger:
+class RawPeer:
     """A raw socket that the test controls byte by byte."""
 
     def __init__(self) -> None:
         self.reader: asyncio.StreamReader
         self.writer: asyncio.StreamWriter
 
-    async def dial(self, port: int, *, secret: bytes = SECRET) -> Stranger:
+    async def dial(self, port: int, *, secret: bytes = SECRET) -> RawPeer:
         self.reader, self.writer = await asyncio.open_connection("127.0.0.1", port)
         handshake = Handshake(secret, dialer=True)
         self.writer.write(handshake.take_output())
@@ -120,7 +119,7 @@ class Stranger:
         self.writer.write(handshake.take_output())
         return self
 
-    async def hello(self, end: End, name: str) -> Stranger:
+    async def hello(self, end: End, name: str) -> RawPeer:
         self.writer.write(frame([[HELLO, name, *end.peers.hello[2:]]]))
         await until(lambda: name in end.peers.links)
         return self
@@ -144,7 +143,7 @@ def frame(messages: Any) -> bytes:
 
 @in_a_loop
 async def test_nodes_connect_and_messages_arrive_in_order_in_one_frame_per_iteration() -> None:
-    cluster = topology(free_ports(3))
+    cluster = topology(peer_ports(3))
     ends = [End(cluster, node.id) for node in cluster.nodes]
     async with started(*ends):
         await until(lambda: all(len(end.peers.links) == 2 for end in ends))
@@ -163,7 +162,7 @@ async def test_nodes_connect_and_messages_arrive_in_order_in_one_frame_per_itera
 
 @in_a_loop
 async def test_send_without_a_link_drops_the_message_and_returns_false() -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     async with started(end):
         assert not end.say("n1", (20, 0))
         assert not end.say("nobody", (20, 0))
@@ -171,9 +170,9 @@ async def test_send_without_a_link_drops_the_message_and_returns_false() -> None
 
 @in_a_loop
 async def test_frames_arrive_however_the_bytes_are_split() -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     async with started(end):
-        stranger = await (await Stranger().dial(end.port)).hello(end, "n1")
+        stranger = await (await RawPeer().dial(end.port)).hello(end, "n1")
         stranger.writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         link = end.peers.links["n1"]
         data = frame([[20, 0, 1], [20, 0, b"x" * 30]]) + frame([]) + frame([[PING]]) + frame([[20, 0, 2]])
@@ -193,7 +192,7 @@ async def test_frames_arrive_however_the_bytes_are_split() -> None:
 @pytest.mark.parametrize("size", [LARGE_BYTES - 100, LARGE_BYTES, LARGE_BYTES + 1, 3 * LARGE_BYTES + FRAGMENT_BYTES])
 @in_a_loop
 async def test_a_large_message_arrives_intact_among_small_ones(size: int) -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
@@ -201,7 +200,7 @@ async def test_a_large_message_arrives_intact_among_small_ones(size: int) -> Non
         one.say("n2", (20, 0, b"before"), (20, 0, content[:size]), (20, 0, b"behind"))
         one.say("n2", (1, 0, b"urgent"))
         one.say("n2", (20, 0, b"last"))
-        await until(lambda: len(two.got) == 5, 20)
+        await until(lambda: len(two.got) == 5)
         ordered = [message[2] for _, message in two.got if message[0] == 20]
         assert ordered == [b"before", content[:size], b"behind", b"last"]
 
@@ -216,14 +215,14 @@ async def test_a_large_message_arrives_intact_among_small_ones(size: int) -> Non
 )
 @in_a_loop
 async def test_a_bad_frame_breaks_the_link_and_nothing_of_it_is_delivered(bad: bytes) -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     async with started(end):
-        stranger = await (await Stranger().dial(end.port)).hello(end, "n1")
+        stranger = await (await RawPeer().dial(end.port)).hello(end, "n1")
         stranger.writer.write(frame([[20, 0, b"good"]]) + bad + frame([[20, 0, b"behind"]]))
         await stranger.ended()
         await until(lambda: end.events == ["+n1", "-n1"])
         assert end.got == [("n1", [20, 0, b"good"])]
-        again = await (await Stranger().dial(end.port)).hello(end, "n1")
+        again = await (await RawPeer().dial(end.port)).hello(end, "n1")
         again.close()
 
 
@@ -240,9 +239,9 @@ async def test_a_bad_frame_breaks_the_link_and_nothing_of_it_is_delivered(bad: b
 )
 @in_a_loop
 async def test_a_link_that_does_not_begin_with_a_short_hello_is_broken(first: bytes) -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     async with started(end):
-        stranger = await Stranger().dial(end.port)
+        stranger = await RawPeer().dial(end.port)
         stranger.writer.write(first)
         assert await stranger.ended()
         assert end.events == end.got == []
@@ -251,14 +250,14 @@ async def test_a_link_that_does_not_begin_with_a_short_hello_is_broken(first: by
 @pytest.mark.parametrize("what", ["name", "itself", "cluster", "fingerprint", "agreement"])
 @in_a_loop
 async def test_a_node_with_another_cluster_or_topology_is_refused(what: str) -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     _, _, cluster, fingerprint, agreement = end.peers.hello
     hello = [HELLO, "n1", cluster, fingerprint, agreement]
     wrong = {"name": (1, "n9"), "itself": (1, "n2"), "cluster": (2, "x"), "fingerprint": (3, "0"), "agreement": (4, "")}
     position, value = wrong[what]
     hello[position] = value
     async with started(end):
-        stranger = await Stranger().dial(end.port)
+        stranger = await RawPeer().dial(end.port)
         stranger.writer.write(frame([hello]))
         assert await stranger.ended()
         assert end.events == []
@@ -266,7 +265,7 @@ async def test_a_node_with_another_cluster_or_topology_is_refused(what: str) -> 
 
 @in_a_loop
 async def test_nodes_with_different_secrets_do_not_connect() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2", secret=b"other")
     async with started(one, two):
         await asyncio.sleep(0.4)
@@ -275,7 +274,7 @@ async def test_nodes_with_different_secrets_do_not_connect() -> None:
 
 @in_a_loop
 async def test_a_version_mismatch_is_logged_once_and_not_on_every_attempt() -> None:
-    both = topology(free_ports(2))
+    both = topology(peer_ports(2))
     a, b = End(both, "n1", agreement="log format 1"), End(both, "n2", agreement="log format 2")
     with capture_logs() as logs:
         async with started(a, b):
@@ -288,7 +287,7 @@ async def test_a_version_mismatch_is_logged_once_and_not_on_every_attempt() -> N
 
 @in_a_loop
 async def test_garbage_on_the_port_gets_no_response_and_does_no_harm() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         for garbage in (b"GET / HTTP/1.1\r\n\r\n", os.urandom(200), b"RKV1" + bytes(32 + 32)):
@@ -304,7 +303,7 @@ async def test_garbage_on_the_port_gets_no_response_and_does_no_harm() -> None:
 
 @in_a_loop
 async def test_a_broken_link_is_reported_once_and_reconnected() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         for round_number in range(3):
@@ -320,7 +319,7 @@ async def test_a_broken_link_is_reported_once_and_reconnected() -> None:
 
 @in_a_loop
 async def test_traffic_counters_outlive_their_links() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
@@ -339,7 +338,7 @@ async def test_traffic_counters_outlive_their_links() -> None:
 
 @in_a_loop
 async def test_a_leaving_node_answers_earlier_messages_and_is_sent_nothing_more() -> None:
-    cluster = topology(free_ports(3))
+    cluster = topology(peer_ports(3))
     one, two, three = ends = [End(cluster, f"n{number}") for number in (1, 2, 3)]
     async with started(*ends):
         for end in ends:
@@ -348,7 +347,7 @@ async def test_a_leaving_node_answers_earlier_messages_and_is_sent_nothing_more(
         leaving = asyncio.create_task(two.peers.leave())
         await asyncio.sleep(0)
         assert one.say("n2", (20, 0, b"on its way"))
-        await until(lambda: one.peers.links["n2"].parting)
+        await until(lambda: one.peers.links["n2"].is_leaving)
         assert not one.say("n2", (20, 0, b"too late"))
         await until(lambda: two.got == [("n1", [20, 0, b"on its way"])])
         assert two.say("n1", (21, 0, b"answer"))
@@ -362,7 +361,7 @@ async def test_a_leaving_node_answers_earlier_messages_and_is_sent_nothing_more(
 
 @in_a_loop
 async def test_a_leaving_node_receives_a_large_message_sent_earlier() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         one.turns = two.turns = True
@@ -374,9 +373,9 @@ async def test_a_leaving_node_receives_a_large_message_sent_earlier() -> None:
 
 @in_a_loop
 async def test_a_leaving_node_does_not_wait_long_for_a_silent_peer() -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     async with started(end):
-        stranger = await (await Stranger().dial(end.port)).hello(end, "n1")
+        stranger = await (await RawPeer().dial(end.port)).hello(end, "n1")
         before = asyncio.get_running_loop().time()
         await end.peers.leave()
         assert LEAVE_S <= asyncio.get_running_loop().time() - before < 10 * LEAVE_S
@@ -387,15 +386,15 @@ async def test_a_leaving_node_does_not_wait_long_for_a_silent_peer() -> None:
 
 @in_a_loop
 async def test_two_that_leave_together_do_not_wait_for_each_other() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         one.turns = two.turns = True
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
         async with asyncio.timeout(LEAVE_S / 2):
             await asyncio.gather(one.peers.leave(), two.peers.leave())
-        assert one.peers.links["n2"].parting
-        assert two.peers.links["n1"].parting
+        assert one.peers.links["n2"].is_leaving
+        assert two.peers.links["n1"].is_leaving
 
 
 def two_names(end: End, other: str, broken: int) -> list[str]:
@@ -405,11 +404,11 @@ def two_names(end: End, other: str, broken: int) -> list[str]:
 
 @in_a_loop
 async def test_a_second_link_replaces_the_first_and_is_reported_as_a_reconnect() -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     async with started(end):
-        old = await (await Stranger().dial(end.port)).hello(end, "n1")
+        old = await (await RawPeer().dial(end.port)).hello(end, "n1")
         first = end.peers.links["n1"]
-        new = await Stranger().dial(end.port)
+        new = await RawPeer().dial(end.port)
         new.writer.write(frame([[HELLO, "n1", *end.peers.hello[2:]], [20, 0, b"with the hello"]]))
         await until(lambda: end.peers.links["n1"] is not first)
         assert await old.ended()
@@ -427,9 +426,9 @@ async def test_a_second_link_replaces_the_first_and_is_reported_as_a_reconnect()
 
 @in_a_loop
 async def test_messages_queued_before_a_flush_share_one_frame() -> None:
-    end = End(topology(free_ports(2)), "n2")
+    end = End(topology(peer_ports(2)), "n2")
     async with started(end):
-        stranger = await (await Stranger().dial(end.port)).hello(end, "n1")
+        stranger = await (await RawPeer().dial(end.port)).hello(end, "n1")
         header = await stranger.reader.readexactly(8)
         await stranger.reader.readexactly(int.from_bytes(header[:4], "little"))  # its HELLO
         end.peers.send("n1", (20, 0, 1))
@@ -439,13 +438,13 @@ async def test_messages_queued_before_a_flush_share_one_frame() -> None:
         header = await stranger.reader.readexactly(8)
         payload = await stranger.reader.readexactly(int.from_bytes(header[:4], "little"))
         assert crc32(payload) == int.from_bytes(header[4:], "little")
-        assert decode(payload)[1:] == [[20, 0, 1], [20, 0, 2]]  # after the first PING
+        assert [message for message in decode(payload) if message[0] != PING] == [[20, 0, 1], [20, 0, 2]]
         stranger.close()
 
 
 @in_a_loop
 async def test_a_single_node_opens_no_peer_listener() -> None:
-    end = End(topology(free_ports(1)), "n1")
+    end = End(topology(peer_ports(1)), "n1")
     async with started(end):
         with pytest.raises(OSError, match=r".*"):
             await asyncio.open_connection("127.0.0.1", end.port)
@@ -453,13 +452,13 @@ async def test_a_single_node_opens_no_peer_listener() -> None:
 
 @in_a_loop
 async def test_parts_keep_their_bytes_and_boundaries() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
         parts = Parts([os.urandom(3 * FRAGMENT_BYTES + 1), b"", b"short", os.urandom(FRAGMENT_BYTES)])
         one.say("n2", (24, 0, 7, b"runs", parts), (20, 0, b"behind"))
-        await until(lambda: len(two.got) == 2, 20)
+        await until(lambda: len(two.got) == 2)
         kind, shard, request, runs, body = two.got[0][1]
         assert (kind, shard, request, runs) == (24, 0, 7, b"runs")
         assert b"".join(body) == b"".join(parts)
@@ -470,42 +469,42 @@ async def test_parts_keep_their_bytes_and_boundaries() -> None:
 
 @in_a_loop
 async def test_a_large_message_delays_only_its_own_shard() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
         one.say("n2", (24, 0, Parts([os.urandom(64 << 20)])))
         one.say("n2", (20, 0, b"same shard"))
         one.say("n2", (20, 1, b"other shard"), (1, 0, b"raft"))
-        await until(lambda: len(two.got) == 4, 20)
+        await until(lambda: len(two.got) == 4)
         assert [message[:2] for _, message in two.got] == [[20, 1], [1, 0], [24, 0], [20, 0]]
 
 
 @in_a_loop
 async def test_a_peer_that_does_not_read_is_disconnected_and_its_buffer_is_bounded() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     two = End(cluster, "n2")
     async with started(two):
-        stranger = await (await Stranger().dial(two.port)).hello(two, "n1")
+        stranger = await (await RawPeer().dial(two.port)).hello(two, "n1")
         stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
         link = two.peers.links["n1"]
         two.say("n1", (24, 0, Parts([bytes(64 << 20)])))
         now = two.peers.loop.time()
         link.check(now)
         assert "n1" in two.peers.links
-        link.heard_at = now + link_module.DEAD_AFTER_S + 1  # the peer sends but does not read
+        link.last_received_at = now + link_module.DEAD_AFTER_S + 1  # the peer sends but does not read
         link.check(now + link_module.DEAD_AFTER_S + 1)
         await until(lambda: "n1" not in two.peers.links)
 
 
 @in_a_loop
 async def test_more_than_the_send_buffer_holds_breaks_the_link() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     two = End(cluster, "n2")
     limit, link_module.SEND_BUFFER_BYTES_MAX = link_module.SEND_BUFFER_BYTES_MAX, 32 << 20
     try:
         async with started(two):
-            stranger = await (await Stranger().dial(two.port)).hello(two, "n1")
+            stranger = await (await RawPeer().dial(two.port)).hello(two, "n1")
             stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
             two.say("n1", (24, 0, Parts([bytes(24 << 20)])))
             assert "n1" in two.peers.links
@@ -517,11 +516,11 @@ async def test_more_than_the_send_buffer_holds_breaks_the_link() -> None:
 
 @in_a_loop
 async def test_a_flooding_peer_is_limited_to_its_budget_per_iteration() -> None:
-    cluster = topology(free_ports(3))
+    cluster = topology(peer_ports(3))
     end = End(cluster, "n3")
     async with started(end):
-        flooding = await (await Stranger().dial(end.port)).hello(end, "n1")
-        other = await (await Stranger().dial(end.port)).hello(end, "n2")
+        flooding = await (await RawPeer().dial(end.port)).hello(end, "n1")
+        other = await (await RawPeer().dial(end.port)).hello(end, "n2")
         turns: list[int] = []
 
         def turn() -> None:
@@ -534,7 +533,7 @@ async def test_a_flooding_peer_is_limited_to_its_budget_per_iteration() -> None:
         flooding.writer.write(b"".join(frame([[20, 0, n]]) for n in range(25_000, 50_000)))
         await until(lambda: len(end.got) > 0)
         other.writer.write(frame([[20, 0, b"me too"]]))
-        await until(lambda: len(end.got) == 50_001, 20)
+        await until(lambda: len(end.got) == 50_001)
         assert max(after - before for before, after in itertools.pairwise(turns)) <= 2048
         assert [message[2] for peer, message in end.got if peer == "n1"] == list(range(50_000))
         assert end.got[-1][0] == "n1"
@@ -581,12 +580,12 @@ def test_fragments_that_never_end_are_bounded(monkeypatch: pytest.MonkeyPatch) -
 
 @in_a_loop
 async def test_an_iteration_with_more_output_than_one_frame_holds_is_delivered() -> None:
-    cluster = topology(free_ports(2))
+    cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
         content = os.urandom(LARGE_BYTES - 1)
         one.say("n2", *[(20, shard, content) for shard in range(10)], (20, 0, b"last"))
-        await until(lambda: len(two.got) == 11, 20)
+        await until(lambda: len(two.got) == 11)
         assert sorted(message[1] for _, message in two.got) == [0, 0, *range(1, 10)]
         assert [message[2] for _, message in two.got if message[1] == 0] == [content, b"last"]

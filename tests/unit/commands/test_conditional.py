@@ -112,7 +112,7 @@ def test_other_types_are_rejected(shard: OneShard) -> None:
 
 def test_events_are_emitted_only_for_changes(shard: OneShard) -> None:
     shard.db.observer = observer = Observer()
-    observer.wanted = GENERIC | STRING
+    observer.event_mask = GENERIC | STRING
     for line in (
         "MSETEX 2 a 1 b 1 EX 9", "INCREX a PERSIST", "INCREX a UBOUND 0", "INCREX a PXAT 1", "DELEX b IFEQ 2",
         "DELEX b IFEQ 1",

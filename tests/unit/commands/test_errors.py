@@ -21,6 +21,7 @@ SAMPLES = {
     "Sequence[bytes]": [HOSTILE, HOSTILE],
     "str": "text",
     "int": 7,
+    "float": 0.5,
     "RespError": RespError("ERR x"),
 }
 

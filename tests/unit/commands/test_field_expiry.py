@@ -144,7 +144,7 @@ def test_replies(shard: OneShard, title: str) -> None:
 def test_events(shard: OneShard, line: str, expected: str) -> None:
     shard("HEXPIRE h 100 FIELDS 1 c")
     observer = shard.db.observer = Observer()
-    observer.wanted = events.GENERIC | events.HASH
+    observer.event_mask = events.GENERIC | events.HASH
     shard(line)
     assert b" ".join(name for _, name, _ in observer.events).decode() == expected
 
@@ -203,7 +203,7 @@ def test_expired_fields_are_removed_without_being_accessed(leader: Leader) -> No
     leader("HEXPIRE h 5 FIELDS 1 c")
     assert leader.machine.due(100) == []
     observer = leader.machine.db.observer = Observer()
-    observer.wanted = events.GENERIC | events.HASH | events.EXPIRED
+    observer.event_mask = events.GENERIC | events.HASH | events.EXPIRED
     leader.now_ms += 20
     assert expire(leader) == [(b"hexpired", b"h"), (b"hexpired", b"short"), (b"del", b"short")]
     assert (leader.machine.due(100), leader.machine.read([b"KEYS", b"*"])) == ([], [b"h"])

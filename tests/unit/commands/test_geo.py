@@ -100,11 +100,11 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 
 @pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 def test_replies(shard: OneShard, script: list[tuple[str, Any]]) -> None:
-    for line, wanted in script:
+    for line, expected in script:
         reply = shard(line)
         if isinstance(reply, list):
             reply = [NullArray if isinstance(item, NullArray) else item for item in reply]
-        assert (reply.text if isinstance(reply, RespError) else reply) == wanted, line
+        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
 
 
 def random_point(rng: random.Random) -> Point:
@@ -165,7 +165,7 @@ def test_searches_read_few_members(shard: OneShard, monkeypatch: pytest.MonkeyPa
 
 def test_keyspace_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
-    observer.wanted = -1
+    observer.event_mask = -1
     for line, names in {
         CITIES[0]: "new zadd", "GEOSEARCH k FROMLONLAT 15 37 BYRADIUS 200 km": "",
         "GEOSEARCHSTORE to k FROMLONLAT 15 37 BYRADIUS 200 km": "new geosearchstore",

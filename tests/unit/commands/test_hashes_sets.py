@@ -164,7 +164,7 @@ def test_events(shard: OneShard, line: str, expected: str) -> None:
     for before in ("HSET k f 1 g 2", "SADD s a b", "SADD one a"):
         shard(before)
     observer = shard.db.observer = Observer()
-    observer.wanted = events.GENERIC | events.HASH | events.SET
+    observer.event_mask = events.GENERIC | events.HASH | events.SET
     shard(line)
     assert b" ".join(name for _, name, _ in observer.events).decode() == expected
 

@@ -65,9 +65,9 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 
 @pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 def test_replies(shard: OneShard, script: list[tuple[str, Any]]) -> None:
-    for line, wanted in script:
+    for line, expected in script:
         reply = ask(shard, line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == wanted, line
+        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
 
 
 def test_the_bytes_are_those_of_redis_7_0(shard: OneShard) -> None:
@@ -119,7 +119,7 @@ def test_corrupt_values_are_rejected_or_counted(shard: OneShard) -> None:
 
 def test_keyspace_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
-    observer.wanted = -1
+    observer.event_mask = -1
     for line, names in {
         ABC: "new pfadd", "PFADD k a": "", "PFADD k d": "pfadd", "PFCOUNT k": "", "PFMERGE m k": "new pfadd",
         "PFMERGE m": "pfadd", "PFDEBUG TODENSE m": "",

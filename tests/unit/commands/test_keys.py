@@ -192,7 +192,7 @@ def test_keyspace_iteration_inside_a_batch_sees_its_writes(shard: OneShard) -> N
         assert sorted(db.keys) == [b"c", b"d"]
         assert (len(db.keys), sorted(db.keys.scan(0, 100)[1])) == (2, [b"c", b"d"])
         assert db.keys.random(context.rng) in (b"c", b"d")
-        assert db.keys.in_slot(slot_of(b"a")) == []
+        assert list(db.keys.in_slot(slot_of(b"a"))) == []
         db.flush_all()
         db.set_string(b"e", b"", NOW_MS + 5)
         assert (list(db.keys), len(db.keys), db.keys.random(context.rng)) == ([b"e"], 1, b"e")

@@ -135,7 +135,7 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
     shard("RPUSH l a b")
     shard("RPUSH one a")
     observer = shard.db.observer = Observer()
-    observer.wanted = LIST | GENERIC
+    observer.event_mask = LIST | GENERIC
     shard(line)
     assert " ".join(name.decode() for _, name, _ in observer.events) == events
 

@@ -8,13 +8,12 @@ from typing import Any
 
 import pytest
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS
+from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.events import GENERIC, LIST, Observer
 from respkv.keyspace.system import USERS, SystemRecord, system_key
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, RespError
-from respkv.server.dispatch.scope import sort_pattern_error
 from tests.support.one_shard import OneShard
 
 SYNTAX = "ERR syntax error"
@@ -99,7 +98,7 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
     shard("RPUSH l 1")
     shard("SET t 1")
     observer = shard.db.observer = Observer()
-    observer.wanted = LIST | GENERIC
+    observer.event_mask = LIST | GENERIC
     shard(line)
     assert " ".join(name.decode() for _, name, _ in observer.events) == events
 
@@ -109,10 +108,9 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
     [("SORT l BY w_*", "BY"), ("SORT_RO l GET #", "GET"), ("SORT l BY nosort", ""), ("SORT l x GET #", ""),
      ("SORT_RO l STORE t GET #", ""), ("LPOP l", "")],
 )  # fmt: skip
-def test_patterns_do_not_read_keys_of_other_shards(line: str, option: str) -> None:
+def test_options_that_read_undeclared_keys_are_recognized(line: str, option: str) -> None:
     args = line.encode().split()
-    denial = sort_pattern_error(None, COMMANDS[args[0]], args, is_sharded=True)
-    assert denial == (errors.sort_denied(option, "in Cluster mode") if option else None)
+    assert indirect_key_option(COMMANDS[args[0]].name, args) == (option or None)
 
 
 def test_patterns_do_not_read_reserved_keys(shard: OneShard) -> None:

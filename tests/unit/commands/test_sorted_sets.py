@@ -205,7 +205,7 @@ def test_ranges_of_many_members(shard: OneShard) -> None:
 
 def test_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
-    observer.wanted = -1
+    observer.event_mask = -1
     for line, names in {
         "ZADD k 1 a 2 b 3 c 4 d 5 e 6 f": "new zadd",
         "ZADD k 1 a": "",

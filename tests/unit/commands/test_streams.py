@@ -135,7 +135,7 @@ def test_idle_times_of_pending_entries(shard: OneShard) -> None:
 
 def test_keyspace_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
-    observer.wanted = STREAM
+    observer.event_mask = STREAM
     for line in ("XADD s 1 f 1", "XADD s MAXLEN 1 2 f 1", "XGROUP CREATE s g 0", READ, "XDEL s 2", "XSETID s 9"):
         shard(line)
     events = b"xadd xadd xtrim xgroup-create xgroup-createconsumer xdel xsetid".split()

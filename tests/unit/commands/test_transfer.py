@@ -198,13 +198,13 @@ def test_encodings(shard: OneShard) -> None:
 @pytest.mark.parametrize("change", ["APPEND k 2", "SETRANGE k 0 2", "SETBIT k 7 0", "BITFIELD k SET u8 0 51",
                                     "BITOP OR k k"])  # fmt: skip
 def test_a_string_changed_in_place_is_raw_until_it_is_set_again(shard: OneShard, change: str) -> None:
-    for anew in ("SET k 1", "INCRBY k 1", "GETSET k 1", "DEL k"):
+    for overwrite in ("SET k 1", "INCRBY k 1", "GETSET k 1", "DEL k"):
         shard("SET k 1")
         shard(change)
         assert (shard("OBJECT ENCODING k"), shard("OBJECT REFCOUNT k")) == (b"raw", 1)
         shard("EXPIRE k 100")
         assert shard("OBJECT ENCODING k") == b"raw"
-        shard(anew)
+        shard(overwrite)
         assert shard("OBJECT ENCODING k") != b"raw"
         shard("SET k 1")
 

@@ -132,7 +132,7 @@ def test_sizes_use_the_units_of_redis(text: str, size_bytes: int) -> None:
         ({"cluster-nodes": "n1:1"}, "--cluster-nodes: must be id=host:port,id=host:port,..., not 'n1:1'"),
         ({"cluster-nodes": "n1=h:1,n1=h:2"}, "cluster.nodes: two nodes have the id 'n1'"),
         ({"cluster-nodes": "n1=h:1,n2=h:1001"}, "cluster.nodes: n1 and n2 both use h:1001"),
-        ({"cluster-nodes": "n2=h:1"}, "node: 'n1' is not among cluster.nodes (n2)"),
+        ({"cluster-nodes": "n2=h:1"}, "node: 'n1' is not among cluster.nodes (n2); to add it, set join"),
         (
             {"cluster-nodes": "n1=h:1,n2=h:2"},
             "cluster.secret: must be set to the same value on every node of a multi-node cluster",
@@ -261,7 +261,7 @@ SETTABLE = {
     "disk-headroom-bytes", "notify-keyspace-events", "tracking-table-max-keys", "protected-mode",
     "acl-pubsub-default", "acllog-max-len", "tls-cert-file", "tls-key-file", "tls-ca-cert-file", "tls-ca-cert-dir",
     "tls-auth-clients", "tls-protocols", "tls-ciphers", "cluster-follow-clients", "busy-reply-threshold",
-    "lua-time-limit",
+    "lua-time-limit", "snapshot-bytes-per-second", "verify-interval-s", "max-data-bytes",
 }  # fmt: skip
 
 
@@ -297,10 +297,10 @@ def test_a_single_output_limit_is_accepted_in_a_file_but_not_by_config_set(tmp_p
 
 
 def test_switches_may_be_booleans_in_a_file(tmp_path: Path) -> None:
-    for text, wanted in (('"no"', False), ("true", True), ('"YES"', True)):
+    for text, expected in (('"no"', False), ("true", True), ('"YES"', True)):
         config = load(written(tmp_path, f"protected-mode = {text}\n"), {})
-        assert config.protected_mode is wanted
-        assert parameters(config)["protected-mode"].value == ("yes" if wanted else "no")
+        assert config.protected_mode is expected
+        assert parameters(config)["protected-mode"].value == ("yes" if expected else "no")
 
 
 def test_config_set_is_atomic() -> None:

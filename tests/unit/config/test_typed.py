@@ -46,15 +46,15 @@ def test_kubernetes_and_docker_service_variables_are_ignored_silently() -> None:
         }
     )
     assert config == load(environ={})
-    assert config.remarks == ()
+    assert config.warnings == ()
 
 
 def test_unknown_variables_are_ignored_with_one_warning() -> None:
     environ = {"RESPKV_PROT": "1", "RESPKV_SECRET": "x", "RESPKV_XYZZY": "2", "respkv_timeout": "3", "OTHER": "4"}
     config = load(environ=environ | {"RESPKV_CONFIG": "read by the command line", "RESPKV_EMPTY": ""})
     assert config == load(environ={})
-    [remark] = config.remarks
-    assert str(remark) == (
+    [warning] = config.warnings
+    assert str(warning) == (
         "environment: unknown variables are ignored: RESPKV_PROT (did you mean RESPKV_PORT?), RESPKV_SECRET (did you "
         "mean RESPKV_CLUSTER_SECRET?), RESPKV_XYZZY, respkv_timeout (did you mean RESPKV_TIMEOUT?)"
     )
@@ -131,8 +131,8 @@ def test_whitespace_is_stripped_in_node_tables(tmp_path: Path) -> None:
 def test_a_password_is_kept_verbatim_with_a_warning_if_it_looks_wrong(password: str, is_suspicious: bool) -> None:
     config = load(environ={"RESPKV_REQUIREPASS": password, "RESPKV_CLUSTER_SECRET": "plain"})
     assert config.requirepass == password
-    assert [remark.option for remark in config.remarks] == ["RESPKV_REQUIREPASS"] * is_suspicious
-    assert "hu" not in str(config.remarks)
+    assert [warning.option for warning in config.warnings] == ["RESPKV_REQUIREPASS"] * is_suspicious
+    assert "hu" not in str(config.warnings)
 
 
 @pytest.mark.parametrize("text", ["~/data", "~/data\r", ' "~/data" '])
@@ -140,7 +140,7 @@ def test_a_tilde_expands_to_the_home_directory(text: str, tmp_path: Path, monkey
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/me")
     for config in (load(environ={"RESPKV_DIR": text}), load(environ={}, flags={"dir": text})):
-        assert (config.dir, config.remarks) == (Path("/home/me/data"), ())
+        assert (config.dir, config.warnings) == (Path("/home/me/data"), ())
     assert load(environ={}, flags={"dir": "./~"}).dir == Path("~")
     assert load(environ={}, flags={"log-file": text}).log_file == Path("/home/me/data")
 
@@ -153,9 +153,9 @@ def test_existing_data_under_the_literal_name_is_used(
     (tmp_path / name / "journal").mkdir(parents=True)
     config = load(environ={"RESPKV_DIR": name})
     assert config.dir == Path(name)
-    [remark] = config.remarks
-    assert remark.option == "RESPKV_DIR"
-    assert repr(name) in remark.reason
+    [warning] = config.warnings
+    assert warning.option == "RESPKV_DIR"
+    assert repr(name) in warning.reason
     file = tmp_path / "respkv.toml"
     file.write_text(f"dir = {name!r}" if name != "data\r" else 'dir = "data\\r"')
     assert load(file, {}).dir == tmp_path / name
@@ -199,6 +199,6 @@ def test_config_set_validates_like_startup() -> None:
     assert differ == []
 
 
-def test_equality_ignores_only_the_file_and_the_remarks() -> None:
+def test_equality_ignores_only_the_file_and_the_warnings() -> None:
     ignored = {field.name for field in dataclasses.fields(Config) if not field.compare}
-    assert ignored == {"file", "remarks"}
+    assert ignored == {"file", "warnings"}

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.bench.application_report import build_report, to_markdown
+from tests.bench.applications import choose_rows, choose_workloads
 from tests.bench.driver import Load, Sample
-from tests.bench.plan import COMMANDS, Cell, Row, choose_cells, one_by_one
+from tests.bench.plan import COMMANDS, Cell, Row, choose_cells, one_by_one, parse_options
 from tests.bench.processes import cpu_seconds
 from tests.bench.runs import Results
-from tests.bench.table import build_command_table
+from tests.bench.sharding import choose_parts
+from tests.bench.table import build_command_table, summarize_cpu
+from tests.support.cluster import ROOT
 
 GET = Cell("get", "GET %k", 1)
 
@@ -47,9 +52,20 @@ def test_invalid_commands_and_pipeline_depths_are_rejected(commands: str, pipeli
         choose_cells(commands, pipelines)
 
 
+def test_options_for_the_other_version_become_environment_variables() -> None:
+    assert parse_options("intake no, huge-pages no") == {"INTAKE": "no", "HUGE_PAGES": "no"}
+    assert parse_options("") == {}
+
+
+@pytest.mark.parametrize(("text", "message"), [("intake=no", "a name and a value"), ("appendfsync no", "itself")])
+def test_invalid_options_for_the_other_version_are_rejected(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        parse_options(text)
+
+
 def test_every_second_round_runs_the_rows_in_reverse_order() -> None:
     rows = results_of("a", "b").rows
-    assert [(turn.rows[0].name, *turn.rounds) for turn in one_by_one(rows, 3)] == [
+    assert [(group.rows[0].name, *group.rounds) for group in one_by_one(rows, 3)] == [
         ("a", 1), ("b", 1), ("b", 2), ("a", 2), ("a", 3), ("b", 3),
     ]  # fmt: skip
 
@@ -67,6 +83,17 @@ def test_ratios_compare_samples_from_the_same_round() -> None:
     assert results.median("nobody", GET) is None
 
 
+def test_the_cpu_summary_ignores_drift_and_an_outlier() -> None:
+    results = results_of("ours", "theirs")
+    for row, times in (("ours", (12, 24, 48, 36, 90)), ("theirs", (10, 20, 40, 30, 10))):
+        results.samples[row] = {GET: {number: sample(1, server_cpu_us=time) for number, time in enumerate(times)}}
+    assert summarize_cpu(results, "ours", "theirs") == [
+        "CPU per command, ours / theirs: median 1.20, range 1.20 to 1.20; 1 of 1 workloads above 1.10",
+        "  get p1: 1.20 (quartiles 1.20 and 1.20)",
+    ]
+    assert summarize_cpu(results, "ours", "nobody") == []
+
+
 def test_the_table_shows_median_minimum_and_maximum() -> None:
     results = results_of("ours", "theirs")
     for row, factor in (("ours", 2), ("theirs", 1)):
@@ -82,6 +109,44 @@ def test_the_table_shows_median_minimum_and_maximum() -> None:
         "2.00x\n2.00-2.00",
         "0.50x\n0.50-0.50",
     ]
+
+
+MACHINE = dict.fromkeys(("cpu", "python", "filesystem", "fdatasync_per_s", "when", "load_average_before"), "?")
+
+
+def application_report(ratios: dict[str, float | None]) -> dict:
+    """Returns a report in which respkv has these ratios to its peers, and 0.5 by default. None means a failure."""
+    measured = []
+    for workload in choose_workloads("", keys=100_000):
+        results = Results(choose_rows(workload, Path()), [workload], 1, Load("", 1), "load.c")
+        ratio = ratios.get(workload.name, 0.5)
+        for row in results.rows:
+            results.samples[row.name] = {workload: {1: sample(1000 * (ratio or 1) if row.name == "respkv" else 1000)}}
+        if ratio is None:
+            results.failed.add("redis")
+        measured.append(results)
+    return json.loads(json.dumps(build_report(measured, MACHINE, elapsed_s=1)))
+
+
+def test_the_geometric_mean_leaves_out_rq_and_celery() -> None:
+    report = application_report({"get": 2, "bullmq": 0.125, "rq": 9, "celery": 9, "cluster-put": 3, "cluster-lock": 2})
+    assert [(round(target["value"], 3), target["met"]) for target in report["targets"]] == [
+        (0.5, False), (0.125, False), (2, True), (2, True), (2, True),
+    ]  # fmt: skip
+    rows = [[cell.strip() for cell in line.split("|")[1:5]] for line in to_markdown(report).splitlines()]
+    assert ["`ZADD` on 100,000 members", "500", "1,000", "0.50 (0.50 to 0.50)"] in rows
+    assert ["", "etcd", "1,000", "3.00 (3.00 to 3.00)"] in rows
+
+
+def test_no_target_is_reported_from_incomplete_measurements() -> None:
+    report = application_report({"bullmq": None})
+    assert not report["workloads"]["bullmq"]["complete"]
+    assert "One node:" not in to_markdown(report)
+
+
+def test_an_unknown_workload_is_rejected_with_the_choices() -> None:
+    with pytest.raises(ValueError, match="no such workload: gett; choose from get, setex"):
+        choose_workloads("get,gett", keys=1)
 
 
 PARENT = """
@@ -106,10 +171,23 @@ def test_cpu_time_includes_running_and_exited_child_processes() -> None:
         assert parent.stdin is not None
         assert parent.stdout is not None
         try:
-            for said in ("child worked\n", "child ended\n"):
-                assert parent.stdout.readline() == said
+            for output in ("child worked\n", "child ended\n"):
+                assert parent.stdout.readline() == output
                 assert cpu_seconds([parent.pid]) > 0.09
                 parent.stdin.write("\n")
                 parent.stdin.flush()
         finally:
             parent.stdin.close()
+
+
+def test_the_sharding_benchmark_compares_versions_only_if_given_another() -> None:
+    assert choose_parts("", None) == ["crossing", "jobs", "interference"]
+    assert choose_parts("", ROOT) == ["single", "crossing", "jobs", "interference"]
+    assert choose_parts("jobs, single", ROOT) == ["jobs", "single"]
+    for only, against, message in (
+        ("single", None, "--against"),
+        ("x", None, "choose from"),
+        ("", ROOT / "docs", "no respkv"),
+    ):
+        with pytest.raises(ValueError, match=message):
+            choose_parts(only, against)

@@ -73,14 +73,14 @@ BROKEN = {
 @pytest.mark.parametrize("name", FINE)
 def test_a_linearizable_history_is_accepted(name: str) -> None:
     verdict = check(FINE[name])
-    assert verdict.fine, str(verdict)
+    assert verdict.is_linearizable, str(verdict)
 
 
 def test_a_missing_key_is_a_violation_when_expiry_is_ruled_out() -> None:
     history = [op("SET k a EX 10000000", 1, 2, "OK"), op("GET k", 3, 4, None)]
-    assert check(history).fine
+    assert check(history).is_linearizable
     assert check(history, expiry=False).violations
-    assert check([*history[:1], op("TTL k", 3, 4, 9_000_000), op("GET k", 5, 6, b"a")], expiry=False).fine
+    assert check([*history[:1], op("TTL k", 3, 4, 9_000_000), op("GET k", 5, 6, b"a")], expiry=False).is_linearizable
 
 
 @pytest.mark.parametrize("name", BROKEN)
@@ -106,7 +106,7 @@ def test_exceeding_the_step_limit_is_undecided_and_not_a_pass() -> None:
     history = [op(f"SET k {n}", 1, 9, "OK") for n in range(30)] + [op("GET k", 10, 11, b"none of these")]
     verdict = check(history, steps_max=1000)
     assert verdict.undecided == [(b"k",)]
-    assert not verdict.fine
+    assert not verdict.is_linearizable
 
 
 def test_long_concurrent_histories_are_checked_within_the_step_limit() -> None:
@@ -118,7 +118,7 @@ def test_long_concurrent_histories_are_checked_within_the_step_limit() -> None:
         log[key] = b"%d" % n
         write.complete(n + 60, "OK")
         read.complete(n + 70, log[key])
-    assert check(history.operations, steps_max=20_000).fine
+    assert check(history.operations, steps_max=20_000).is_linearizable
 
 
 # --- comparison with brute force ---
@@ -172,9 +172,9 @@ def histories(draw: st.DrawFn) -> list[Operation]:
         text, replies = draw(commands)
         invoked = draw(st.integers(0, 8)) + number / 100
         operation = op(text, invoked, session=draw(st.sampled_from((None, None, 1))))
-        fate = draw(st.sampled_from(("applied",) * 6 + ("unknown", "not applied")))
-        if fate != "unknown":
-            reply = draw(st.sampled_from(replies)) if fate == "applied" else Failure("BUSY")
+        outcome = draw(st.sampled_from(("applied",) * 6 + ("unknown", "not applied")))
+        if outcome != "unknown":
+            reply = draw(st.sampled_from(replies)) if outcome == "applied" else Failure("BUSY")
             operation.complete(invoked + draw(st.integers(0, 6)) + 0.5, reply)
         operations.append(operation)
     return operations

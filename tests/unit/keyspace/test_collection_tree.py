@@ -41,6 +41,13 @@ def test_items_are_picked_uniformly() -> None:
         assert all(300 < times / node.counts[at] < 500 for at, times in picked.items())
 
 
+def test_children_of_a_merged_node_can_be_picked() -> None:
+    node, rng = node_of([2, 2]), random.Random(1)
+    node.pick(rng)
+    node.absorb(node_of([2, 2]))
+    assert {node.pick(rng) for _ in range(200)} == {0, 1, 2, 3}
+
+
 def test_fields_of_a_page_are_picked_uniformly() -> None:
     page, rng = Fields(SET, b"", dict.fromkeys([b"a", b"b", b"c", b"d"], True)), random.Random(1)
     page.pick(rng)

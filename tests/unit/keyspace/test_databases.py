@@ -25,7 +25,9 @@ FORWARDED = [
 def test_a_database_has_every_member_that_commands_and_scripts_use() -> None:
     paths = [*Path(respkv.commands.__file__).parent.rglob("*.py"), Path(script_calls.__file__)]
     sources = [path.read_text() for path in paths]
-    used = {name for source in sources for name in re.findall(r"(?<!keyspace\.)(?:\b|_)db\.([a-z]\w*)", source)}
+    used = {
+        name for source in sources for name in re.findall(r"(?<!keyspace\.)(?<!host\.)(?:\b|_)db\.([a-z]\w*)", source)
+    }
     database = Database(MagicMock(), 1)
     assert len(used) > 30
     assert [name for name in used if not hasattr(database, name)] == []

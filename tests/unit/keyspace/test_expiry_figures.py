@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
-from respkv.keyspace import keys
 from tests.support.one_shard import NOW_MS, OneShard
 
 
@@ -29,10 +26,13 @@ def test_each_database_has_its_own_figures(tmp_path: Path) -> None:
     assert figures == [(6000, 1000), (6000, 2000), (0, 0), (1, 16_000)]
 
 
-def test_only_several_large_databases_are_estimated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keys, "_KEYS_COUNTED", 1000)
-    shard = filled(tmp_path / "one", {0: (7, 7), 1: (1234, 3000)})
-    assert shard.db.database(1).keys.expiry_figures()[0] == 1234
-    shard = filled(tmp_path / "two", {0: (3000, 0), 1: (2000, 2000)})
-    assert shard.db.keys.expiry_figures()[0] == 3000
-    assert shard.db.database(1).keys.expiry_figures()[0] == pytest.approx(2000, rel=0.15)
+def test_the_average_ttl_ignores_keys_that_have_expired(tmp_path: Path) -> None:
+    shard = filled(tmp_path, {0: (3, 1), 1: (2, 0)})
+    shard("PEXPIRE 0 5000")
+    shard.db.now_ms = NOW_MS + 2000
+    assert [shard.db.database(number).keys.expiry_figures() for number in (0, 1)] == [(3, 3000), (2, 0)]
+
+
+def test_several_large_databases_are_counted_exactly(tmp_path: Path) -> None:
+    shard = filled(tmp_path, {0: (3000, 0), 1: (2001, 2000)})
+    assert [shard.db.database(number).keys.expiry_figures()[0] for number in (0, 1)] == [3000, 2001]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import random
+import weakref
 from collections.abc import Callable
 
 import pytest
+from greenlet import getcurrent
 
 from respkv.keyspace.suspension import Abandoned, ReadTooSlow, Suspender, in_chunks, map_in_chunks, sorted_in_chunks
 
@@ -70,6 +72,26 @@ def test_an_error_in_an_execution_is_raised_by_resume(suspender: Suspender) -> N
     assert not suspender.begin(run)
     with pytest.raises(ValueError, match="wrong"):
         suspender.resume()
+    assert suspender.begin(lambda: None)
+
+
+def test_consecutive_executions_share_one_greenlet(suspender: Suspender) -> None:
+    used: list[object] = []
+    assert suspender.begin(lambda: used.append(getcurrent()))
+    assert not suspender.begin(work(suspender, [], pieces=1))
+    assert suspender.resume()
+    assert suspender.begin(lambda: used.append(getcurrent()))
+    assert used[0] is used[1] is not getcurrent()
+
+
+def test_the_idle_greenlet_holds_neither_its_last_execution_nor_its_suspender() -> None:
+    suspender, run = Suspender(), lambda: None
+    references = weakref.ref(run), weakref.ref(suspender)
+    assert suspender.begin(run)
+    del run
+    assert references[0]() is None
+    del suspender
+    assert references[1]() is None
 
 
 def test_a_slow_read_is_aborted_instead_of_suspended(suspender: Suspender) -> None:

@@ -37,8 +37,8 @@ def change(leader: Leader, *commands: list[bytes]) -> list[object]:
 
 
 def test_an_update_is_a_compare_and_set_on_the_version(leader: Leader, tmp_path: Path) -> None:
-    told: list[tuple[bytes, SystemRecord]] = []
-    leader.machine.settings.on_system = lambda name, record: told.append((name, record))
+    reported: list[tuple[bytes, SystemRecord]] = []
+    leader.machine.settings.on_system = lambda name, record: reported.append((name, record))
     db = leader.machine.db
     assert db.system_record(NAME) == NONE
     assert change(leader, replaced(0, b"first")) == [1]
@@ -47,12 +47,12 @@ def test_an_update_is_a_compare_and_set_on_the_version(leader: Leader, tmp_path:
     assert db.system_record(NAME) == (2, b"second")
     assert change(leader, system_op(NAME, 2, SystemRecord(2, b"no later one"))) == [[2, b"second"]]
     expected = [(NAME, SystemRecord(1, b"first")), (NAME, SystemRecord(2, b"second"))]
-    assert told == expected
+    assert reported == expected
     with leading(tmp_path / "other", leader.entries) as other:
-        told.clear()
+        reported.clear()
         other.machine.settings.on_system = leader.machine.settings.on_system
         other.follow()
-        assert told == expected
+        assert reported == expected
     assert db.system_record(b"other") == NONE
     assert change(leader, system_op(NAME, 2, SystemRecord(9, b"later by far"))) == [9]
 

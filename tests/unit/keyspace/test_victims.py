@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from pathlib import Path
 from typing import ClassVar
 
@@ -23,7 +24,7 @@ RNG = random.Random(1)
 
 
 @pytest.fixture
-def db(tmp_path: Path) -> Db:
+def db(tmp_path: Path) -> Iterator[Db]:
     """A shard with the keys k0 to k99, written in that order. Odd keys expire, and higher ones expire later."""
     db = Db(Bitcask(tmp_path, **LAYOUT))
     for number in range(100):
@@ -31,17 +32,18 @@ def db(tmp_path: Path) -> Db:
         with writing(db):
             db.set_string(b"k%d" % number, b"v", db.now_ms + 10**9 + number * 1000 if number % 2 else 0)
         db.idle.observe()
-    return db
+    yield db
+    db.engine.close()
 
 
 def numbers(keys: list[bytes]) -> set[int]:
     return {int(key[1:]) for key in keys}
 
 
-def choose(db: Db, policy: str, wanted: int) -> set[int]:
+def choose(db: Db, policy: str, count: int) -> set[int]:
     """The numbers of the keys that `policy` evicts, with enough samples to cover every key."""
-    found = victims(db, policy, wanted, 200, RNG)
-    assert len(found) == len(set(found)) == wanted
+    found = victims(db, policy, count, 200, RNG)
+    assert len(found) == len(set(found)) == count
     return numbers(found)
 
 
@@ -91,11 +93,12 @@ def test_few_keys_in_many_slots_are_found(tmp_path: Path, databases: tuple[int, 
     with writing(db):
         for number in range(300):
             db.database(databases[number % len(databases)]).set_string(b"%d" % number, b"")
-    for wanted in (1, 10, 299, 300, 5000):
-        found = random_keys(db, wanted, RNG)
+    for count in (1, 10, 299, 300, 5000):
+        found = random_keys(db, count, RNG)
         assert set(found) <= set(db.engine)
-        assert len(found) >= min(wanted, 300)
-        assert wanted < 10 or {client_key(key)[0] for key in found} == set(databases)
+        assert len(found) >= min(count, 300)
+        assert count < 10 or {client_key(key)[0] for key in found} == set(databases)
+    db.engine.close()
 
 
 def test_memory_grows_and_shrinks_with_keys_their_names_and_their_expiries(db: Db) -> None:
@@ -180,12 +183,12 @@ def test_use_is_forgotten_after_two_generations(monkeypatch: pytest.MonkeyPatch)
 def test_the_fast_path_does_not_record_a_key_that_it_leaves_to_the_slow_path() -> None:
     found = {b"plain": b"value", b"absent": None, b"expires": False}
 
-    class Noting(Recency):
+    class RecordingRecency(Recency):
         noted: ClassVar[list[bytes]] = []
 
         def note(self, key: bytes) -> None:
             self.noted.append(key)
 
-    get = Noting().noting(lambda slot, key: found[key])
+    get = RecordingRecency().recording_uses(lambda slot, key: found[key])
     assert [get(0, key) for key in found] == [b"value", None, False]
-    assert Noting.noted == [b"plain", b"absent"]
+    assert RecordingRecency.noted == [b"plain", b"absent"]

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import load
-from respkv.config.example import EXAMPLE_SECRET, may_found
+from respkv.config.example import EXAMPLE_SECRET, may_bootstrap
 from respkv.fileio.disk import Disk
-from respkv.node import claims, manifest
+from respkv.node import claims, manifest, stamps
 from respkv.node.claims import Applied, Claim, State
 from respkv.node.manifest import Run, WrongDirectory
 from respkv.raft.identity import Identity
@@ -26,17 +27,21 @@ def topology(nodes: int = 3, replicas: int = 3, *, first: int = 1, port: int = 1
     return Topology.build(members, 1, replicas)
 
 
+def inspect(directory: Path, configured: Topology, node: str) -> manifest.Manifest:
+    return manifest.inspect(directory, ClusterMap.initial(configured), node)
+
+
 def used(
     directory: Path, cluster: Topology, node: str, *, stored: bool, voter_status: VoterStatus = VoterStatus.VOTER
 ) -> Path:
     """Creates the directory of `node`, with an entry if it is a voter. Without `stored` it has no manifest."""
-    found = manifest.inspect(directory, cluster, node)
+    found = inspect(directory, cluster, node)
     journal = Journal.open(directory / "journal", [0], segment_bytes=4096, status_if_new=voter_status)
     identity = Identity(directory / "journal")
     if voter_status is VoterStatus.VOTER:
         journal.logs[0].add(NO_OP, 2, 1)
         for peer in set(cluster.shards[0].replicas) - {node}:
-            identity.meet(0, peer, f"life of {peer}")
+            identity.remember(0, peer, f"life of {peer}")
     journal.close()
     if stored:
         manifest.write(directory, replace(found, location=manifest.location_of(directory)), Disk())
@@ -54,32 +59,32 @@ def files(directory: Path) -> dict[Path, bytes]:
 def test_edited_members_or_replicas_are_refused_untouched(tmp_path: Path, edited: Topology, stored: bool) -> None:
     before = files(used(tmp_path, topology(), "n1", stored=stored))
     with pytest.raises(WrongDirectory, match=r"restore the previous cluster\.nodes and cluster\.replicas"):
-        manifest.inspect(tmp_path, edited, "n1")
+        inspect(tmp_path, edited, "n1")
     assert files(tmp_path) == before
 
 
 @pytest.mark.parametrize("stored", [True, False])
 def test_addresses_may_change(tmp_path: Path, stored: bool) -> None:
-    found = manifest.inspect(used(tmp_path, topology(), "n2", stored=stored), topology(port=9), "n2")
+    found = inspect(used(tmp_path, topology(), "n2", stored=stored), topology(port=9), "n2")
     assert (found.node, found.members) == ("n2", ("n1", "n2", "n3"))
 
 
 def test_the_members_may_be_corrected_until_the_cluster_is_founded(tmp_path: Path) -> None:
     used(tmp_path, topology(), "n1", stored=True, voter_status=VoterStatus.NEW)
-    assert len(manifest.inspect(tmp_path, topology(5, 5), "n1").members) == 5
+    assert len(inspect(tmp_path, topology(5, 5), "n1").members) == 5
 
 
 def test_only_a_copy_of_a_cluster_node_runs_alone(tmp_path: Path) -> None:
     original = used(tmp_path / "original", topology(), "n3", stored=True)
     with pytest.raises(WrongDirectory, match="copy the directory and run the copy"):
-        manifest.inspect(original, topology(1, 1), "n1")
-    assert manifest.inspect(shutil.copytree(original, tmp_path / "copy"), topology(1, 1), "n1").members == ("n1",)
+        inspect(original, topology(1, 1), "n1")
+    assert inspect(shutil.copytree(original, tmp_path / "copy"), topology(1, 1), "n1").members == ("n1",)
 
 
 def test_a_moved_directory_is_still_the_original(tmp_path: Path) -> None:
     moved = used(tmp_path / "original", topology(), "n3", stored=True).rename(tmp_path / "moved")
     with pytest.raises(WrongDirectory, match="copy the directory and run the copy"):
-        manifest.inspect(moved, topology(1, 1), "n1")
+        inspect(moved, topology(1, 1), "n1")
 
 
 @pytest.mark.parametrize("stored", [True, False])
@@ -87,15 +92,65 @@ def test_a_copy_is_refused_at_once_where_nodes_hold_different_shards(tmp_path: P
     cluster = topology(5, 3)
     owner, other, _ = cluster.shards[0].replicas
     with pytest.raises(WrongDirectory, match=f"belongs to node {owner}, not to {other}"):
-        manifest.inspect(used(tmp_path / "member", cluster, owner, stored=stored), cluster, other)
+        inspect(used(tmp_path / "member", cluster, owner, stored=stored), cluster, other)
     with pytest.raises(WrongDirectory, match="holds the data of a single node"):
-        manifest.inspect(used(tmp_path / "single", topology(1, 1), "n1", stored=stored), cluster, "n1")
+        inspect(used(tmp_path / "single", topology(1, 1), "n1", stored=stored), cluster, "n1")
 
 
 def test_a_corrupt_manifest_is_replaced_without_looking_like_an_old_copy(tmp_path: Path) -> None:
     manifest.path_in(used(tmp_path, topology(), "n2", stored=True)).write_bytes(b"corrupt")
-    found = manifest.inspect(tmp_path, topology(), "n2")
+    found = inspect(tmp_path, topology(), "n2")
     assert (found.node, found.replaces, found.joined) == ("n2", True, True)
+
+
+def changed(nodes: Topology, cluster: str = "ours") -> ClusterMap:
+    return ClusterMap(revision=2, cluster=cluster, founding="", topology=replace(nodes, epoch=2))
+
+
+def member_of(directory: Path, cluster_map: ClusterMap, node: str) -> Path:
+    """Creates the directory of a node that has run with `cluster_map`."""
+    found = inspect(used(directory, topology(), node, stored=True), topology(), node)
+    manifest.write(directory, replace(manifest.following(found, cluster_map), joined=True), Disk())
+    return directory
+
+
+def test_after_a_change_the_map_decides_the_members_but_not_the_owner(tmp_path: Path) -> None:
+    member_of(tmp_path, changed(topology()), "n2")
+    assert manifest.inspect(tmp_path, changed(topology(5, 1)), "n2").node == "n2"
+    with pytest.raises(WrongDirectory, match=r"belongs to node n2, not to n3.*respkv node replace"):
+        manifest.inspect(tmp_path, changed(topology(4)), "n3")
+    assert manifest.inspect(tmp_path, changed(topology()), "n3").node == "n2"  # usable if every node has this copy
+    with pytest.raises(WrongDirectory, match="another cluster than its map"):
+        manifest.inspect(tmp_path, changed(topology(), "theirs"), "n2")
+    with pytest.raises(WrongDirectory, match="map is missing or corrupt"):
+        inspect(tmp_path, topology(), "n2")
+    manifest.path_in(tmp_path).unlink()
+    assert manifest.inspect(tmp_path, changed(topology()), "n2").replaces
+    with pytest.raises(WrongDirectory, match="belongs to another node"):
+        manifest.inspect(tmp_path, changed(topology()), "n3")
+
+
+@pytest.mark.parametrize(
+    ("stamp", "cause"),
+    [
+        (stamps.Stamp("ours", "n1", 0), "shard 0 of node n1,"),
+        (stamps.Stamp("ours", "n2", 1), "shard 1 of node n2,"),
+        (stamps.Stamp("theirs", "n2", 0), "of another cluster"),
+    ],
+)
+def test_a_shard_directory_of_another_owner_is_refused(tmp_path: Path, stamp: stamps.Stamp, cause: str) -> None:
+    member_of(tmp_path, changed(topology()), "n2")
+    (tmp_path / f"shard-{stamp.shard}").mkdir()
+    stamps.add(tmp_path, stamp, Disk())
+    (tmp_path / f"shard-{stamp.shard}").rename(tmp_path / "shard-0")
+    with pytest.raises(WrongDirectory, match=cause):
+        manifest.inspect(tmp_path, changed(topology()), "n2")
+
+
+def test_without_a_manifest_the_shard_directories_supply_the_cluster_id(tmp_path: Path) -> None:
+    (tmp_path / "shard-0").mkdir()
+    stamps.add(tmp_path, stamps.Stamp("theirs", "n2", 0), Disk())
+    assert inspect(tmp_path, topology(), "n2").cluster == "theirs"
 
 
 def claim(**fields: Any) -> Claim:
@@ -119,6 +174,12 @@ def claim(**fields: Any) -> Claim:
 )
 def test_a_directory_is_current_if_it_has_had_the_run_that_a_peer_remembers(run: Run, is_current: bool) -> None:
     assert (claims.outdated(claim(), claim(your_run=run)) is None) is is_current
+
+
+@pytest.mark.parametrize(("last_indexes", "is_current"), [({0: 7}, True), ({0: 6}, False), ({}, True)])
+def test_a_directory_must_hold_what_its_node_reported_as_synced(last_indexes: dict[int, int], is_current: bool) -> None:
+    witness = claim(your_run=Run("d", 5, "five", {0: 7}))
+    assert (claims.outdated(claim(last_indexes=last_indexes), witness) is None) is is_current
 
 
 def test_a_replacement_and_a_journal_that_a_released_version_rebuilt_are_accepted() -> None:
@@ -157,4 +218,4 @@ def test_the_example_secret_founds_clusters_only_on_loopback(
     hosts: tuple[str, str], secret: str, allowed: bool
 ) -> None:
     flags = {"cluster-nodes": f"n1={hosts[0]}:7001,n2={hosts[1]}:7002"}
-    assert may_found(load(environ={"RESPKV_CLUSTER_SECRET": secret}, flags=flags)) is allowed
+    assert may_bootstrap(load(environ={"RESPKV_CLUSTER_SECRET": secret}, flags=flags)) is allowed

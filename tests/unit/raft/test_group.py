@@ -79,7 +79,7 @@ def test_the_leader_counts_itself_only_when_its_own_disk_has_the_entry(make: Cal
     follower = world.followers()[0]
     assert follower.group.log.durable == index
     assert leader.group.commit < index
-    leader.journal.sync_request = leader._sync_wanted
+    leader.journal.sync_request = leader._sync_requested
     world.write(b"y")
     world.settle(0.2)
     assert leader.group.commit == index + 1
@@ -116,7 +116,7 @@ def test_a_single_replica_applies_only_durable_entries(make: Callable[..., World
     index = world.write(b"x")
     world.settle()
     assert node.group.commit == node.group.applied == index - 1
-    node.journal.sync_request = node._sync_wanted
+    node.journal.sync_request = node._sync_requested
     world.write(b"y")
     world.settle()
     assert applied(node) == [b"x", b"y"]
@@ -236,7 +236,7 @@ def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make:
     world.record = True
     voter.group.receive("a", Vote(VOTE, 0, term + 5, last[1], last[2], False))
     voter.group.receive("b", Vote(VOTE, 0, term + 6, last[1], last[2], False))
-    voter.journal.sync_request = voter._sync_wanted
+    voter.journal.sync_request = voter._sync_requested
     world.run(0.05)
     votes = [(target, message[2]) for source, target, message in world.sent if message[0] == VOTED]
     assert votes == [("b", term + 6)]
@@ -456,7 +456,7 @@ def test_an_exception_in_apply_escapes_the_pump_and_the_entry_is_not_counted_as_
     def fail(index: int, term: int, command: bytes) -> None:
         raise ZeroDivisionError
 
-    leader.group._apply = fail
+    leader.group._apply_loop._apply = fail
     world.write(b"x")
     with pytest.raises(ZeroDivisionError):
         world.settle(0.5)
@@ -468,7 +468,7 @@ def test_a_leader_announces_its_commit_index_regardless_of_earlier_terms(make: C
     leader = make(3).leader()
     replicator = leader.group.replicator
     replicator._announced = replicator.promised = 1 << 40
-    leader.group.step_down(leader.group.term + 1)
+    leader.group.core.step_down(leader.group.term + 1)
     assert (replicator._announced, replicator.promised) == (0, 0)
 
 
@@ -504,7 +504,7 @@ def test_back_to_back_commits_are_announced_by_the_next_entry_and_the_last_one_s
 def test_followers_learn_of_a_commit_only_when_the_leader_has_applied_it(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("respkv.raft.group.APPLY_BYTES", 1000)
+    monkeypatch.setattr("respkv.raft.apply.APPLY_BYTES", 1000)
     world = make(3, seed=5)
     leader = world.leader()
     world.settle(0.3)

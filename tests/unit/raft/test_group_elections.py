@@ -86,12 +86,12 @@ def test_no_vote_is_given_while_a_leader_was_heard_within_the_minimum_election_t
     world.settle(0.35)
     world.intercept = lambda source, target, message: source == "test"
     follower = world.followers()[0]
-    heard = follower.group.elections.heard
+    contact = follower.group.elections.last_leader_contact
     request = Vote(VOTE, 0, leader.group.term + 1, 99, 99, False)
-    world.now = heard + MIN - 0.001
+    world.now = contact + MIN - 0.001
     follower.group.receive("c" if follower.name == "b" else "b", request)
     assert follower.group.term == leader.group.term
-    world.now = heard + MIN + 0.001
+    world.now = contact + MIN + 0.001
     follower.group.receive("c" if follower.name == "b" else "b", request)
     assert follower.group.term == leader.group.term + 1
 
@@ -162,7 +162,7 @@ def test_a_follower_of_a_higher_term_makes_a_stale_leader_step_down_and_a_leader
     leader = world.leader()
     world.settle(0.3)
     follower = world.nodes["b"]
-    follower.group.step_down(leader.group.term + 7)
+    follower.group.core.step_down(leader.group.term + 7)
     follower.wake()
     world.run_until(lambda: not leader.group.leader, 1.0)
     again = world.leader()
@@ -239,12 +239,12 @@ def test_a_leader_knows_which_node_transferred_leadership_to_it(make: Callable[.
     leader = world.leader()
     world.settle(0.3)
     assert leader.group.elections.transferred_by is None, "it was elected"
-    heir = world.followers()[0]
-    leader.group.transfer(heir.name)
-    world.run_until(lambda: heir.group.readable, 1.0)
-    assert heir.group.elections.transferred_by == leader.name
-    heir.crash()
-    world.run_until(lambda: any(node.group.readable for node in world.nodes.values() if node is not heir), 5.0)
+    transferee = world.followers()[0]
+    leader.group.transfer(transferee.name)
+    world.run_until(lambda: transferee.group.readable, 1.0)
+    assert transferee.group.elections.transferred_by == leader.name
+    transferee.crash()
+    world.run_until(lambda: any(node.group.readable for node in world.nodes.values() if node is not transferee), 5.0)
     assert world.leader().group.elections.transferred_by is None
 
 

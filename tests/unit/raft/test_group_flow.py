@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from respkv.raft import replication
+from respkv.raft.configuration import UNKNOWN
 from respkv.raft.group import WINDOW_BYTES
 from respkv.raft.messages import ACK, APPEND
 from tests.support.raft_world import World, WorldNode
@@ -39,7 +40,9 @@ def test_the_bytes_in_flight_to_a_follower_are_bounded(make: Callable[..., World
             most = max(most, under_way)
         if source == "c" and message[0] == ACK and message[4]:
             under_way = sum(
-                len(entry[0]) for entry in leader.group.log if message[3] <= entry[1] < leader.group.next[_node(leader)]
+                len(entry[0])
+                for entry in leader.group.log
+                if message[3] <= entry[1] < leader.group.core.next[_node(leader)]
             )
         return True
 
@@ -103,12 +106,30 @@ def test_a_follower_behind_the_base_needs_a_snapshot_and_continues_after_it(make
     world.heal()
     world.run(0.4)
     assert leader.group.leader
-    assert leader.group.snapshot_wanted == {"c"}
+    assert leader.group.needs_snapshot == {"c"}
     assert len(applied(world.nodes["c"])) == 0
     world.supply_snapshots()
     world.write(b"more", on=leader)
     world.settle(0.5)
-    assert leader.group.snapshot_wanted == set()
+    assert leader.group.needs_snapshot == set()
+    assert applied(world.nodes["c"]) == applied(leader)
+
+
+def test_a_delivered_snapshot_is_not_wanted_again_before_the_follower_responds(make: Callable[..., World]) -> None:
+    world = make(3)
+    leader = world.leader()
+    world.isolate("c")
+    world.write(*[b"%d" % n for n in range(50)], on=leader)
+    world.run(0.4)
+    leader.group.log.trim(leader.group.applied - 3)
+    world.heal()
+    world.run(0.4)
+    world.supply_snapshots()
+    leader.group.snapshot_delivered("c", leader.group.applied)
+    leader.group.replicator.heartbeat()
+    assert leader.group.needs_snapshot == set()
+    world.write(b"more", on=leader)
+    world.settle(0.5)
     assert applied(world.nodes["c"]) == applied(leader)
 
 
@@ -120,9 +141,9 @@ def test_installing_a_snapshot_keeps_the_matching_entries_after_it(make: Callabl
     follower = world.followers()[0]
     log = follower.group.log
     index = log.last_index - 4
-    follower.group.jump_to(2)
+    follower.group.core.jump_to(2)
     durable, last = log.durable, log.last_index
-    follower.group.installed(index, log.term_at(index) or 0)
+    follower.group.installed(index, log.term_at(index) or 0, UNKNOWN)
     assert (log.base_index, log.last_index, log.durable) == (index, last, durable)
 
 
@@ -131,7 +152,7 @@ def test_a_snapshot_that_contradicts_the_log_replaces_it(make: Callable[..., Wor
     world.leader()
     world.settle(0.3)
     log = world.followers()[0].group.log
-    world.followers()[0].group.installed(log.last_index + 5, 9)
+    world.followers()[0].group.installed(log.last_index + 5, 9, UNKNOWN)
     assert list(log) == [(b"\x01", log.base_index, 9)]
 
 

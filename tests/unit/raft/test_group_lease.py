@@ -95,7 +95,7 @@ def test_a_leader_that_stepped_down_has_no_lease(make: Callable[..., World]) -> 
     world = make(3)
     leader = world.leader()
     assert leader.group.lease_until > world.now
-    leader.group.step_down(leader.group.term + 1)
+    leader.group.core.step_down(leader.group.term + 1)
     assert leader.group.lease_until < world.now
     assert leader.group.confirmed < world.now - 100
 

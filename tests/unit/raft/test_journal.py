@@ -12,8 +12,10 @@ import pytest
 
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
-from respkv.raft import journal as written
-from respkv.raft.journal import Journal, JournalInUse, check
+from respkv.raft import journal_files
+from respkv.raft.journal import Journal
+from respkv.raft.journal_files import JournalInUse
+from respkv.raft.journal_reader import check
 from respkv.raft.log import NO_OP, ShardLog
 from respkv.raft.segment import MAGIC, JournalCorrupt, head_of, list_segments, scan
 
@@ -35,8 +37,8 @@ def opened(path: Path, shards: tuple[int, ...] = (0,), disk: Disk | None = None)
 
 def sync(journal: Journal) -> None:
     journal.flush()
-    for descriptor in journal.ask_sync():
-        journal._disk.sync(descriptor)
+    for descriptor in journal.start_sync():
+        journal._files.disk.sync(descriptor)
     journal.sync_done(journal.sequence)
 
 
@@ -50,7 +52,7 @@ def states(journal: Journal) -> dict[int, State]:
 
 def fill(journal: Journal, shard: int = 0, segments: int = 2, size: int = 300) -> None:
     shard_log = journal.logs[shard]
-    while len(journal._segments) < segments:
+    while len(journal._files.segments) < segments:
         index = shard_log.last_index + 1
         shard_log.add(b"\0" + b"%d" % index * (size // 4), index, max(1, shard_log.term))
         sync(journal)
@@ -118,10 +120,10 @@ def test_one_frame_and_one_sync_request_cover_all_shards(tmp_path: Path) -> None
 def test_frames_use_only_the_zero_filled_part_of_the_first_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: Any
 ) -> None:
-    monkeypatch.setattr("respkv.raft.journal.CLEARED_BYTES", 1024)
+    monkeypatch.setattr("respkv.raft.journal_files.CLEARED_BYTES", 1024)
     submitted: list[tuple[Callable[[], None], Callable[[BaseException | None], None]]] = []
     journal = opened(tmp_path)
-    journal.clear_rest(lambda *job: submitted.append(job))
+    journal.resizer.zero_fill_tail(lambda *job: submitted.append(job))
     [(clear, done)] = submitted
     journal.logs[0].add(b"\0" * 800, 2, 1)
     sync(journal)
@@ -180,7 +182,7 @@ def test_trimming_around_the_top_of_the_oldest_segment_and_releasing_it_leaves_a
     shard_log.trim(journal.pinned()[0] + beyond)
     sync(journal)
     journal.release()
-    assert len(journal._segments) == (2 if beyond < 0 else 1)
+    assert len(journal._files.segments) == (2 if beyond < 0 else 1)
     before = states(journal)
     journal = reopened(journal, tmp_path)
     assert states(journal) == before
@@ -201,7 +203,7 @@ def test_a_truncation_that_reaches_back_over_a_roll_over_survives_the_release_of
     shard_log.trim(last)
     sync(journal)
     journal.release()
-    assert len(journal._segments) == 1
+    assert len(journal._files.segments) == 1
     before = states(journal)
     journal = reopened(journal, tmp_path)
     assert states(journal) == before
@@ -211,14 +213,14 @@ def test_a_truncation_that_reaches_back_over_a_roll_over_survives_the_release_of
 def test_a_roll_over_in_the_same_flush_as_a_reset_leaves_a_journal_that_opens(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     shard_log = journal.logs[0]
-    while journal._at < 3500:
+    while journal._files.offset < 3500:
         shard_log.add(b"\0" + b"x" * 300, shard_log.last_index + 1, 1)
         sync(journal)
     shard_log.add(b"\0" + b"x" * 900, shard_log.last_index + 1, 1)
     shard_log.reset(40, 3)
     shard_log.add(b"\0after", 41, 3)
     sync(journal)
-    assert len(journal._segments) == 2
+    assert len(journal._files.segments) == 2
     journal = reopened(journal, tmp_path)
     assert list(journal.logs[0]) == [(NO_OP, 40, 3), (b"\0after", 41, 3)]
     journal.close()
@@ -248,15 +250,15 @@ def test_a_segment_is_kept_until_the_base_itself_is_durable_and_every_shard_has_
     shard_log.trim(shard_log.last_index)
     journal.flush()
     journal.release()
-    assert len(journal._segments) == 2, "the base is not durable"
+    assert len(journal._files.segments) == 2, "the base is not durable"
     sync(journal)
     journal.release()
-    assert len(journal._segments) == 2, "shard 1 has an entry there"
+    assert len(journal._files.segments) == 2, "shard 1 has an entry there"
     assert journal.pinned() == {1: 2}
     journal.logs[1].trim(2)
     sync(journal)
     journal.release()
-    assert len(journal._segments) == 1
+    assert len(journal._files.segments) == 1
     journal.close()
 
 
@@ -267,10 +269,10 @@ def test_a_segment_is_kept_while_its_entries_are_below_a_base_that_a_crash_could
     shard_log.trim(shard_log.last_index)
     journal.flush()
     journal.release()
-    assert len(journal._segments) == 2
+    assert len(journal._files.segments) == 2
     sync(journal)
     journal.release()
-    assert len(journal._segments) == 1
+    assert len(journal._files.segments) == 1
     journal.close()
 
 
@@ -278,7 +280,7 @@ def test_a_segment_stays_open_while_its_sync_is_in_flight(tmp_path: Path) -> Non
     journal = opened(tmp_path)
     asked: list[int] = []
     shard_log = journal.logs[0]
-    while journal._at < 3500:
+    while journal._files.offset < 3500:
         shard_log.add(b"\0" + bytes(300), shard_log.last_index + 1, 1)
         sync(journal)
     journal.sync_request = lambda descriptors, sequence: asked.append(sequence)
@@ -286,25 +288,25 @@ def test_a_segment_stays_open_while_its_sync_is_in_flight(tmp_path: Path) -> Non
     journal.flush()
     shard_log.add(b"\0" + bytes(900), shard_log.last_index + 1, 1)
     journal.flush()
-    assert len(journal._segments) == 2
+    assert len(journal._files.segments) == 2
     journal.sync_done(asked[0])
     journal.release()
-    assert len(journal._segments) == 2, "the second request names the first segment, too"
+    assert len(journal._files.segments) == 2, "the second request names the first segment, too"
     journal.sync_done(asked[1])
     journal.release()
-    assert len(journal._segments) == 1
+    assert len(journal._files.segments) == 1
     journal.close()
 
 
 def test_each_opening_draws_a_new_salt_that_all_its_segments_share(tmp_path: Path) -> None:
     seen: set[bytes] = set()
-    for life in range(3):
+    for restarts in range(3):
         journal = opened(tmp_path)
         fill(journal, segments=3)
         heads = [head_of(number, path) for number, path in list_segments(tmp_path)]
         assert [head is not None and head.fresh for head in heads] == [True, False, False]
         seen |= {head.salt for head in heads if head is not None}
-        assert len(seen) == life + 1
+        assert len(seen) == restarts + 1
         journal.close()
 
 
@@ -320,8 +322,8 @@ def test_forged_frames_in_values_are_never_read_as_frames(tmp_path: Path) -> Non
         sync(journal)
         journal.release()
         assert check(tmp_path)[0] == []
-    assert journal._segments[-1].number > 6
-    assert forged in journal._segments[-1].path.read_bytes()[journal._at :]
+    assert journal._files.segments[-1].number > 6
+    assert forged in journal._files.segments[-1].path.read_bytes()[journal._files.offset :]
     before = states(journal)
     journal = reopened(journal, tmp_path)
     assert states(journal) == before
@@ -340,7 +342,7 @@ def test_a_write_ends_at_a_page_boundary_so_that_no_page_is_read(tmp_path: Path)
     ends.clear()
     fill(journal, segments=3)
     assert len(ends) > 20
-    assert {end % written.PAGESIZE for end in ends} == {0}
+    assert {end % journal_files.PAGESIZE for end in ends} == {0}
     assert [path.stat().st_size for _, path in list_segments(tmp_path)][1:] == [SEGMENT_BYTES] * 2
     journal.close()
 
@@ -348,7 +350,7 @@ def test_a_write_ends_at_a_page_boundary_so_that_no_page_is_read(tmp_path: Path)
 def test_a_released_segment_is_recycled_and_its_old_frames_are_ignored(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     for _ in range(6):
-        fill(journal, segments=len(journal._segments) + 1)
+        fill(journal, segments=len(journal._files.segments) + 1)
         journal.logs[0].trim(journal.logs[0].last_index - 1)
         sync(journal)
         journal.release()
@@ -446,14 +448,14 @@ def test_the_sync_request_names_every_file_that_has_unsynced_frames(tmp_path: Pa
     asked: list[tuple[tuple[int, ...], int]] = []
     journal.sync_request = lambda descriptors, sequence: asked.append((descriptors, sequence))
     shard_log = journal.logs[0]
-    while len(journal._segments) < 3:
+    while len(journal._files.segments) < 3:
         shard_log.add(b"\0" + bytes(900), shard_log.last_index + 1, 1)
         journal.flush()
-    assert asked[-1][0] == tuple(segment.fd for segment in journal._segments)
+    assert asked[-1][0] == tuple(segment.fd for segment in journal._files.segments)
     journal.sync_done(asked[0][1])
-    assert len(journal._unsynced) == 3
+    assert len(journal._files.unsynced) == 3
     journal.sync_done(asked[-1][1])
-    assert len(journal._unsynced) == 1
+    assert len(journal._files.unsynced) == 1
     journal.close()
 
 
@@ -462,7 +464,7 @@ def test_frames_counted_without_a_sync_are_not_marked_synced_so_their_loss_is_no
     shard_log = journal.logs[0]
     offsets = []
     for index in (2, 3, 4):
-        offsets.append(journal._at)
+        offsets.append(journal._files.offset)
         shard_log.add(b"\0x", index, 1)
         journal.flush()
         assert journal.count_written() == [shard_log]
@@ -481,22 +483,22 @@ def test_frames_counted_without_a_sync_are_not_marked_synced_so_their_loss_is_no
 def test_a_segment_rolled_off_before_its_sync_is_named_by_the_next_one_and_stays_open(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     shard_log = journal.logs[0]
-    while len(journal._segments) < 2:
+    while len(journal._files.segments) < 2:
         shard_log.add(b"\0" + bytes(900), shard_log.last_index + 1, 1)
         journal.flush()
         journal.count_written()
     assert journal.rolled
-    asked = journal.ask_sync()
-    assert asked == tuple(segment.fd for segment in journal._segments)
+    asked = journal.start_sync()
+    assert asked == tuple(segment.fd for segment in journal._files.segments)
     shard_log.trim(shard_log.last_index)
     journal.flush()
     journal.count_written()
     journal.release()
-    assert len(journal._segments) == 2, "a sync that names its descriptor is under way"
+    assert len(journal._files.segments) == 2, "a sync that names its descriptor is under way"
     journal.sync_done(journal.sequence)
     assert not journal.rolled
     journal.release()
-    assert len(journal._segments) == 1
+    assert len(journal._files.segments) == 1
     journal.close()
 
 
@@ -545,12 +547,12 @@ def history(path: Path) -> list[tuple[int, dict[int, State]]]:
     """Writes a journal of two segments. Returns (end offset, states) for each of the newest segment's frames."""
     journal = opened(path, (0, 1))
     fill(journal)
-    seen = [(journal._at, states(journal))]
+    seen = [(journal._files.offset, states(journal))]
 
     def turn(action: Callable[[], None]) -> None:
         action()
         sync(journal)
-        seen.append((journal._at, states(journal)))
+        seen.append((journal._files.offset, states(journal)))
 
     first, second = journal.logs[0], journal.logs[1]
     last = first.last_index
@@ -657,7 +659,8 @@ def test_a_second_process_is_refused_and_a_closed_journal_is_free(tmp_path: Path
 
     journal = opened(tmp_path)
     program = (
-        "import sys; from pathlib import Path; from respkv.raft.journal import Journal, JournalInUse\n"
+        "import sys; from pathlib import Path; from respkv.raft.journal import Journal\n"
+        "from respkv.raft.journal_files import JournalInUse\n"
         "try: Journal.open(Path(sys.argv[1]), [0])\n"
         "except JournalInUse: print('refused')"
     )
@@ -675,7 +678,7 @@ class Crash(BaseException):
     """Ends the simulated process. It is not an `Exception`, so that the code under test cannot catch it."""
 
 
-class Mortal(Disk):
+class CrashingDisk(Disk):
     """A disk that crashes before its n-th change. Writes stay in memory until they are synced."""
 
     def __init__(self, calls: int) -> None:
@@ -728,7 +731,7 @@ class Mortal(Disk):
         super().close(fd)
 
 
-def _live_on(path: Path, disk: Mortal, synced: list[dict[int, State]]) -> None:
+def _live_on(path: Path, disk: CrashingDisk, synced: list[dict[int, State]]) -> None:
     """Opens, rolls over, trims and releases a journal, appending each state that may be durable to `synced`."""
     journal = Journal.open(path, (0,), segment_bytes=1024, disk=disk)
     try:
@@ -750,7 +753,7 @@ def _live_on(path: Path, disk: Mortal, synced: list[dict[int, State]]) -> None:
                 journal.release()
     finally:
         journal._failed = True
-        for segment in journal._segments:
+        for segment in journal._files.segments:
             disk.pending.pop(segment.fd, None)
         journal.close()
 
@@ -759,7 +762,7 @@ def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Pa
     calls, ended = 0, False
     while not ended:
         path = tmp_path / f"at-{calls}"
-        disk, synced = Mortal(calls), []
+        disk, synced = CrashingDisk(calls), []
         for _ in range(2):  # the second incarnation starts by recovering from the first
             try:
                 _live_on(path, disk, synced)
@@ -768,7 +771,7 @@ def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Pa
                 ended = False
                 for fd in list(disk.descriptors):
                     disk.close(fd)
-                disk = Mortal(calls)
+                disk = CrashingDisk(calls)
                 journal = Journal.open(path, (0,), segment_bytes=1024, disk=Quick())
                 if synced:
                     assert states(journal) in (synced[0], synced[-1]), f"crash at call {calls}"

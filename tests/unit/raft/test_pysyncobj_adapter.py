@@ -45,7 +45,7 @@ def test_an_object_of_the_library_that_lacks_a_field_we_use_is_refused(
     journal = Journal.open(tmp_path, [0], segment_bytes=1 << 16, disk=Disk())
     monkeypatch.setattr(pysyncobj_adapter, "FIELDS", (*pysyncobj_adapter.FIELDS, "_SyncObj__renamed"))
     with pytest.raises(RuntimeError, match="lacks _SyncObj__renamed"):
-        PySyncObjAdapter("a", [], journal.logs[0], 0, Timing(), 0.0)
+        PySyncObjAdapter("a", journal.logs[0], 0, Timing(), 0.0, outgoing=print, heartbeat=print, role_changed=print)
     journal.close()
 
 

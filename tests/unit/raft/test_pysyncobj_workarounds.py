@@ -87,7 +87,9 @@ def a_restart_has_the_members_of_the_map_whatever_is_in_the_journal(make: Make) 
         node.crash()
         node.start()
     assert all(set(node.group.nodes) == set("abc") - {node.name} for node in world.nodes.values())
-    assert all({other.id for other in node.group.otherNodes} == set(node.group.nodes) for node in world.nodes.values())
+    assert all(
+        {other.id for other in node.group.core.otherNodes} == set(node.group.nodes) for node in world.nodes.values()
+    )
     world.leader()
 
 
@@ -104,9 +106,9 @@ def everything_counts_as_verified(patch: Patch) -> None:
 
 
 def a_snapshot_drops_the_log(patch: Patch) -> None:
-    def installed(self: Group, index: int, term: int) -> None:
+    def installed(self: Group, index: int, term: int, _committed: object) -> None:
         self.log.reset(index, term)
-        self.jump_to(index)
+        self.core.jump_to(index)
 
     patch.setattr(Group, "installed", installed)
 
@@ -169,17 +171,17 @@ def the_commit_index_is_that_of_the_journal(patch: Patch) -> None:
 
 
 def commands_go_through_the_librarys_queue(patch: Patch) -> None:
-    configuration = PySyncObjAdapter._configuration
+    configuration = PySyncObjAdapter._options
 
     def without_batches(self: PySyncObjAdapter) -> Any:
         conf = configuration(self)
         conf.appendEntriesUseBatch = False
         return conf
 
-    patch.setattr(PySyncObjAdapter, "_configuration", without_batches)
+    patch.setattr(PySyncObjAdapter, "_options", without_batches)
 
     def propose(self: Group, command: bytes) -> int:
-        self._applyCommand(command[1:], None)
+        self.core._applyCommand(command[1:], None)
         return self.log.last_index + 1
 
     patch.setattr(Group, "propose", propose)
@@ -206,21 +208,21 @@ def votes_are_given_while_a_leader_is_heard(patch: Patch) -> None:
 
 def the_library_transfers_leadership(patch: Patch) -> None:
     def transfer(self: Group, target: str) -> None:
-        self.transferLeadership(self.nodes[target])
+        self.core.transferLeadership(self.nodes[target])
 
     patch.setattr(Group, "transfer", transfer)
 
 
 def the_library_applies(patch: Patch) -> None:
     patch.delattr(PySyncObjAdapter, "_SyncObj__applyLogEntries")
-    patch.setattr(Group, "apply_committed", lambda self: self._SyncObj__applyLogEntries())
+    patch.setattr(Group, "apply_committed", lambda self: self.core._SyncObj__applyLogEntries())
 
 
 def members_come_from_the_journal(patch: Patch) -> None:
     start = PySyncObjAdapter.__init__
 
-    def init(self: PySyncObjAdapter, *args: Any) -> None:
-        start(self, *args)
+    def init(self: PySyncObjAdapter, *args: Any, **callbacks: Any) -> None:
+        start(self, *args, **callbacks)
         if any(command[:1] == b"\2" for command, _, _ in self.log[1:]):
             self.nodes["d"] = next(iter(self.nodes.values()))
 
@@ -391,10 +393,10 @@ def _for(defect: Defect, make: Make) -> Make:
 def test_the_librarys_membership_changes_are_disabled(make: Make) -> None:
     """Defects 4 and 16: the members always come from the topology."""
     leader = make(3).leader()
-    for change in (leader.group.addNodeToCluster, leader.group.removeNodeFromCluster):
+    for change in (leader.group.core.addNodeToCluster, leader.group.core.removeNodeFromCluster):
         with pytest.raises(Exception, match="dynamicMembershipChange is disabled"):
             change("b")
-    assert {node.id for node in leader.group.otherNodes} == {"b", "c"}
+    assert {node.id for node in leader.group.core.otherNodes} == {"b", "c"}
 
 
 __all__ = ["make"]

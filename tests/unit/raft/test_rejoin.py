@@ -8,19 +8,20 @@ from typing import Any
 
 import pytest
 
-from respkv.raft.group import Clock, Group
+from respkv.raft.group import Clock
 from respkv.raft.identity import Identity
 from respkv.raft.log import VoterStatus
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.rejoin import VoterRecovery
 from tests.support import raft_world
-from tests.support.forgetful import LOSSES, ForgetfulNode, Trouble
+from tests.support.raft_state_loss import LOSSES, LossScenario, StateLossNode
 from tests.support.raft_world import Broken, World
 
 
 @pytest.fixture
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
     monkeypatch.setattr(Clock, "now", Clock.now)
-    monkeypatch.setattr(raft_world, "WorldNode", ForgetfulNode)
+    monkeypatch.setattr(raft_world, "WorldNode", StateLossNode)
     made: list[World] = []
 
     def build(size: int = 3, **options: Any) -> World:
@@ -34,7 +35,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
         world.close()
 
 
-def standings(world: World) -> dict[str, VoterStatus]:
+def voter_statuses(world: World) -> dict[str, VoterStatus]:
     return {node.name: node.group.log.voter_status for node in world.nodes.values()}
 
 
@@ -44,7 +45,7 @@ def all_vote(world: World) -> bool:
 
 def test_a_new_cluster_votes_as_soon_as_its_nodes_have_met(make: Callable[..., World]) -> None:
     world = make()
-    assert set(standings(world).values()) == {VoterStatus.NEW}
+    assert set(voter_statuses(world).values()) == {VoterStatus.NEW}
     world.run_until(lambda: all_vote(world), 0.4)
     world.write(b"1")
     world.settle()
@@ -75,7 +76,7 @@ def test_after_any_loss_a_replica_recovers_its_entries_and_votes_again(
         node.group.log.trim(50)
     world.settle()
     node = world.followers()[0]
-    assert isinstance(node, ForgetfulNode)
+    assert isinstance(node, StateLossNode)
     if what == "running":
         node.lose(what)
     else:
@@ -123,7 +124,7 @@ def test_the_term_of_every_other_replica_is_needed_to_bound_a_lost_vote(make: Ca
     lost.lose("journal")
     lost.start()
     world.run(5)
-    assert standings(world)[lost.name] is VoterStatus.STRANGER
+    assert voter_statuses(world)[lost.name] is VoterStatus.STRANGER
     assert world.leader() is leader
     silent.start()
     world.run_until(lambda: lost.group.votes, 5)
@@ -144,15 +145,15 @@ def test_a_majority_that_lost_its_state_elects_no_leader(make: Callable[..., Wor
         node.start()
     world.run(30)
     assert world.leaders_now() == []
-    assert sorted(standings(world).values()) == [VoterStatus.VOTER, VoterStatus.LEARNER, VoterStatus.LEARNER]
+    assert sorted(voter_statuses(world).values()) == [VoterStatus.VOTER, VoterStatus.LEARNER, VoterStatus.LEARNER]
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_no_loss_of_a_minority_loses_a_committed_entry(make: Callable[..., World], seed: int) -> None:
     world = make(3 if seed % 3 else 5, seed=seed)
-    trouble = Trouble(world)
-    trouble.tell(60)
-    trouble.restart()
+    scenario = LossScenario(world)
+    scenario.tell(60)
+    scenario.restart()
     world.drop = world.duplicate = world.reorder = 0.0
     world.heal()
     for _ in range(60):
@@ -171,8 +172,12 @@ def _believe_at_once(self: VoterRecovery) -> None:
 
 MUTATIONS: dict[str, tuple[type, str, Any]] = {
     "a learner is a voter at once": (VoterRecovery, "_check_target", _believe_at_once),
-    "a learner may vote": (Group, "votes", property(lambda self: self.log.voter_status <= VoterStatus.LEARNER)),
-    "every life is known": (Identity, "met", lambda self, shard, node: None),
+    "a learner may vote": (
+        PySyncObjAdapter,
+        "votes",
+        property(lambda self: self.log.voter_status <= VoterStatus.LEARNER),
+    ),
+    "every incarnation is known": (Identity, "incarnation_of", lambda self, shard, node: None),
 }
 
 
@@ -184,7 +189,7 @@ def test_the_scenarios_above_detect_each_omitted_rule(
     for seed in range(200):
         try:
             world = make(3, seed=seed)
-            Trouble(world).tell(60)
+            LossScenario(world).tell(60)
         except Broken:
             return
     raise AssertionError("not found")

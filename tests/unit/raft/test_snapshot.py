@@ -33,6 +33,7 @@ from respkv.raft.snapshot import (
     remove_leftovers,
 )
 from respkv.shard.replica.snapshots import CATCH_UP_S, RETRY_MAX_S, RETRY_S, Snapshots
+from respkv.system import platform
 
 
 @dataclass
@@ -147,6 +148,14 @@ def test_a_large_snapshot_is_synced_incrementally(tmp_path: Path, monkeypatch: p
     assert transfer.installed
     assert 0 < most <= 3 * CHUNK_BYTES
     assert not written
+
+
+def test_each_chunk_is_written_back_when_it_arrives(transfer: Transfer, monkeypatch: pytest.MonkeyPatch) -> None:
+    ranges = []
+    monkeypatch.setattr(platform, "start_writeback", lambda _fd, offset, size: ranges.append((offset, size)))
+    transfer.run()
+    assert ranges[:2] == [(0, CHUNK_BYTES), (CHUNK_BYTES, CHUNK_BYTES)]
+    assert sum(size for _, size in ranges) == sum(map(len, CONTENTS.values()))
 
 
 def test_a_snapshot_without_files_or_with_empty_ones_arrives(tmp_path: Path) -> None:
@@ -264,10 +273,10 @@ def test_a_snapshot_from_a_deposed_leader_is_cleaned_up(transfer: Transfer) -> N
     transfer.receive()
     transfer.acknowledge()
     transfer.receive()
-    transfer.receiver.outrun(99)
+    transfer.receiver.drop_if_obsolete(99)
     assert transfer.receiver.busy
     assert transfer.incoming.exists()
-    transfer.receiver.outrun(100)
+    transfer.receiver.drop_if_obsolete(100)
     assert not transfer.receiver.busy
     assert not transfer.incoming.exists()
 
@@ -423,7 +432,7 @@ class FakeGroup:
     shard, term, leader = 3, 8, True
 
     def __init__(self) -> None:
-        self.snapshot_wanted = {"n2"}
+        self.needs_snapshot = {"n2"}
         self.connected = {"n2", "n3"}
         self.acknowledged = {"n2": 0, "n3": 0}
 
@@ -432,6 +441,9 @@ class FakeGroup:
 
     def matched(self, name: str) -> int:
         return self.acknowledged[name]
+
+    def snapshot_delivered(self, name: str, _index: int) -> None:
+        self.needs_snapshot.discard(name)
 
 
 class Leader:
@@ -495,7 +507,7 @@ def test_the_backoff_grows_with_each_refusal(leader: Leader) -> None:
 def test_one_followers_backoff_does_not_delay_others(leader: Leader) -> None:
     leader.begin()
     leader.answer("n2", -1)
-    leader.group.snapshot_wanted.add("n3")
+    leader.group.needs_snapshot.add("n3")
     assert leader.begin() == {"n3"}
 
 
@@ -508,6 +520,8 @@ def test_the_backoff_is_reset_by_success_a_new_link_or_new_leadership(leader: Le
     leader.begin()
     if event == "delivered":
         leader.deliver("n2")
+        assert leader.begin() == set()  # the follower has not responded to a heartbeat yet
+        leader.group.needs_snapshot.add("n2")
     else:
         leader.answer("n2", -1)
         assert leader.begin() == set()
@@ -534,7 +548,7 @@ def test_nothing_is_sent_to_a_follower_without_a_link(leader: Leader) -> None:
 def test_the_log_is_retained_from_the_oldest_snapshot_in_flight(leader: Leader) -> None:
     assert leader.snapshots.trimmable(500) == 500
     leader.begin(300)
-    leader.group.snapshot_wanted.add("n3")
+    leader.group.needs_snapshot.add("n3")
     leader.begin(400)
     assert leader.snapshots.trimmable(500) == 300
     assert leader.snapshots.trimmable(200) == 200
@@ -549,7 +563,7 @@ def test_the_log_is_kept_until_a_follower_with_a_new_snapshot_has_caught_up_but_
     leader.begin(300)
     leader.deliver("n2")
     assert leader.snapshots.trimmable(500) == 300
-    leader.group.snapshot_wanted.clear()
+    leader.group.needs_snapshot.clear()
     leader.snapshots.supervise()
     assert leader.snapshots.trimmable(500) == 300
     leader.group.acknowledged["n2"] = 450

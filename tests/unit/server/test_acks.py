@@ -13,7 +13,7 @@ from respkv.server.host import acks as acks_module
 from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from tests.unit.shard.test_handle_without_replica import NonReplica
 
-WANTED = 2
+REQUIRED = 2
 
 
 class Requester:
@@ -33,7 +33,7 @@ class Requester:
         self.asked.append(peer)
         kind, shard, request, index = message
         assert kind == ACKS_REQUEST
-        answer = [ACKS_RESPONSE, shard, request, index or 7, WANTED]
+        answer = [ACKS_RESPONSE, shard, request, index or 7, REQUIRED]
         if peer != self.leader:
             answer = [ACKS_NOT_LEADER, shard, request, self.hint]
         if peer != self.silent:
@@ -43,20 +43,20 @@ class Requester:
     def followers(self) -> int:
         async def scenario() -> int:
             async with asyncio.timeout(20):
-                return await self.acks.followers([0], WANTED, lambda: False)
+                return await self.acks.followers([0], REQUIRED, lambda: False)
 
         return asyncio.run(scenario())
 
 
 def test_a_followers_hint_leads_to_the_leader() -> None:
     requester = Requester("c", ["c", 5])
-    assert requester.followers() == WANTED
+    assert requester.followers() == REQUIRED
     assert requester.asked == ["a", "c"]
 
 
 def test_without_hints_the_replicas_are_asked_in_order() -> None:
     requester = Requester("c", None)
-    assert requester.followers() == WANTED
+    assert requester.followers() == REQUIRED
     assert requester.asked == ["a", "b", "c"]
 
 
@@ -65,10 +65,10 @@ def test_concurrent_requests_skip_no_replica() -> None:
 
     async def scenario() -> list[int]:
         async with asyncio.timeout(20):
-            requests = [requester.acks.followers([0], WANTED, lambda: False) for _ in range(3)]
+            requests = [requester.acks.followers([0], REQUIRED, lambda: False) for _ in range(3)]
             return await asyncio.gather(*requests)
 
-    assert asyncio.run(scenario()) == [WANTED] * 3
+    assert asyncio.run(scenario()) == [REQUIRED] * 3
     assert requester.asked == ["a"] * 3 + ["b"] * 3 + ["c"] * 3
 
 
@@ -76,7 +76,7 @@ def test_a_silent_or_disconnected_replica_is_skipped(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(acks_module, "REQUEST_TIMEOUT_S", 0.01)
     requester = Requester("c", None, silent="a")
     requester.non_replica.links.discard("b")
-    assert requester.followers() == WANTED
+    assert requester.followers() == REQUIRED
     assert requester.asked == ["a", "c"]
 
 

@@ -58,7 +58,7 @@ class Node:
         self.pushed: list[tuple[Any, bytes]] = []
         outbox = SimpleNamespace(push=lambda connection, data: self.pushed.append((connection, data)))
         self.groups = [
-            SimpleNamespace(leader=shard in led, readable=shard in led, nodes=("a", "b"), confirmed=now.at, term=3)
+            SimpleNamespace(leader=shard in led, readable=shard in led, is_replicated=True, confirmed=now.at, term=3)
             for shard in range(SHARDS)
         ]
         handles = [SimpleNamespace(shard=shard, group=self.groups[shard]) for shard in range(SHARDS)]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -26,7 +27,7 @@ class Shard:
 
     def __init__(self) -> None:
         self.restrictions: list[Any] = []
-        self.machine = None
+        self.machine: Any = MagicMock()
 
     def refuse(self, resource: str, refusal: Any) -> None:
         assert resource == "disk"
@@ -81,6 +82,7 @@ def test_declared_growth_matches_the_bytes_written_for_a_large_value(tmp_path: P
     before = shard.engine.written_bytes
     shard(line)
     written, name = shard.engine.written_bytes - before, line.partition(" ")[0]
+    shard.engine.close()
     assert 50 < written < 150 if COMMANDS[name.encode()].growth is Growth.FEW_BYTES else written > 1 << 20
 
 
@@ -154,6 +156,7 @@ class FakeEngine:
 def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) -> None:
     shards: Any = [Shard() for _ in range(4)]
     engines = [FakeEngine() for _ in range(3)]
+    shards[-1].machine = None
     for shard, engine in zip(shards, engines, strict=False):  # this node has no replica of the last shard
         shard.machine = SimpleNamespace(engine=engine)
     disk = FakeDisk()
@@ -172,6 +175,7 @@ def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) 
         order.append(at)
     assert sorted(order[:3]) == [0, 1, 2]
     assert order[3:] == order[:3]
+    assert set(shards[-1].restrictions) == {None}
 
 
 def test_a_failed_free_space_query_changes_nothing_and_is_logged_once(

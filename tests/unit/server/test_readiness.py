@@ -7,10 +7,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from respkv import errors
+from respkv.cluster import topology
+from respkv.cluster.map import Change, ClusterMap
 from respkv.config import Config
 from respkv.raft.clock import Clock
+from respkv.raft.configuration import Configuration
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import GRACE_TIMEOUTS, Readiness
 from respkv.shard.pipeline.batcher import finish
@@ -30,6 +34,8 @@ class Node:
         if "n1" in replicas:
             elections = SimpleNamespace(prevotes=None)
             self.group = SimpleNamespace(votes=True, leader=False, readable=False, leader_id="n2", elections=elections)
+            self.group.is_voter, self.group.configuration = True, Configuration.of(replicas)
+        self.leadership = SimpleNamespace(follows_log=self.group is not None)
         self.hint = "n2"
         self.reads: list[Any] = []
         fakes: Any = [SimpleNamespace(id=0, replicas=replicas)], [self], self.links, self.access
@@ -95,13 +101,47 @@ def test_a_follower_needs_a_link_to_the_leader_only(monkeypatch: pytest.MonkeyPa
 def test_a_node_without_a_vote_asks_the_leader(monkeypatch: pytest.MonkeyPatch, is_learner: bool) -> None:
     node = Node(monkeypatch, ("n1" if is_learner else "n4", "n2", "n3"))
     if is_learner:
+        assert node.problem_after(0) is None
         node.group.votes = False
-    assert node.problem_after(0) is not None
+    assert node.problem_after(GRACE_S) is not None
     node.answer(0)
     assert node.problem_after(GRACE_S / 2) is None
     assert node.problem_after(GRACE_S / 2) is not None
     node.answer(errors.cluster_down())  # one probe is in flight at a time
     assert node.problem_after(0) is not None
+
+
+def test_a_node_that_starts_without_its_data_is_ready_once_it_votes_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    refilling = "starting: the replica of shard 0 is being refilled"
+    node = Node(monkeypatch)
+    group, node.group = node.group, None
+    node.problem_after(0)
+    node.answer(0)
+    assert node.problem_after(0) == refilling
+    node.group, group.votes = group, False
+    assert node.problem_after(0) == refilling
+    group.votes, group.is_voter, group.configuration = True, False, Configuration.of(("n2", "n3"))
+    assert node.problem_after(0) == refilling  # it has the data, but is not promoted yet
+    group.is_voter = True
+    assert node.problem_after(0) is None
+
+
+def test_a_node_is_ready_while_it_copies_a_shard_that_has_one_voter(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch)
+    node.group.is_voter, node.group.configuration = False, Configuration.of(("n2",))
+    assert node.problem_after(0) is None
+
+
+def test_a_node_that_starts_while_a_change_adds_its_replica_is_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch)
+    node.group.is_voter, node.group.configuration = False, Configuration.of(("n2", "n3"))
+    nodes = [topology.Node(name, name, 1, 2, 3) for name in ("n1", "n2", "n3")]
+    cluster_map = ClusterMap.initial(topology.Topology.build(nodes, 1, 3))
+    node.readiness.follow(cluster_map)
+    assert "refilled" in str(node.problem_after(0))
+    change = Change(title="shard replicas 3", previous=(("n2", "n3"),), goal=cluster_map.placement, shard=0)
+    node.readiness.follow(replace(cluster_map, change=change))
+    assert node.problem_after(0) is None
 
 
 def test_a_new_guess_of_the_leader_does_not_make_a_node_ready(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -93,7 +93,7 @@ def test_a_large_reply_to_an_unpipelined_command_is_written_in_chunks(writer: Re
 
 
 def test_a_flush_brings_the_bytes_in_flight_back_to_zero(writer: ReplyWriter) -> None:
-    """A cross-client batch has the size of all its clients' commands and is never counted."""
+    """A cross-client batch holds other clients' commands, so its size is not charged to this client."""
     client, batch = connect(writer), CrossClientBatch()
     batch.add(client, [b"SET", b"a", bytes(1000)])
     batch.replies.append(OK)
@@ -108,7 +108,7 @@ def test_later_reads_wait_for_a_log_entry_of_a_fan_out_or_multi_step_command(wri
     idle_steps = type("Idle", (MultiStepCall,), {"run": lambda self: iter(())})
     for start in (lambda call: FanOutCall(call, unused, [(0, []), (1, [])]), lambda call: idle_steps(call, call.batch)):
         batch, handle = PipelineBatch(client, 0, [b""], [[b"MGET"]]), cast("Any", object())
-        caller = start(Call(COMMANDS[b"MGET"], [], unused, client, batch, 0))
+        caller = start(Call(COMMANDS[b"MGET"], [], client, batch, 0))
         assert not has_writes_in_flight(client, batch, handle)
         caller.handles.append(handle)
         assert has_writes_in_flight(client, batch, handle)

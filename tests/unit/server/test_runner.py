@@ -57,6 +57,7 @@ class Shard(Batcher):
         self.command_counts = [0, 0]
         self.lease = SimpleNamespace(lease_until=float("inf"))
         self.restriction: Any = None
+        self.value_bytes_max = 0
         self.leads = self.serves_reads = True
         self.cache = ReadCache(10_000)
         self.get_cached = self.cache.get_cached
@@ -98,7 +99,7 @@ class World:
 
     def __init__(self, shards: int = 2) -> None:
         self.handles: list[Any] = [Shard() for _ in range(shards)]
-        topology: Any = SimpleNamespace(slots=[slot * shards // SLOTS for slot in range(SLOTS)])
+        topology: Any = SimpleNamespace(nodes=(), slots=[slot * shards // SLOTS for slot in range(SLOTS)])
         self.router = SlotRouter(topology, "n1", self.handles, (), Mock())
         self.stats = Stats()
         self.timekeeper = Timekeeper(self.stats)
@@ -476,6 +477,44 @@ def test_pipelined_reads_are_answered_immediately_unless_they_follow_a_write(wor
     assert [found.commands for found in batch.runs] == [[[b"SET", b"a", b"2"], *reads]]
     batch.applied([OK, b"2", 1])
     assert client.replies().endswith(b"$1\r\n1\r\n:1\r\n+OK\r\n$1\r\n2\r\n:1\r\n$-1\r\n")
+
+
+class CountedLookups(dict[bytes, Any]):
+    """A command table that records the names that are looked up."""
+
+    def __init__(self, commands: dict[bytes, Any]) -> None:
+        super().__init__(commands)
+        self.names: list[bytes] = []
+
+    def get(self, name: bytes, default: Any = None) -> Any:
+        return self[name] if name in self else default  # noqa: SIM401 - `get` would recurse
+
+    def __getitem__(self, name: bytes) -> Any:
+        self.names.append(name)
+        return super().__getitem__(name)
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+@pytest.mark.parametrize(
+    "lines", ["set a 1|SET b 2", "incr a|DEL b", "GET a|strlen b", "STRLEN a|set a 1|get a|GET b|hset b f 1"]
+)
+def test_each_command_is_looked_up_once_and_counted_once(world: World, lines: str, is_pipelined: bool) -> None:
+    route = world.runner._batched
+    route.commands = table = CountedLookups(route.commands)
+    commands = [line.encode().split() for line in lines.split("|")]
+    names = [args[0] for args in commands]
+    world.shard(b"a").stored[b"a"] = world.shard(b"b").stored[b"b"] = b"1"
+    if is_pipelined:
+        assert run(world, world.client(), *commands) == []
+    else:
+        for args in commands:
+            world.client().data_received(command(*args))
+        world.runner.run_arrived()
+    assert table.names == names
+    counted = [spec.name for spec, count in world.stats.batched.items() for _ in range(count)]
+    assert sorted(counted) == sorted(name.decode().lower() for name in names)
+    runs = [each for handle in world.handles for each in handle.seal().runs]
+    assert all(args[0].isupper() for each in runs for args in getattr(each, "commands", ()))
 
 
 def test_a_large_value_in_a_pipeline_is_submitted_as_a_plain_set(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

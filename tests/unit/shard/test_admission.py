@@ -29,6 +29,8 @@ ERROR = errors.misconf("no room")
         (DEL, Growth.FEW_BYTES),
         (EXPIRE, Growth.FEW_BYTES),
         (INCR, Growth.ADDS),
+        ([b"XGROUP", b"Create", b"k", b"g", b"$"], Growth.ADDS),
+        ([b"XGROUP"], Growth.NONE),
         ([BY_OP, b"\0mark", *DEL], Growth.FEW_BYTES),
         ([BY_OP, b"\0mark", *INCR], Growth.ADDS),
         (exec_args([], [GET, RENAME, DEL]), Growth.REWRITES),

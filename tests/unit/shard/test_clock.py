@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from respkv.cluster import timeofday
-from respkv.cluster.timeofday import BELIEVED_AFTER_S, TimeOfDay
+from respkv.cluster.timeofday import JUMP_ACCEPTED_AFTER_S, TimeOfDay
 from respkv.keyspace import rdb
 from respkv.keyspace.values import STRING
 from respkv.raft.clock import Clock
 from respkv.reply import OK
 from respkv.shard.protocol.runs import BY_OP, Ops
 from respkv.shard.protocol.transaction import exec_args
+from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.machine import Machine
 from tests.support.one_leader import Leader
 
@@ -70,7 +72,7 @@ def test_a_brief_clock_error_changes_nothing(clocks: Clocks, day: TimeOfDay, jum
     for _ in range(3):
         clocks.passes(1)
         clocks.wall_ahead_s += jump_s
-        clocks.passes(BELIEVED_AFTER_S - 1)
+        clocks.passes(JUMP_ACCEPTED_AFTER_S - 1)
         assert abs(error_s(day, clocks)) < 0.01
         clocks.wall_ahead_s -= jump_s
 
@@ -79,10 +81,10 @@ def test_a_lasting_clock_jump_is_accepted(clocks: Clocks, day: TimeOfDay) -> Non
     """A lasting jump occurs, for example, when a virtual machine resumes after an hour."""
     clocks.passes(1)
     clocks.wall_ahead_s += HOUR_S
-    clocks.passes(BELIEVED_AFTER_S + 1)
+    clocks.passes(JUMP_ACCEPTED_AFTER_S + 1)
     assert abs(error_s(day, clocks) - HOUR_S) < 0.01
     clocks.wall_ahead_s -= HOUR_S
-    clocks.passes(BELIEVED_AFTER_S + 1)
+    clocks.passes(JUMP_ACCEPTED_AFTER_S + 1)
     assert abs(error_s(day, clocks)) < 0.01
 
 
@@ -98,7 +100,7 @@ def test_small_differences_are_slewed_without_a_jump(clocks: Clocks, day: TimeOf
 def test_a_small_difference_from_a_newly_seen_node_causes_no_jump(clocks: Clocks, day: TimeOfDay) -> None:
     clocks.passes(1)
     clocks.wall_ahead_s -= 0.5
-    day.heard("b", int(clocks.wall_s() * 1000))
+    day.on_peer_time("b", int(clocks.wall_s() * 1000))
     clocks.passes(10)
     assert -0.11 < error_s(day, clocks) < -0.09
 
@@ -110,16 +112,16 @@ def test_one_wrong_clock_of_three_is_ignored(clocks: Clocks, own_s: float) -> No
     clocks.does_lookups.append(day.now_ms)
     for _ in range(100):
         for peer in "bc":
-            day.heard(peer, int((clocks.running_s + UNIX_S - 5000) * 1000))
+            day.on_peer_time(peer, int((clocks.running_s + UNIX_S - 5000) * 1000))
         clocks.passes(1)
         assert abs(error_s(day, clocks)) < 0.01
 
 
 def test_of_two_clocks_the_earlier_wins_unless_they_are_close(clocks: Clocks, day: TimeOfDay) -> None:
-    day.heard("b", int((UNIX_S + HOUR_S) * 1000))
+    day.on_peer_time("b", int((UNIX_S + HOUR_S) * 1000))
     clocks.passes(1)
     assert abs(error_s(day, clocks)) < 0.01
-    day.heard("b", int((clocks.wall_s() - 0.5) * 1000))
+    day.on_peer_time("b", int((clocks.wall_s() - 0.5) * 1000))
     clocks.passes(60)
     assert abs(error_s(day, clocks)) < 0.01
 
@@ -182,6 +184,18 @@ def test_expiry_continues_after_an_entry_from_a_clock_that_was_ahead(
         assert next_leader("GET lock") is None
 
 
+def test_a_key_set_right_after_the_time_of_day_steps_back_lives_its_full_time(
+    replicas: list[Replica], clocks: Clocks
+) -> None:
+    leader, _ = replicas
+    leader("SET x 1")
+    clocks.passes(10)
+    leader.unix_ahead_s = -HOUR_S
+    assert leader("SET lock 1 PX 1000") == OK
+    clocks.passes(0.9)
+    assert leader("GET lock") == b"1"
+
+
 def test_a_shard_that_is_ahead_converges_on_the_time_of_day(replicas: list[Replica], clocks: Clocks) -> None:
     leader, _ = replicas
     leader.unix_ahead_s = 3
@@ -237,3 +251,14 @@ def test_unix_times_use_the_time_of_day_on_a_shard_that_is_ahead(replicas: list[
         assert (replica("EXPIRETIME key"), replica("PEXPIRETIME key")) == (at, at * 1000)
     clocks.passes(61)
     assert other("EXISTS key") == 0
+
+
+def test_time_advances_from_a_later_entry_although_the_process_stalls_before_its_next_tick(clocks: Clocks) -> None:
+    engine: Any = SimpleNamespace(clock_ms=int((UNIX_S + HOUR_S) * 1000))
+    time = ShardTime(engine, lambda: int(clocks.wall_s() * 1000))
+    time.poll()
+    engine.clock_ms += 600
+    before_ms = time.now_ms()
+    clocks.running_s += 1
+    time.poll()
+    assert time.now_ms() - before_ms == pytest.approx(990, abs=1)

@@ -92,14 +92,14 @@ def test_runs_round_trip(runs: list[Any]) -> None:
     assert decode_runs(encode_runs(runs)) == runs
 
 
-GATHERED = st.one_of(
+BATCH_ITEMS = st.one_of(
     st.tuples(st.just("put"), st.tuples(st.integers(0, 16383), st.binary(max_size=9), st.binary(max_size=9))),
     st.tuples(st.just("write"), st.lists(st.binary(max_size=9), min_size=1, max_size=3)),
     st.tuples(st.just("seal"), st.none()),
 )
 
 
-@given(st.lists(GATHERED, max_size=12))
+@given(st.lists(BATCH_ITEMS, max_size=12))
 def test_the_batcher_keeps_the_order_of_writes(steps: list[tuple[str, Any]]) -> None:
     batcher, part, expected = Batcher(lambda: 0.0), Caller(), list[Any]()
     batches = list[ClientBatch]()

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+import respkv.server.commands  # noqa: F401 - registers PUBLISH
 from respkv import errors
 from respkv.reply import OK, RespError
 from respkv.shard.protocol.runs import LargePut, Ops
+from respkv.shard.state.script_calls import NoServer
 from tests.support.one_leader import Leader, leading, puts
 
 LIMIT_BYTES = 20_000
@@ -94,3 +96,57 @@ def test_patched_strings_count_by_their_size_in_memory(leader: Leader) -> None:
     assert leader(*[f"SETBIT {key} {BIT} 1" for key in keys]) == [0] * 6
     whole = [line for key in keys for line in (f"SETRANGE {key} 0 x", f"BITCOUNT {key}")]
     assert leader(*whole)[::2] == [8000] * 3 + [REFUSED] * 3
+
+
+ITEM = "x" * 3000
+
+
+def script(body: str) -> Ops:
+    """A script that repeats `body` 50 times with a string `s` of 3,000 bytes."""
+    loop = f"local s = string.rep('x', 3000) for i = 1, 50 do {body} end return 0"
+    return Ops([[b"EVAL", loop.encode(), b"0"]])
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "redis.call('rpush', 'k', s)",
+        "redis.call('hset', 'k', 'f', s)",
+        "redis.call('sadd', 'k', s .. i)",
+        "redis.call('zadd', 'k', 1, s .. i)",
+        "redis.call('xadd', 'k', '*', 'f', s)",
+        "redis.call('rpush', 'k', s) redis.call('rename', 'k', i)",
+        "redis.call('publish', 'channel', s)",
+    ],
+)
+def test_the_items_and_messages_of_a_script_count(leader: Leader, body: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(NoServer, "run", lambda *_: 0)
+    assert "may write at most" in leader.apply(script(body))[0].text
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["COPY set {}", "COPY hash {}", "COPY stream {}", "SUNIONSTORE {} set", "ZUNIONSTORE {} 1 set",
+     "SORT set ALPHA STORE {}"],
+)  # fmt: skip
+def test_copies_of_a_collection_count(leader: Leader, line: str) -> None:
+    leader(f"SADD set {ITEM}", f"HSET hash f {ITEM}", f"XADD stream 1 f {ITEM}")
+    reply = leader.exec([], *[line.format(number) for number in range(10)])
+    assert (reply[:5], reply[-2:]) == ([1] * 5, [REFUSED] * 2)
+
+
+@pytest.mark.parametrize(
+    "body", ["redis.call('rpush', 'k', s) redis.call('del', 'k')", "redis.call('sunionstore', 'k', 'set')"]
+)
+def test_a_collection_replaced_in_the_same_entry_does_not_count(leader: Leader, body: str) -> None:
+    leader(f"SADD set {ITEM}")
+    assert leader.apply(script(body)) == [0]
+
+
+def test_a_collection_that_does_not_fit_into_an_entry_is_not_copied(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("respkv.keyspace.db.WRITTEN_BYTES_MAX", LIMIT_BYTES)
+    for _ in range(10):
+        leader(f"RPUSH list {ITEM}")
+    assert leader("COPY list copy", "EXISTS copy") == [REFUSED, 0]

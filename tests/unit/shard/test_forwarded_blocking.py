@@ -9,11 +9,13 @@ import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
+from respkv.cluster.topology import Shard
 from respkv.commands.core.table import Growth
 from respkv.reply import NULL_ARRAY, RespError
 from respkv.shard.pipeline.admission import reduce
 from respkv.shard.pipeline.batcher import Batcher, DiscardingCaller
 from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import BLOCK_OP, WAITING, WITHDRAW_OP
 from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import AS_OP, Ops, sent_by
@@ -32,7 +34,8 @@ class Follower(Batcher):
     def __init__(self) -> None:
         super().__init__(lambda: 0.0)
         self.replies: list[Any] = []
-        self.blocked = BlockedClients(0, "n2", self, LocalState(None), send=lambda peer, message: True)
+        leadership = LeaderHint(Shard(0, (), ("n1",)), "n2")
+        self.blocked = BlockedClients(leadership, "n2", self, LocalState(None), send=lambda peer, message: True)
 
 
 def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_batch_runs() -> None:

@@ -64,7 +64,7 @@ def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_
     world.settle(0.3)
     index = leader.group.log[-1][1] + 1
     seen: list[tuple[int, list[bytes]]] = []
-    told: list[list[bytes]] = []
+    reported: list[list[bytes]] = []
     flush = leader.journal.flush
 
     def look() -> None:
@@ -75,7 +75,7 @@ def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_
 
     def hear(source: str, target: str, message: Any) -> bool:
         if message[0] == APPEND and message[3] >= index:
-            told.append(list(leader.machine.ops))
+            reported.append(list(leader.machine.ops))
         return message[0] != ACK or message[3] > index  # the ACK that commits the entry renews the lease
 
     leader.journal.flush = look  # type: ignore[method-assign]
@@ -92,7 +92,7 @@ def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_
         leader.handle.observe(Observer())
     world.settle(0.3)
     assert ((1, []) in seen) is (does_lookups == "nobody")
-    assert ([] in told) is (does_lookups == "nobody")
+    assert ([] in reported) is (does_lookups == "nobody")
     assert does_lookups != "a read" or reader.answers == {0: 1}
     assert (client.ended, leader.machine.ops) == (1, [b"x", b"y"] if does_lookups == "a command" else [b"x"])
     idle(world)
@@ -162,7 +162,7 @@ def test_commands_execute_only_after_all_earlier_entries_are_applied(
         assert client.answers == {0: int(client.ids[0]) + 1}
 
 
-def test_a_slow_run_is_split_between_entries(make: Callable[..., World]) -> None:
+def test_a_slow_execution_is_split_between_entries(make: Callable[..., World]) -> None:
     """A batch that another node forwarded is never split."""
     world = make()
     leader, other = world.leader(), world.followers()[0]
@@ -224,14 +224,14 @@ def test_a_new_leader_executes_nothing_before_an_entry_of_its_term_is_applied(ma
     idle(world)
 
 
-def corrupted_for(world: World, node: WorldNode, monkeypatch: pytest.MonkeyPatch, spoiling: bytes) -> None:
+def corrupted_for(world: World, node: WorldNode, monkeypatch: pytest.MonkeyPatch, corrupt_key: bytes) -> None:
     """Gives `node` a corrupt record that the command with this key needs."""
     run = node.machine.run
 
     def fails(now_ms: int, runs: list[Any], body: list[memoryview], **_: Any) -> Any:
         commands = [args for each in runs if isinstance(each, Ops) for args in each.commands]
-        if [b"ADD", spoiling] in commands:
-            raise CommandHitCorruption(commands.index([b"ADD", spoiling]), Damaged(world.root, 7, "it is damaged"))
+        if [b"ADD", corrupt_key] in commands:
+            raise CommandHitCorruption(commands.index([b"ADD", corrupt_key]), Damaged(world.root, 7, "it is damaged"))
         return run(now_ms, runs, body)
 
     monkeypatch.setattr(node.machine, "run", fails)
@@ -569,8 +569,10 @@ def test_a_batch_lost_with_its_leader_is_still_retried_after_a_later_one_was_ref
     idle(world)
 
 
-@pytest.mark.parametrize("fate", ["killed", "killed twice", "hanging"])
-def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(make: Callable[..., World], fate: str) -> None:
+@pytest.mark.parametrize("failure", ["killed", "killed twice", "hanging"])
+def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(
+    make: Callable[..., World], failure: str
+) -> None:
     world = make(5)
     leader = world.leader()
     world.settle(0.3)
@@ -581,17 +583,17 @@ def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(make: C
     for token, name in enumerate((b"ADD", b"EVAL", b"ADD")):
         origin.handle.write(client, token, [name, client.ids[token]])
     world.run(0.02)
-    if fate == "hanging":
+    if failure == "hanging":
         leader.pause(10)
     else:
         leader.crash()
-    if fate == "killed twice":
+    if failure == "killed twice":
         world.settle(1.5)
         assert world.leader() is not origin
         world.leader().crash()
     world.intercept = lambda source, target, message: True
     world.settle(3)
-    is_run = fate == "killed"
+    is_run = failure == "killed"
     assert origin.machine.ops == [b"before", *[b"script"] * is_run, b"behind"]
     assert client.ended == 1
     assert str(client.answers[1]).startswith("CLUSTERDOWN") is not is_run
@@ -739,7 +741,7 @@ def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome(
     queued = writes(world, leader, [b"queued"])
     world.heal()
     world.run(0.3)
-    if new.group.snapshot_wanted:
+    if new.group.needs_snapshot:
         world.supply_snapshots()
     world.settle(2.5)
     assert outcome(own) in {"TIMEOUT", "applied"}
@@ -853,16 +855,16 @@ def test_a_second_batch_is_in_flight_only_if_it_is_as_large_as_the_first(
     handle = node.handle
     assert handle is not None
 
-    def under_way() -> int:
+    def in_flight() -> int:
         handle.pump()
         return len(handle.inflight.proposals if leads else handle.inflight.forwards)
 
     clients = [writes(world, node, [b"%d" % n for n in range(8)], plain=leads)]
-    assert under_way() == 1
+    assert in_flight() == 1
     clients.append(writes(world, node, [b"little"], plain=leads))
-    assert under_way() == 1
+    assert in_flight() == 1
     clients.append(writes(world, node, [b"%d" % n for n in range(8, 16)], plain=leads))
-    assert under_way() == 2
+    assert in_flight() == 2
     clients.append(writes(world, node, [b"after all"], plain=leads))
     world.settle(0.3)
     assert {outcome(client) for client in clients} == {"applied"}

@@ -11,7 +11,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from respkv.keyspace.values import ReadNeedsLog
+from respkv.keyspace.values import ChangeInFlight, ReadNeedsLog
 from respkv.raft.messages import ACK
 from respkv.reply import LargeBulk, RespError
 from respkv.shard.pipeline.forward_server import Forwarded, Responder
@@ -26,7 +26,7 @@ from respkv.shard.protocol.messages import (
     ReadResponse,
     Response,
 )
-from tests.support.raft_world import Client, Recorder, World, reads, writes
+from tests.support.raft_world import Client, Recorder, World, WorldNode, reads, writes
 from tests.support.worlds import idle, outcome, worlds
 
 
@@ -127,10 +127,10 @@ def test_a_forwarded_read_stays_ahead_of_the_following_write(make: Callable[...,
             assert read.answers == {0: n}
 
 
-@pytest.mark.parametrize("in_one_turn", [True, False])
+@pytest.mark.parametrize("in_one_iteration", [True, False])
 @pytest.mark.parametrize("plain", [True, False])
 def test_a_read_whose_response_is_lost_does_not_see_the_following_write(
-    make: Callable[..., World], in_one_turn: bool, plain: bool
+    make: Callable[..., World], in_one_iteration: bool, plain: bool
 ) -> None:
     world = make()
     leader = world.leader()
@@ -138,7 +138,7 @@ def test_a_read_whose_response_is_lost_does_not_see_the_following_write(
     origin = world.followers()[0]
     world.intercept = lambda source, target, message: message[0] not in {READ_DONE, FORWARDED}
     read = reads(origin)
-    if not in_one_turn:
+    if not in_one_iteration:
         world.run(0.01)
     write = writes(world, origin, [b"x"], plain=plain, behind=read)
     world.run_until(lambda: bool(leader.machine.ops), 1)
@@ -215,10 +215,10 @@ def test_a_read_that_needs_the_log_is_served_in_order_by_an_entry(
     world.settle(0.3)
     node = leader if on_leader else world.followers()[0]
 
-    def in_doubt(self: Recorder, args: list[bytes]) -> Any:
+    def needs_log(self: Recorder, args: list[bytes]) -> Any:
         raise ReadNeedsLog
 
-    monkeypatch.setattr(Recorder, "read", in_doubt)
+    monkeypatch.setattr(Recorder, "read", needs_log)
     before = writes(world, leader, [b"1"])
     world.run_until(lambda: before.ended == 1, 1)
     read = reads(node, 2)
@@ -238,14 +238,14 @@ def test_a_waiting_read_that_needs_the_log_precedes_later_writes_of_its_client(
     world.settle(0.3)
     certain = Recorder.read
 
-    def in_doubt(self: Recorder, args: list[bytes]) -> Any:
+    def needs_log(self: Recorder, args: list[bytes]) -> Any:
         if doubts:
             doubts.pop()
             raise ReadNeedsLog
         return certain(self, args)
 
     doubts = [True]
-    monkeypatch.setattr(Recorder, "read", in_doubt)
+    monkeypatch.setattr(Recorder, "read", needs_log)
     leader.group.lease_until, until = float("-inf"), leader.group.lease_until
     read = reads(leader, 2)
     behind = writes(world, leader, [b"1"], behind=read)
@@ -278,13 +278,13 @@ def test_forwarded_reads_do_not_overtake_one_that_needs_the_log(
     world.settle(0.3)
     certain, doubts = Recorder.read, [True]
 
-    def in_doubt_once(self: Recorder, args: list[bytes]) -> Any:
+    def needs_log_once(self: Recorder, args: list[bytes]) -> Any:
         if doubts:
             doubts.pop()
             raise ReadNeedsLog
         return certain(self, args)
 
-    monkeypatch.setattr(Recorder, "read", in_doubt_once)
+    monkeypatch.setattr(Recorder, "read", needs_log_once)
     world.intercept = lambda source, target, message: message[0] != ACK
     writes(world, leader, [b"1"])
     world.run(0.002)
@@ -294,6 +294,91 @@ def test_forwarded_reads_do_not_overtake_one_that_needs_the_log(
     world.settle(0.5)
     assert asked.answers == {0: 1, 1: 1}
     idle(world)
+
+
+def hold_change_in_flight(world: World, leader: WorldNode, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Proposes a write that cannot commit yet. The next read raises `ChangeInFlight`.
+
+    Returns a list that records the number of applied writes at each attempt to read.
+    """
+    attempts: list[int] = []
+
+    def read(self: Recorder, args: list[bytes]) -> Any:
+        attempts.append(len(self.ops))
+        if attempts == [0]:
+            raise ChangeInFlight
+        return len(self.ops)
+
+    monkeypatch.setattr(Recorder, "read", read)
+    world.intercept = lambda source, target, message: message[0] != ACK
+    writes(world, leader, [b"1"])
+    world.run(0.002)
+    return attempts
+
+
+@pytest.mark.parametrize("on_leader", [True, False])
+def test_a_read_of_a_collection_in_flight_is_answered_in_order_without_another_entry(
+    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, on_leader: bool
+) -> None:
+    world = make()
+    leader = world.leader()
+    world.settle(0.3)
+    attempts = hold_change_in_flight(world, leader, monkeypatch)
+    last_index = leader.group.log.last_index
+    asked = reads(leader if on_leader else world.followers()[0], 2)
+    world.run(0.01)
+    assert (asked.answers, attempts) == ({}, [0])
+    world.intercept = lambda source, target, message: True
+    world.settle(0.5)
+    assert asked.answers == {0: 1, 1: 1}
+    assert leader.group.log.last_index == last_index
+    idle(world)
+
+
+@pytest.mark.parametrize("plain", [True, False])
+@pytest.mark.parametrize("on_leader", [True, False])
+def test_a_read_of_a_collection_in_flight_does_not_see_later_writes_of_its_client(
+    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, on_leader: bool, plain: bool
+) -> None:
+    world = make()
+    leader = world.leader()
+    world.settle(0.3)
+    node = leader if on_leader else world.followers()[0]
+    hold_change_in_flight(world, leader, monkeypatch)
+    asked = reads(node)
+    world.run(0.01)
+    later = writes(world, node, [b"2"], plain=plain, behind=asked)
+    world.run(0.01)
+    world.intercept = lambda source, target, message: True
+    world.settle(0.5)
+    assert (asked.answers, outcome(later)) == ({0: 1}, "applied")
+    idle(world)
+
+
+def test_a_read_of_a_collection_in_flight_does_not_delay_reads_of_other_clients(
+    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = make()
+    leader = world.leader()
+    world.settle(0.3)
+    hold_change_in_flight(world, leader, monkeypatch)
+    deferred, other = reads(leader), reads(leader)
+    world.run(0.001)
+    assert (deferred.answers, other.answers) == ({}, {0: 0})
+
+
+def test_a_read_of_a_collection_in_flight_moves_to_the_next_leader(
+    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = make()
+    leader = world.leader()
+    world.settle(0.3)
+    hold_change_in_flight(world, leader, monkeypatch)
+    asked = reads(leader)
+    world.intercept = lambda source, target, message: (message[0], target) != (ACK, leader.name)
+    world.settle(1.9)
+    assert not leader.group.leader
+    assert asked.answers == {0: 1}
 
 
 def test_a_read_that_joins_an_entry_counts_as_in_flight(make: Callable[..., World]) -> None:
@@ -362,10 +447,10 @@ def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(
     leader = world.leader()
     world.settle(0.3)
 
-    def in_doubt(self: Recorder, args: list[bytes]) -> Any:
+    def needs_log(self: Recorder, args: list[bytes]) -> Any:
         raise ReadNeedsLog
 
-    monkeypatch.setattr(Recorder, "read", in_doubt)
+    monkeypatch.setattr(Recorder, "read", needs_log)
     world.intercept = lambda source, target, message: message[0] != ACK
     asked = reads(world.followers()[0], 2)
     world.run_until(lambda: bool(leader.handle and leader.handle.inflight.proposals), 1)
@@ -400,15 +485,15 @@ def test_a_missing_file_descriptor_fails_only_the_read_of_the_large_value(
 
 
 @pytest.mark.parametrize(
-    ("kind", "told"),
+    ("kind", "reported"),
     [(ForwardResponse, (FORWARDED, 0, 7, FAILED, "error")), (ReadResponse, (READ_DONE, 0, 7, REFUSED, ("b", 3)))],
     ids=["writes", "reads"],
 )
-def test_a_failure_response_carries_no_parts_of_large_values(kind: type[Response], told: tuple[Any, ...]) -> None:
+def test_a_failure_response_carries_no_parts_of_large_values(kind: type[Response], reported: tuple[Any, ...]) -> None:
     leadership, send = MagicMock(shard=0), MagicMock()
     leadership.leader.return_value = ("b", 3)
     part = Forwarded(Responder(leadership, ServerHooks(), send), "c", kind, 7, 2)
     part.put(0, LargeBulk(5, [b"value"]))
     part.fail(b"", "error")  # type: ignore[arg-type]
     part.done()
-    send.assert_called_once_with("c", told)
+    send.assert_called_once_with("c", reported)

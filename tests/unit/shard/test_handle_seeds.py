@@ -41,7 +41,7 @@ class Trial:
         if self.rng.random() < 0.05:
             ids = [name + b"-" * 20_000 for name in ids]
         client = writes(self.world, node, ids, plain=self.rng.random() < 0.3)
-        self.writers.append((client, node, node.life))
+        self.writers.append((client, node, node.start_count))
 
     def step(self) -> None:
         world, rng = self.world, self.rng
@@ -53,7 +53,7 @@ class Trial:
                     self.write(writer)
             case "read":
                 floor = self.acknowledged()
-                self.readers.append((reads(node, 2), node, node.life, floor))
+                self.readers.append((reads(node, 2), node, node.start_count, floor))
             case fault:
                 inflict(world, rng, fault)
         world.supply_snapshots()
@@ -74,24 +74,24 @@ class Trial:
         idle(world)
         return leader.machine.ops
 
-    def judge(self, ops: list[bytes]) -> None:
+    def verify(self, ops: list[bytes]) -> None:
         place = {name: position for position, name in enumerate(ops)}
         assert len(place) == len(ops), "something was applied twice"
         newest: dict[tuple[str, int], int] = {}
-        for client, node, life in self.writers:
-            if node.life != life and not client.ended:
+        for client, node, start_count in self.writers:
+            if node.start_count != start_count and not client.ended:
                 continue  # the client was connected to a process that died
             for token, name in enumerate(client.ids):
-                told = outcome(client, token)
-                assert told in {"applied", "CLUSTERDOWN", "TIMEOUT"}
-                assert told != "applied" or name in place, f"{name!r} was lost"
-                assert told != "CLUSTERDOWN" or name not in place, f"{name!r} was said not to be applied"
-                if told == "applied":
+                reported = outcome(client, token)
+                assert reported in {"applied", "CLUSTERDOWN", "TIMEOUT"}
+                assert reported != "applied" or name in place, f"{name!r} was lost"
+                assert reported != "CLUSTERDOWN" or name not in place, f"{name!r} was said not to be applied"
+                if reported == "applied":
                     assert not client.answers or client.answers[token] == place[name] + 1
-                    assert place[name] > newest.get((node.name, life), -1), f"{name!r} overtook an earlier one"
-                    newest[node.name, life] = place[name]
-        for client, node, life, floor in self.readers:
-            assert client.ended or node.life != life, "a read was never answered"
+                    assert place[name] > newest.get((node.name, start_count), -1), f"{name!r} overtook an earlier one"
+                    newest[node.name, start_count] = place[name]
+        for client, node, start_count, floor in self.readers:
+            assert client.ended or node.start_count != start_count, "a read was never answered"
             for value in client.answers.values():
                 assert isinstance(value, RespError) or value >= floor, f"stale: {value} after {floor}"
 
@@ -104,7 +104,7 @@ def one_seed(seed: int, root: Path) -> None:
         trial.world.run(trial.rng.random() * 2)
         for _ in range(40):
             trial.step()
-        trial.judge(trial.end())
+        trial.verify(trial.end())
     finally:
         trial.world.close()
         shutil.rmtree(root, ignore_errors=True)

@@ -44,7 +44,7 @@ class NonReplica:
         self.handle.pump()
         return client
 
-    def turn(self, seconds: float = 0.1) -> None:
+    def run_iteration(self, seconds: float = 0.1) -> None:
         self.now += seconds
         self.handle.tick()
         self.handle.pump()
@@ -70,7 +70,7 @@ def test_a_response_to_a_finished_request_is_ignored() -> None:
     outside = NonReplica()
     client = outside.write(b"1")
     request = outside.sent[0][1][2]
-    outside.turn(6)
+    outside.run_iteration(6)
     assert outcome(client) == "TIMEOUT"
     for status, content in ((APPLIED, [1]), (REFUSED, None), (FAILED, RespError("ERR no"))):
         outside.handle.receive("a", [FORWARDED, 0, request, status, content])
@@ -87,7 +87,7 @@ def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
     outside.links.discard("a")
     outside.handle.link_lost("a")
     assert outcome(client) == "TIMEOUT"
-    outside.turn()
+    outside.run_iteration()
     assert [(peer, message[0]) for peer, message in outside.sent] == [("a", FORWARD), ("a", READ), ("b", READ)]
     outside.handle.receive("b", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [7]])
     assert read.answers == {0: 7}
@@ -139,12 +139,12 @@ def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> Non
     outside = NonReplica()
     old, new = Client("x", [b"1"]), Client("x", [b"2"])
     outside.handle.read(old, 0, [b"READ", b"1"])
-    outside.turn(outside.handle.timeout_s - 0.2)
+    outside.run_iteration(outside.handle.timeout_s - 0.2)
     outside.links.discard("a")
     outside.handle.link_lost("a")
     outside.handle.read(new, 0, [b"READ", b"2"])
     outside.handle.pump()
-    outside.turn(0.3)
+    outside.run_iteration(0.3)
     assert outcome(old) == "CLUSTERDOWN"
     assert new.ended == 0
     outside.handle.receive("b", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [8, 7]])
@@ -168,7 +168,7 @@ def test_a_read_is_not_answered_before_one_that_is_retried() -> None:
     outside.handle.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
     outside.handle.pump()
     assert (outside.sent[2][0], outside.sent[2][1][4]) == ("c", [[b"READ", b"1"], [b"READ", b"2"], [b"READ", b"3"]])
-    outside.handle.receive("a", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [8, 8]])  # that request is over
+    outside.handle.receive("a", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [8, 8]])  # that request has completed
     outside.handle.receive("c", [READ_DONE, 0, outside.sent[2][1][2], APPLIED, [1, 2, 3]])
     assert [read.answers for read in reads] == [{0: 0}, {0: 1}, {0: 2}, {0: 3}]
 
@@ -208,13 +208,13 @@ def test_an_unreachable_node_is_skipped() -> None:
     outside.links = {"c"}
     client = outside.write(b"1")
     for _ in range(4):
-        outside.turn()
+        outside.run_iteration()
     assert [peer for peer, _ in outside.sent] == ["c"]
     # `c` still takes `a` for the leader.
     outside.handle.receive("c", [FORWARDED, 0, outside.sent[0][1][2], REFUSED, ["a", 3]])
-    outside.turn()
+    outside.run_iteration()
     for _ in range(6):
-        outside.turn()
+        outside.run_iteration()
     assert [peer for peer, _ in outside.sent] == ["c", "c"]
     outside.handle.receive("c", [FORWARDED, 0, outside.sent[1][1][2], APPLIED, [1]])
     assert outcome(client) == "applied"
@@ -225,6 +225,6 @@ def test_a_write_fails_as_not_applied_if_no_replica_is_reachable() -> None:
     outside.links = set()
     client = outside.write(b"1")
     for _ in range(60):
-        outside.turn()
+        outside.run_iteration()
     assert outcome(client) == "CLUSTERDOWN"
     assert outside.handle.pending_bytes == 0

@@ -154,16 +154,16 @@ def test_a_replica_is_idle_while_another_thread_writes_a_slice(
     leader.handle.applier._chunked_applier._offload = lambda job, done: jobs.append((job, done))
     client = put(leader, {b"k": 5_000})
     world.run_until(lambda: bool(jobs))
-    turns, turn = [], leader._turn
+    iterations, iteration = [], leader._iterate
 
-    def count(life: int) -> None:
-        turns.append(world.now)
-        assert len(turns) < 1000
-        turn(life)
+    def count(start_count: int) -> None:
+        iterations.append(world.now)
+        assert len(iterations) < 1000
+        iteration(start_count)
 
-    monkeypatch.setattr(leader, "_turn", count)
+    monkeypatch.setattr(leader, "_iterate", count)
     world.run(0.5)
-    assert len(turns) < 100  # ticks and heartbeats
+    assert len(iterations) < 100  # ticks and heartbeats
     assert client.ended == 0
     while jobs:
         job, done = jobs.pop()
@@ -217,7 +217,7 @@ def test_replies_to_forwarded_reads_come_in_messages_of_bounded_size(
 # --- the Bitcask log ---
 
 
-def begin_long(cask: Bitcask, key: bytes, value: bytes) -> Any:
+def begin_large(cask: Bitcask, key: bytes, value: bytes) -> Any:
     batch = cask.batch()
     batch.put(b"short", b"1")
     view = memoryview(value)
@@ -236,7 +236,7 @@ def test_a_value_written_in_slices_is_visible_once_complete_and_after_a_restart(
     value = bytes(range(256)) * 100
     with Bitcask(tmp_path) as cask:
         count = 0
-        for job in begin_long(cask, b"long", value):
+        for job in begin_large(cask, b"long", value):
             assert (cask.get(b"long"), cask.get(b"short"), cask.applied) == (None, None, 0)
             job()
             count += 1
@@ -260,7 +260,7 @@ def test_a_value_whose_write_was_interrupted_anywhere_is_absent(tmp_path: Path) 
         path = tmp_path / str(stop)
         with Bitcask(path) as cask:
             cask.put(b"before", b"b")
-            for count, job in enumerate(begin_long(cask, b"long", bytes(20_000))):
+            for count, job in enumerate(begin_large(cask, b"long", bytes(20_000))):
                 if count == stop:
                     break
                 job()
@@ -277,21 +277,21 @@ def test_a_value_whose_write_was_interrupted_anywhere_is_absent(tmp_path: Path) 
 @pytest.mark.usefixtures("_small_slices")
 def test_a_large_value_with_a_flipped_bit_is_never_served(tmp_path: Path) -> None:
     with Bitcask(tmp_path) as cask:
-        for job in begin_long(cask, b"long", bytes(20_000)):
+        for job in begin_large(cask, b"long", bytes(20_000)):
             job()
         file = cask.files[-1].path
         data = bytearray(file.read_bytes())
         data[10_000] ^= 4
         file.write_bytes(data)
-        told: list[Damaged] = []
-        cask.on_damage = told.append
+        reported: list[Damaged] = []
+        cask.on_damage = reported.append
         found = cask.read_long(b"long", cask.bucket_of(b"long"), 1)
         assert found is not None
         got: list[bytes] = []
         with pytest.raises(Damaged):
             got.extend(found)
         assert sum(map(len, got)) < 20_000
-        assert [damage.file for damage in told] == [file]
+        assert [error.file for error in reported] == [file]
 
 
 @pytest.mark.parametrize("end", ["closed", "merged"])
@@ -301,9 +301,9 @@ def test_corruption_is_reported_even_after_the_file_was_closed(tmp_path: Path, e
     cask.put(b"long", bytes(20_000))
     finished = cask.files[0].path
     writable = finished.open("r+b")
-    told: list[Damaged] = []
-    damaged: list[Damaged] = []
-    reads = LargeReads(lambda read, error: damaged.append(error))
+    reported: list[Damaged] = []
+    corrupted: list[Damaged] = []
+    reads = LargeReads(lambda read, error: corrupted.append(error))
     for _ in range(2):
         found = cask.read_long(b"long", cask.bucket_of(b"long"), 5000)
         assert found is not None
@@ -313,7 +313,7 @@ def test_corruption_is_reported_even_after_the_file_was_closed(tmp_path: Path, e
             cask.put(b"filler", bytes(1000))
         cask.merge()
         assert not finished.exists()
-    cask.on_damage = told.append
+    cask.on_damage = reported.append
     with writable:
         writable.seek(10_000)
         writable.write(b"x")
@@ -321,8 +321,8 @@ def test_corruption_is_reported_even_after_the_file_was_closed(tmp_path: Path, e
     if end == "closed":
         cask.close()
     reads.advance()
-    assert [one.file for one in damaged] == [finished] * 2
-    assert len(told) == (end == "closed")
+    assert [one.file for one in corrupted] == [finished] * 2
+    assert len(reported) == (end == "closed")
     assert not reads
     cask.close()
 
@@ -339,29 +339,29 @@ def test_large_values_are_read_in_order_and_a_corrupt_one_is_left_to_other_repli
             yield
 
     answers: list[Any] = []
-    damaged: list[Any] = []
+    corrupted: list[Any] = []
 
-    class Asked:
+    class RecordingCaller:
         def answer(self, value: Any) -> None:
             answers.append(value.parts)
 
-    reads = LargeReads(lambda read, error: damaged.append(error))
+    reads = LargeReads(lambda read, error: corrupted.append(error))
     for value in (Value([b"12", b"34"]), Bad(), Value([b"5678"])):
-        reads.add(Asked(), value)  # type: ignore[arg-type]
+        reads.add(RecordingCaller(), value)  # type: ignore[arg-type]
     for _ in range(3):
         assert reads
         reads.advance()
     assert not reads
     assert answers == [[b"12", b"34"], [b"5678"]]
-    assert len(damaged) == 1
+    assert len(corrupted) == 1
 
 
 def test_a_running_write_finishes_before_its_file_is_closed() -> None:
-    started, go_on, order = threading.Event(), threading.Event(), []
+    started, proceed, order = threading.Event(), threading.Event(), []
 
     def job() -> None:
         started.set()
-        go_on.wait(10)
+        proceed.wait(10)
         order.append("written")
 
     def slices() -> Any:
@@ -373,7 +373,7 @@ def test_a_running_write_finishes_before_its_file_is_closed() -> None:
         apply = large_values.ChunkedApplier(worker.submit, lambda: resumed.append(None), lambda error: None)
         assert not apply.advance(slices)
         started.wait(10)
-        threading.Timer(0.05, go_on.set).start()
+        threading.Timer(0.05, proceed.set).start()
         apply.drop()
         order.append("closed")
         await asyncio.sleep(0.02)
@@ -389,7 +389,7 @@ def test_dropping_an_entry_between_two_slices_does_not_wait() -> None:
         yield lambda: order.append("written")
 
     order: list[str] = []
-    apply = large_values.ChunkedApplier(large_values.run_here, lambda: None, lambda error: None)
+    apply = large_values.ChunkedApplier(large_values.run_inline, lambda: None, lambda error: None)
     apply.drop()
     assert apply.advance(slices)
     apply.drop()

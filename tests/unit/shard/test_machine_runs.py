@@ -15,7 +15,7 @@ from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observ
 from respkv.keyspace.usage import Frequency
 from respkv.reply import OK
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption
-from tests.support.one_leader import Leader, damage, leading, ops, puts
+from tests.support.one_leader import Leader, corrupt_on_disk, leading, ops, puts
 
 
 class RecordingObserver(Observer):
@@ -23,17 +23,17 @@ class RecordingObserver(Observer):
 
     def __init__(self) -> None:
         super().__init__()
-        self.heard: list[Event] = []
+        self.received: list[Event] = []
         self.written: dict[bytes, bytes] = {}
-        self.wanted = GENERIC | STRING | EXPIRED | MISS
+        self.event_mask = GENERIC | STRING | EXPIRED | MISS
 
     def committed(self, term: int) -> None:
-        self.heard += self.events
+        self.received += self.events
         self.written |= self.writers
         self.clear()
 
     def missed(self, events: list[Event]) -> None:
-        self.heard += events
+        self.received += events
 
 
 @pytest.fixture
@@ -63,9 +63,9 @@ def seen(leader: Leader) -> dict[str, Any]:
         "idle": db.idle_ms(b"old"),
         "raw": db.is_raw(b"short"),
         "long": db.string_part(b"long", 0, 9),
-        "heard": (observer.heard.copy(), observer.written.copy()),
+        "received": (observer.received.copy(), observer.written.copy()),
         "due": db.deadlines.due(db.now_ms + 10**6, 9),
-        "stamps": dict(machine.watches.watch_versions),
+        "versions": dict(machine.watches.watch_versions),
     }
     assert (observer.events, observer.writers) == ([], {})
     return found
@@ -94,9 +94,9 @@ def test_all_effects_of_a_run_appear_when_it_is_applied(leader: Leader) -> None:
     after = seen(leader)
     assert [name for name in before if before[name] == after[name]] == []
     assert after["counts"] == (before["counts"][0] + 3, before["counts"][1] + 2)
-    assert (after["idle"], after["raw"], after["long"], after["stamps"]) == (0, True, b"xxxabcxxx", {})
+    assert (after["idle"], after["raw"], after["long"], after["versions"]) == (0, True, b"xxxabcxxx", {})
     assert after["due"] == [b"new"]
-    names = b" ".join(name for _, name, _ in after["heard"][0])
+    names = b" ".join(name for _, name, _ in after["received"][0])
     assert names == b"keymiss incrby append setrange set expire expired persist keymiss set"
     leader.machine.db.idle.note(b"old", leader.now_ms - 5000, leader.now_ms)
     leader("INCR old")
@@ -143,8 +143,8 @@ def test_corruption_identifies_its_command_and_leaves_no_effects(leader: Leader)
     value = b"to be damaged" * 9
     leader.put(b"bad", value)
     leader.restart()  # drops all in-memory state
-    damage(leader.engine, value)
-    with pytest.raises(CommandHitCorruption, match="is corrupt") as spoiled:
+    corrupt_on_disk(leader.engine, value)
+    with pytest.raises(CommandHitCorruption, match="is corrupt") as raised:
         leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND bad x", "INCR n"))
-    assert spoiled.value.position == 2
+    assert raised.value.position == 2
     assert leader("GET n", "GET plain", "SET bad again", "GET bad") == [b"1", None, OK, b"again"]

@@ -1,4 +1,4 @@
-"""When a round of upkeep syncs the log, and how far it trims the journal."""
+"""Replica maintenance: when a round syncs the data files, how far it trims the journal, and verification."""
 
 from __future__ import annotations
 
@@ -28,30 +28,30 @@ KEEP_ENTRIES = 20
 KEEP_BYTES = KEEP_ENTRIES * ENTRY_BYTES
 
 
-class Paced:
-    """In the place of the worker: jobs are run at once, and `meanwhile` is called in every pause."""
+class InlineWorker:
+    """A stub worker that runs jobs inline and calls `on_pause` at every pause."""
 
-    submit = None  # nothing is long
+    submit = None  # these tests write no large values
 
     def __init__(self) -> None:
-        self.meanwhile: Callable[[], None] = lambda: None
+        self.on_pause: Callable[[], None] = lambda: None
 
     async def run(self, job: Callable[[], None]) -> None:
         job()
 
     async def pause(self) -> None:
-        self.meanwhile()
+        self.on_pause()
 
 
 @pytest.fixture
 def replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica]:
-    """Of one node; time stands still, so nothing is due by the clock."""
+    """A sole replica with a frozen clock, so that no timer triggers any work."""
     monkeypatch.setattr(maintenance, "SYNC_EVERY_BYTES", SYNC_BYTES)
     monkeypatch.setattr(slices, "SLICE_RECORDS", FRAME_RECORDS)
     sizes = {"segment-bytes": "64kb", "journal-keep-bytes": str(KEEP_BYTES), "journal-segment-bytes": "64kb"}
     config = load(environ={}, flags={"dir": str(tmp_path), **sizes})
     journal = Journal.open(tmp_path / "journal", [0], segment_bytes=64 << 10)
-    arguments: Any = {"send": lambda *_: True, "wake": lambda _: None, "worker": Paced(), "disk": Disk()}
+    arguments: Any = {"send": lambda *_: True, "wake": lambda _: None, "worker": InlineWorker(), "disk": Disk()}
     made = Replica(
         Shard(0, (0,), ("n1",)),
         "n1",
@@ -67,64 +67,64 @@ def replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica
 
 
 def write(replica: Replica, frames: int) -> None:
-    """Each time other keys."""
+    """Appends `frames` frames, each with new keys."""
     for _ in range(frames):
         keys = [b"%d:%04d" % (n, replica.engine.applied) for n in range(FRAME_RECORDS)]
         sizes, records = encode_puts(keys, [bytes(100)] * FRAME_RECORDS)
         replica.engine.append_puts(replica.engine.applied + 1, 1, 0, [0] * FRAME_RECORDS, keys, sizes, records)
 
 
-def keep_up(replica: Replica) -> None:
+def run_round(replica: Replica) -> None:
     asyncio.run(replica.maintenance._run_round())
 
 
-def test_a_round_syncs_when_much_was_written(replica: Replica) -> None:
+def test_a_round_syncs_once_the_byte_threshold_is_reached(replica: Replica) -> None:
     cask = replica.engine
     for _ in range(3):
         before = cask.synced
         write(replica, 3)
-        keep_up(replica)
+        run_round(replica)
         assert cask.synced == before
         write(replica, 3)
-        keep_up(replica)
+        run_round(replica)
         assert cask.synced == cask.applied
 
 
-def test_what_is_written_during_long_background_work_is_synced_meanwhile(replica: Replica) -> None:
+def test_writes_are_synced_during_slow_background_work(replica: Replica) -> None:
     cask = replica.engine
     unsynced: list[int] = []
 
-    def meanwhile() -> None:
+    def on_pause() -> None:
         if len(unsynced) < 40:
             unsynced.append(cask.applied - cask.synced)
             write(replica, 1)
 
-    write(replica, 2 * ((64 << 10) // FRAME_BYTES + 2))  # files are full, and want to be sealed, counted and hinted
-    replica.maintenance._worker.meanwhile = meanwhile  # type: ignore[attr-defined]
-    keep_up(replica)
+    write(replica, 2 * ((64 << 10) // FRAME_BYTES + 2))  # fills files, which must then be sealed and hinted
+    replica.maintenance._worker.on_pause = on_pause  # type: ignore[attr-defined]
+    run_round(replica)
     assert len(unsynced) == 40
     assert max(unsynced) <= SYNC_BYTES // FRAME_BYTES
 
 
-def test_files_stay_few_however_long_the_same_keys_are_written(replica: Replica) -> None:
+def test_disk_usage_stays_bounded_when_the_same_keys_are_overwritten(replica: Replica) -> None:
     cask, keys = replica.engine, [b"%d" % n for n in range(FRAME_RECORDS)]
     sizes, records = encode_puts(keys, [bytes(1000)] * FRAME_RECORDS)
     most = 0
     for _ in range(80):  # rounds
         for _ in range(4):
             cask.append_puts(cask.applied + 1, 1, 0, [0] * FRAME_RECORDS, keys, sizes, records)
-        keep_up(replica)
+        run_round(replica)
         most = max(most, cask.file_bytes)
     assert cask.is_busy
     assert most <= 4 * cask.segment_bytes < cask.written_bytes / 10
 
 
-def test_a_file_is_left_alone_only_as_long_as_the_next_one_will_soon_be_full(replica: Replica) -> None:
+def test_a_hint_is_deferred_only_while_the_active_file_fills_quickly(replica: Replica) -> None:
     write(replica, (64 << 10) // FRAME_BYTES + 2)
-    keep_up(replica)
+    run_round(replica)
     file = replica.engine.files[0]
     assert (file.sealed, file.hinted) == (True, False)
-    keep_up(replica)
+    run_round(replica)
     assert file.hinted
 
 
@@ -132,15 +132,15 @@ def test_a_file_is_left_alone_only_as_long_as_the_next_one_will_soon_be_full(rep
 
 
 def write_entry(replica: Replica) -> None:
-    """A frame that is an entry of the log, too; its first one is the base of the empty log."""
+    """Writes a frame and its Raft entry. The first call writes an extra frame for the base of the empty log."""
     write(replica, 1 if replica.engine.applied else 2)
     applied = replica.engine.applied
     replica.group.log.add(bytes(ENTRY_BYTES), applied, 1)
-    replica.group.jump_to(applied)
+    replica.group.core.jump_to(applied)
 
 
 def trimmed_to(replica: Replica, entries: int) -> int:
-    """The base after `entries` more were written, one by one, and synced."""
+    """Writes, syncs and trims `entries` entries one at a time, and returns the log's base index."""
     for _ in range(entries):
         write_entry(replica)
         replica._journal.flush_and_wait()
@@ -153,7 +153,7 @@ def trimmed_to(replica: Replica, entries: int) -> int:
 
 @pytest.fixture
 def held_from(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Entries behind this one are needed by a follower that gets a snapshot."""
+    """The index of a snapshot in flight. Its receiver needs the entries after that index."""
     base = trimmed_to(replica, 2 * KEEP_ENTRIES)
     assert base == replica.engine.applied - KEEP_ENTRIES
     held = base + 5
@@ -161,7 +161,7 @@ def held_from(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> int:
     return held
 
 
-def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(
+def test_the_log_is_not_trimmed_beyond_a_snapshot_in_flight(
     replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert trimmed_to(replica, 3 * KEEP_ENTRIES) == held_from
@@ -169,9 +169,7 @@ def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(
     assert trimmed_to(replica, 1) == replica.engine.applied - KEEP_ENTRIES
 
 
-def test_a_snapshot_that_does_not_come_through_cannot_make_the_log_grow_without_end(
-    replica: Replica, held_from: int
-) -> None:
+def test_a_stalled_snapshot_cannot_grow_the_log_without_bound(replica: Replica, held_from: int) -> None:
     base = trimmed_to(replica, 2 * maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES)
     assert base == replica.engine.applied - maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES
     config = replica._config
@@ -179,10 +177,10 @@ def test_a_snapshot_that_does_not_come_through_cannot_make_the_log_grow_without_
     assert replica._journal.file_bytes <= most
 
 
-def test_a_shard_that_holds_old_segments_for_a_snapshot_lets_them_go_when_others_have_filled_the_journal(
+def test_segments_pinned_for_a_snapshot_are_released_when_other_shards_fill_the_journal(
     replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its own part is small."""
+    """The shard's own log is within its limit; only the shared journal is too large."""
     config, applied = replica._config, replica.engine.applied
     size = 0
     monkeypatch.setattr(Journal, "file_bytes", property(lambda _: size))
@@ -195,20 +193,66 @@ def test_a_shard_that_holds_old_segments_for_a_snapshot_lets_them_go_when_others
     assert replica.group.log.base_index == applied
 
 
-def test_the_log_is_kept_for_the_transfers_of_this_replica(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_log_is_kept_for_outgoing_snapshots(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     sender = SimpleNamespace(source=SimpleNamespace(index=7), stop=lambda: None)
     monkeypatch.setattr(replica.snapshots, "senders", {"n2": sender})
     assert trimmed_to(replica, 2 * KEEP_ENTRIES) == 7
 
 
+def idle_rounds(replica: Replica, monkeypatch: pytest.MonkeyPatch, *times_s: float) -> int:
+    """Runs a round at each of the given times while the journal is idle and pinned. Returns the log's base index."""
+    replica._journal.is_idle = True
+    monkeypatch.setattr(replica._journal, "pinned", lambda: {0: replica.engine.applied})
+    for time_s in times_s:
+        monkeypatch.setattr(replica.maintenance, "_now", lambda time_s=time_s: time_s)
+        run_round(replica)
+    return replica.group.log.base_index
+
+
+def add_peer(replica: Replica, monkeypatch: pytest.MonkeyPatch, *, leads: bool, matched: int) -> set[str]:
+    """Gives the replica's group the member n2, and returns the set of connected members."""
+    group, connected = replica.group, {"n2"}
+    view = SimpleNamespace(shard=0, log=group.log, applied=group.applied, nodes={"n2": None}, leader=leads)
+    view.is_connected, view.matched = connected.__contains__, lambda name: matched
+    monkeypatch.setattr(replica.maintenance, "group", view)
+    return connected
+
+
+def test_an_idle_leader_keeps_only_what_a_follower_lacks(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    base = trimmed_to(replica, KEEP_ENTRIES)
+    add_peer(replica, monkeypatch, leads=True, matched=base + 5)
+    assert idle_rounds(replica, monkeypatch, 0, maintenance.MEMBERS_CONNECTED_S - 1) == base
+    assert idle_rounds(replica, monkeypatch, maintenance.MEMBERS_CONNECTED_S, 100, 200) == base + 5
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_an_idle_replica_keeps_its_tail_until_an_absent_member_has_been_back_for_a_while(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch, leads: bool
+) -> None:
+    base = trimmed_to(replica, KEEP_ENTRIES)
+    connected = add_peer(replica, monkeypatch, leads=leads, matched=replica.engine.applied)
+    assert idle_rounds(replica, monkeypatch, 0) == base
+    connected.clear()
+    assert idle_rounds(replica, monkeypatch, 1, 100) == base
+    connected.add("n2")
+    assert idle_rounds(replica, monkeypatch, 101, 102) == base
+    assert idle_rounds(replica, monkeypatch, 101 + maintenance.MEMBERS_CONNECTED_S) == replica.engine.applied
+
+
+def test_an_idle_replica_keeps_the_log_for_a_snapshot_in_flight(
+    replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert idle_rounds(replica, monkeypatch, 0, 100) == held_from
+
+
 # -- verification
 
 
-def test_what_is_written_during_a_verification_is_synced_and_trimmed_meanwhile(replica: Replica) -> None:
+def test_writes_are_synced_and_the_log_is_trimmed_during_a_verification(replica: Replica) -> None:
     cask, shard_log = replica.engine, replica.group.log
     unsynced, entries = [0], [0]
 
-    def meanwhile() -> None:
+    def on_pause() -> None:
         if len(unsynced) < 60:
             unsynced.append(cask.applied - cask.synced)
             entries.append(len(shard_log))
@@ -216,40 +260,40 @@ def test_what_is_written_during_a_verification_is_synced_and_trimmed_meanwhile(r
 
     for _ in range(2 * (64 << 10) // FRAME_BYTES):
         write_entry(replica)
-    keep_up(replica)  # files that are full are finished
-    replica.maintenance._worker.meanwhile = meanwhile  # type: ignore[attr-defined]
-    replica.maintenance.verify_wanted = True
+    run_round(replica)  # seals the full files
+    replica.maintenance._worker.on_pause = on_pause  # type: ignore[attr-defined]
+    replica.maintenance.verify_requested = True
     asyncio.run(replica.maintenance._verify(cask))
     assert len(unsynced) > 20
     assert max(unsynced[2:]) <= SYNC_BYTES // FRAME_BYTES
     assert max(entries[2:]) <= KEEP_ENTRIES + SYNC_BYTES // FRAME_BYTES + 1
 
 
-def test_a_wish_for_a_verification_that_is_repeated_while_it_runs_is_met_by_it(replica: Replica) -> None:
-    begun = 0
+def test_a_running_verification_satisfies_repeated_requests(replica: Replica) -> None:
+    started = 0
     verify = replica.engine.verify
 
     def counted() -> Any:
-        nonlocal begun
-        begun += 1
+        nonlocal started
+        started += 1
         return verify()
 
-    def wish() -> None:
+    def request_verify() -> None:
         if not replica.maintenance.recently_verified:
-            replica.maintenance.verify_wanted = True
+            replica.maintenance.verify_requested = True
 
     write(replica, 2 * (64 << 10) // FRAME_BYTES)
-    keep_up(replica)
+    run_round(replica)
     replica.engine.verify = counted  # type: ignore[method-assign]
-    replica.maintenance._worker.meanwhile = wish  # type: ignore[attr-defined]
-    wish()
+    replica.maintenance._worker.on_pause = request_verify  # type: ignore[attr-defined]
+    request_verify()
     for _ in range(3):
-        keep_up(replica)
-    assert begun == 1
+        run_round(replica)
+    assert started == 1
     assert replica.maintenance.recently_verified
 
 
-def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
+def test_a_verification_that_finds_corruption_clears_the_request_but_does_not_count_as_verified(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def verify() -> Any:
@@ -259,8 +303,8 @@ def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
     found: list[Damaged] = []
     monkeypatch.setattr(replica.engine, "verify", verify)
     monkeypatch.setattr(replica.maintenance, "_on_corruption", found.append)
-    replica.maintenance.verify_wanted = True
-    keep_up(replica)
+    replica.maintenance.verify_requested = True
+    run_round(replica)
     assert found
-    assert not replica.maintenance.verify_wanted
+    assert not replica.maintenance.verify_requested
     assert not replica.maintenance.recently_verified

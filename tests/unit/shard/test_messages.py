@@ -53,7 +53,7 @@ def test_every_kind_of_message_has_a_schema() -> None:
         return {value for name, value in vars(module).items() if name.isupper() and type(value) is int}
 
     assert kinds(messages) == set(raft_validation.SHAPES)
-    assert {kind for kind in kinds(shard_messages) if 20 <= kind < 30} == set(shard_messages.SHAPES)
+    assert {kind for kind in kinds(shard_messages) if 20 <= kind < 30 or 85 <= kind < 90} == set(shard_messages.SHAPES)
 
 
 GOOD = [
@@ -260,7 +260,7 @@ def test_entries_after_a_replaced_one_are_checked_even_if_the_log_has_their_inde
 
 
 def test_an_append_that_does_not_continue_the_log_is_not_a_bad_message() -> None:
-    """The leader's log differs from this one, so the last chunk of a command follows other entries here."""
+    """The follower's log diverges from the leader's, so a command's last chunk follows unrelated entries."""
     check_append([(bytes([LAST, 1, 0, 0, 0]), 5, 4)], prev_term=4)
     check_append([(bytes([LAST, 3, 0, 0, 0]), 7, 4)], prev_term=4)
 

@@ -1,4 +1,4 @@
-"""Where a shard's leader should be: with the clients if nearly all are at one node, else on the preferred replica."""
+"""Leader placement: on the node that receives nearly all commands, and otherwise on the preferred replica."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import pytest
 from respkv.shard.replica.placement import AGREEING_SAMPLES, BACKOFF_S, BUSY_PER_S, QUIET_S, SAMPLE_EVERY_S, Placement
 
 REPLICAS = ("a", "b", "c")
-LONG = ceil(QUIET_S / SAMPLE_EVERY_S)
+QUIET_SAMPLES = ceil(QUIET_S / SAMPLE_EVERY_S)
 
 
 class Leader:
-    """A replica that leads, and looks as often as it may."""
+    """A leader that samples its command counts at every sampling interval."""
 
     def __init__(self, node: str, transferred_by: str | None = None) -> None:
         self.now = 100.0
@@ -23,16 +23,16 @@ class Leader:
     def lead(self, node: str, transferred_by: str | None = None) -> None:
         self.placement.begin(node, transferred_by, self.now)
 
-    def sample(self, times: int = 1, **asked: int) -> str:
-        """`asked` are commands per second; the home after so many looks."""
+    def sample(self, times: int = 1, **rates: int) -> str:
+        """Takes `times` samples of `rates` (commands per second by node) and returns the target node."""
         for _ in range(times):
             self.now += SAMPLE_EVERY_S
-            self.placement.sample(asked, self.now)
+            self.placement.sample(rates, self.now)
         return self.placement.target
 
 
 @pytest.mark.parametrize(
-    ("asked", "target"),
+    ("rates", "target"),
     [
         pytest.param({"b": 2000}, "b", id="all at one node"),
         pytest.param({"a": 250, "b": 600, "c": 150}, "a", id="most, but not nearly all"),
@@ -44,20 +44,20 @@ class Leader:
         pytest.param({}, "a", id="none"),
     ],
 )
-def test_the_leader_goes_where_nearly_all_commands_come_from(asked: dict[str, int], target: str) -> None:
-    assert Leader("a").sample(AGREEING_SAMPLES, **asked) == target
-    assert Leader("c").sample(max(AGREEING_SAMPLES, LONG), **asked) == target
+def test_leadership_moves_to_the_node_that_receives_nearly_all_commands(rates: dict[str, int], target: str) -> None:
+    assert Leader("a").sample(AGREEING_SAMPLES, **rates) == target
+    assert Leader("c").sample(max(AGREEING_SAMPLES, QUIET_SAMPLES), **rates) == target
 
 
 @pytest.mark.parametrize("between", [{"a": 700, "b": 700, "c": 700}, {"b": 10}, {}])
-def test_looks_in_a_row_must_agree(between: dict[str, int]) -> None:
+def test_consecutive_samples_must_agree(between: dict[str, int]) -> None:
     leader = Leader("a")
     for _ in range(5):
         assert leader.sample(AGREEING_SAMPLES - 1, b=2000) == "a"
         assert leader.sample(1, **between) == "a"
 
 
-def test_it_stays_as_long_as_most_come_from_there_and_returns_then() -> None:
+def test_moved_leadership_stays_while_its_node_receives_most_commands() -> None:
     leader = Leader("b", "a")
     assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
     assert leader.sample(10, a=400, b=600) == "b"
@@ -65,28 +65,28 @@ def test_it_stays_as_long_as_most_come_from_there_and_returns_then() -> None:
     assert leader.sample(1, a=600, b=400) == "a"
 
 
-def test_most_keep_nobody_whom_nearly_all_have_not_brought() -> None:
-    """One that was elected in the place of another, say."""
+def test_a_simple_majority_of_commands_does_not_keep_an_elected_leader() -> None:
+    """The lower `STAY_SHARE` applies only to a node that has reached `MOVE_SHARE` before."""
     leader = Leader("b")
     assert leader.sample(AGREEING_SAMPLES - 1, a=400, b=600) == "b"
     assert leader.sample(1, a=400, b=600) == "a"
 
 
-def test_it_goes_from_one_crowd_to_the_next() -> None:
+def test_leadership_follows_the_load_from_node_to_node() -> None:
     leader = Leader("b", "a")
     assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
     assert leader.sample(AGREEING_SAMPLES, c=2000) == "c"
 
 
-def test_it_returns_when_it_has_been_quiet_for_long() -> None:
+def test_leadership_returns_to_the_preferred_replica_after_a_quiet_period() -> None:
     leader = Leader("b")
-    assert leader.sample(LONG - 1, b=3) == "b"
+    assert leader.sample(QUIET_SAMPLES - 1, b=3) == "b"
     assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
-    assert leader.sample(LONG - 1) == "b"
+    assert leader.sample(QUIET_SAMPLES - 1) == "b"
     assert leader.sample() == "a"
 
 
-def test_a_look_that_comes_late_counts_commands_per_second() -> None:
+def test_a_late_sample_is_scaled_to_commands_per_second() -> None:
     leader = Leader("a")
     for _ in range(AGREEING_SAMPLES):
         leader.now += 9 * SAMPLE_EVERY_S
@@ -94,7 +94,7 @@ def test_a_look_that_comes_late_counts_commands_per_second() -> None:
     assert leader.placement.target == "a"
 
 
-def test_looks_are_not_due_more_often() -> None:
+def test_a_sample_is_due_once_per_interval() -> None:
     leader = Leader("a")
     assert not leader.placement.is_due(leader.now + 0.9 * SAMPLE_EVERY_S)
     assert leader.placement.is_due(leader.now + SAMPLE_EVERY_S)
@@ -102,7 +102,7 @@ def test_looks_are_not_due_more_often() -> None:
     assert not leader.placement.is_due(leader.now + 0.9 * SAMPLE_EVERY_S)
 
 
-def test_a_new_leader_stays_until_it_knows_better_and_knows_nothing_from_before() -> None:
+def test_a_new_leader_starts_without_samples_and_targets_itself() -> None:
     leader = Leader("a")
     assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
     leader.lead("a", "b")
@@ -111,14 +111,14 @@ def test_a_new_leader_stays_until_it_knows_better_and_knows_nothing_from_before(
     assert leader.sample(1, b=2000) == "c"
 
 
-def test_who_has_handed_it_over_does_not_get_it_back_at_once_nor_who_has_not_taken_it() -> None:
+def test_transfers_back_off_from_the_previous_leader_and_after_a_failed_transfer() -> None:
     leader = Leader("b", "a")
     leader.placement.reset_target()
     assert leader.placement.target == "a"
     assert leader.placement.is_backing_off(leader.now + BACKOFF_S - 0.1)
     assert not leader.placement.is_backing_off(leader.now + BACKOFF_S)
     leader.sample(AGREEING_SAMPLES, c=2000)
-    assert not leader.placement.is_backing_off(leader.now), "c has handed nothing over"
+    assert not leader.placement.is_backing_off(leader.now), "c is not the previous leader"
     leader.placement.note_transfer(leader.now)
     assert leader.placement.is_backing_off(leader.now + BACKOFF_S - 0.1)
     assert not leader.placement.is_backing_off(leader.now + BACKOFF_S)
@@ -126,7 +126,7 @@ def test_who_has_handed_it_over_does_not_get_it_back_at_once_nor_who_has_not_tak
     assert not leader.placement.is_backing_off(leader.now)
 
 
-def test_it_settles_at_once_when_it_is_told_so() -> None:
+def test_reset_target_selects_the_preferred_replica_immediately() -> None:
     leader = Leader("b", "c")
     assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
     leader.placement.reset_target()

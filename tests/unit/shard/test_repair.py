@@ -1,4 +1,4 @@
-"""Who refuses, who repairs itself, and what becomes of the damaged files."""
+"""Corruption handling: a sole replica reports an error, and a replica with peers quarantines its files and repairs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ import pytest
 from respkv.cluster.topology import Shard
 from respkv.config import Config, load
 from respkv.fileio.disk import Disk
-from respkv.raft.journal import ForeignJournal, Journal, JournalInUse
+from respkv.raft.journal import Journal
+from respkv.raft.journal_files import JournalInUse
+from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt
 from respkv.shard.pipeline.batcher import Caller
@@ -29,7 +31,7 @@ def config_of(root: Path) -> Config:
     return load(environ={}, flags={"dir": str(root)})
 
 
-def test_an_empty_directory_begins_new_among_others_and_as_a_voter_alone(tmp_path: Path) -> None:
+def test_an_empty_directory_starts_as_a_voter_only_if_it_is_the_sole_replica(tmp_path: Path) -> None:
     for name, shard, voter_status in (("a", ALONE, VoterStatus.VOTER), ("b", MEMBER, VoterStatus.NEW)):
         for _ in range(2):
             journal = open_journal(config_of(tmp_path / name), [shard], Disk())
@@ -37,19 +39,19 @@ def test_an_empty_directory_begins_new_among_others_and_as_a_voter_alone(tmp_pat
             journal.close()
 
 
-def test_a_node_alone_refuses_a_damaged_or_missing_journal_and_names_file_and_offset(tmp_path: Path) -> None:
-    lay_out(tmp_path / "damaged", "journal")
-    file = next((tmp_path / "damaged" / "journal").glob("*.journal"))
+def test_a_sole_replica_rejects_a_corrupt_or_missing_journal_with_file_and_offset(tmp_path: Path) -> None:
+    lay_out(tmp_path / "corrupt", "journal")
+    file = next((tmp_path / "corrupt" / "journal").glob("*.journal"))
     before = file.read_bytes()
     with pytest.raises(JournalCorrupt, match=f"{file}: offset 0"):
-        open_journal(config_of(tmp_path / "damaged"), [ALONE], Disk())
+        open_journal(config_of(tmp_path / "corrupt"), [ALONE], Disk())
     assert file.read_bytes() == before
     lay_out(tmp_path / "missing", "segments")
     with pytest.raises(StartError, match=f"{tmp_path}/missing/journal: offset 0: the segments are missing"):
         open_journal(config_of(tmp_path / "missing"), [ALONE], Disk())
 
 
-def test_a_journal_of_another_node_is_refused_and_not_put_aside(tmp_path: Path) -> None:
+def test_a_journal_of_another_node_is_rejected_and_not_quarantined(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", [5])
     journal.logs[5].add(b"\0", 2, 1)
     journal.close()
@@ -58,7 +60,7 @@ def test_a_journal_of_another_node_is_refused_and_not_put_aside(tmp_path: Path) 
     assert {path.name for path in tmp_path.iterdir()} == {"journal", "shards"}
 
 
-def test_what_a_transfer_has_left_is_gone_before_anything_is_allocated_but_not_that_of_a_running_node(
+def test_a_partial_snapshot_is_removed_before_allocating_unless_the_journal_is_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left = tmp_path / "shard-0.incoming"
@@ -79,7 +81,7 @@ def test_what_a_transfer_has_left_is_gone_before_anything_is_allocated_but_not_t
     assert left.exists()
 
 
-def test_a_lost_shard_is_no_loss_while_the_journal_has_all_of_it(tmp_path: Path) -> None:
+def test_a_replica_without_data_files_still_votes_if_its_log_is_complete(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", [0], segment_bytes=1 << 16)
     for index in range(2, 20):
         journal.logs[0].add(b"\x01", index, 1)
@@ -89,7 +91,7 @@ def test_a_lost_shard_is_no_loss_while_the_journal_has_all_of_it(tmp_path: Path)
     assert replica.group.log.last_index == 19
 
 
-def test_the_newest_damaged_copy_is_kept_and_none_where_there_is_no_room(
+def test_quarantine_keeps_only_the_newest_copy_and_none_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for content in ("first", "second"):
@@ -118,7 +120,7 @@ class _Waiter(Caller):
 
 
 @pytest.mark.parametrize("replicas", [("n1",), ("n1", "n2", "n3")])
-def test_a_damaged_value_is_an_error_alone_and_waits_for_another_replica_among_others(
+def test_reading_a_corrupt_value_fails_on_a_sole_replica_and_otherwise_starts_a_repair(
     tmp_path: Path, replicas: tuple[str, ...]
 ) -> None:
     replica = make_replica(tmp_path, Disk(), replicas)

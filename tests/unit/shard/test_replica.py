@@ -1,9 +1,10 @@
-"""A replica's start: journal and Bitcask log are made to meet, or the node does not start on them."""
+"""A replica's lifecycle: reconciling journal and data at startup, receiving snapshots, and leadership transfer."""
 
 import os
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -33,9 +34,10 @@ from respkv.raft.messages import (
 )
 from respkv.shard.replica.repair import StartError
 from respkv.shard.replica.replica import Replica
-from respkv.storage import Bitcask, Damaged
+from respkv.storage import Bitcask, Damaged, NewerFormat
 from respkv.storage.batch import Columns
 from respkv.storage.record import encode_puts
+from tests.unit.node.test_newer_formats import files, set_version
 
 
 def _ignore(*_: Any) -> bool:
@@ -52,10 +54,14 @@ def config(tmp_path: Path) -> Config:
 
 
 @pytest.fixture
-def make_replica(config: Config) -> Callable[..., Replica]:
+def make_replica(config: Config) -> Iterator[Callable[..., Replica]]:
+    """Creates replicas, and closes their engines and journals after the test."""
+    opened = ExitStack()
+
     def make(journal: Journal, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> Replica:
+        opened.callback(journal.close)
         shard = Shard(0, (0,), replicas)
-        return Replica(
+        replica = Replica(
             shard,
             "n1",
             config,
@@ -67,12 +73,15 @@ def make_replica(config: Config) -> Callable[..., Replica]:
             disk=Disk(),
             now=lambda: 0.0,
         )
+        opened.callback(lambda: replica.engine.close())  # noqa: PLW0108 - a repair or a snapshot replaces the engine
+        return replica
 
-    return make
+    with opened:
+        yield make
 
 
 def _journal(config: Config, entries: list[tuple[int, int]], base: int = 1) -> None:
-    """Leaves a journal with these (index, term) entries, trimmed to `base`."""
+    """Writes a journal with these (index, term) entries, trimmed to `base`."""
     journal = Journal.open(config.dir / "journal", [0], segment_bytes=1 << 16)
     for index, term in entries:
         journal.logs[0].add(b"\x01", index, term)
@@ -85,7 +94,7 @@ def _data(config: Config, applied: int, term: int) -> None:
         cask.append_puts(applied, term, 1, [], [], [], b"")
 
 
-def test_a_journal_that_lost_applied_entries_goes_on_behind_the_data(
+def test_a_journal_that_lost_applied_entries_resumes_at_the_applied_index(
     config: Config, make_replica: Callable[..., Replica]
 ) -> None:
     _journal(config, [(index, 1) for index in range(2, 10)])
@@ -106,14 +115,14 @@ def test_entries_that_a_snapshot_has_replaced_do_not_survive_a_restart(
     assert replica.group.log[-1][1:] == (151, 5)
 
 
-def test_the_same_entries_in_both_stay(config: Config, make_replica: Callable[..., Replica]) -> None:
+def test_a_log_that_matches_the_data_is_kept(config: Config, make_replica: Callable[..., Replica]) -> None:
     _journal(config, [(index, 2) for index in range(2, 200)], base=40)
     _data(config, 150, 2)
     replica = make_replica(Journal.open(config.dir / "journal", [0]))
     assert (replica.group.log.base_index, replica.group.log.last_index, replica.group.applied) == (40, 199, 150)
 
 
-def test_data_that_are_older_than_the_journal_are_refused_where_nobody_else_has_them(
+def test_a_sole_replica_rejects_data_older_than_its_journal(
     config: Config, make_replica: Callable[..., Replica]
 ) -> None:
     _journal(config, [(index, 2) for index in range(2, 200)], base=160)
@@ -122,21 +131,17 @@ def test_data_that_are_older_than_the_journal_are_refused_where_nobody_else_has_
         make_replica(Journal.open(config.dir / "journal", [0]), ("n1",))
 
 
-def test_a_replica_that_begins_anew_keeps_what_was_set_and_counted(
-    config: Config, make_replica: Callable[..., Replica]
-) -> None:
+def test_a_repair_keeps_settings_and_counters(config: Config, make_replica: Callable[..., Replica]) -> None:
     replica = make_replica(Journal.open(config.dir / "journal", [0]))
-    damaged = replica.machine
-    damaged.settings.slow_s, damaged.lookups.hits, damaged.lookups.misses = 0.5, 3, 2
+    corrupted = replica.machine
+    corrupted.settings.slow_s, corrupted.lookups.hits, corrupted.lookups.misses = 0.5, 3, 2
     replica._start_over()
     machine = replica.machine
-    assert machine is not damaged
+    assert machine is not corrupted
     assert (machine.settings.slow_s, machine.lookups.hits, machine.lookups.misses) == (0.5, 3, 2)
 
 
-def test_what_a_snapshot_that_never_ended_has_left_is_removed_at_the_start(
-    config: Config, make_replica: Callable[..., Replica]
-) -> None:
+def test_a_partial_snapshot_is_removed_at_startup(config: Config, make_replica: Callable[..., Replica]) -> None:
     left = config.dir / "shard-0.incoming"
     left.mkdir(parents=True)
     (left / "000001.0.data").write_bytes(bytes(1000))
@@ -145,12 +150,12 @@ def test_what_a_snapshot_that_never_ended_has_left_is_removed_at_the_start(
 
 
 @pytest.mark.parametrize("free_mib", [0, 299, 300, None])
-def test_a_snapshot_is_refused_where_the_disk_has_no_room_for_it_and_the_headroom(
+def test_a_snapshot_is_rejected_unless_it_fits_above_the_disk_headroom(
     config: Config, make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch, free_mib: int | None
 ) -> None:
     def usage(path: Path) -> Any:
         if free_mib is None:
-            raise OSError(5, "nobody knows")
+            raise OSError(5, "disk usage is unavailable")
         return SimpleNamespace(free=free_mib << 20)
 
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]))
@@ -167,40 +172,134 @@ def test_a_snapshot_is_refused_where_the_disk_has_no_room_for_it_and_the_headroo
     assert answers[-1] == ("n2", SnapshotAck(SNAPSHOT_ACK, 0, 5, 1 if fits else -1))
 
 
-@pytest.mark.parametrize("damaged", [b"first", b"last"])
-def test_a_snapshot_that_comes_damaged_is_asked_for_again(
-    config: Config, make_replica: Callable[..., Replica], damaged: bytes
+class Receiver:
+    """A follower that has applied entry 150 and has received a snapshot of the keys `first` and `last` at entry 200.
+
+    The jobs of its background thread run when the test calls `run_jobs`.
+    """
+
+    def __init__(self, config: Config, make_replica: Callable[..., Replica], change: Callable[[Path], object]) -> None:
+        with Bitcask(config.dir / "leader", **LAYOUT) as cask:
+            for index, key in enumerate((b"first", b"last"), 199):
+                cask.append(index, 2, 1, Columns([slot_of(key)], [key], *encode_puts([key], [b"value"])))
+            with cask.snapshot() as snapshot:
+                (file,) = snapshot.files
+                sent = config.dir / file.name
+                sent.write_bytes(os.pread(file.fd, file.length, 0))
+        change(sent)
+        _journal(config, [(index, 2) for index in range(2, 151)])
+        _data(config, 150, 2)
+        self.replica: Any = make_replica(Journal.open(config.dir / "journal", [0]))
+        self.acks: list[int] = []
+        self._jobs: list[tuple[Callable[[], None], Callable[[BaseException | None], None]]] = []
+        self.replica._worker.submit_slow = lambda *job: self._jobs.append(job)
+        self.replica.receiver._send = lambda _peer, message: self.acks.append(message.chunks)
+        self.replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 2, 200, 2, [[file.name, file.length]]))
+        self.replica.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, sent.read_bytes()))
+        self.replica.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 5, 1))
+
+    def run_jobs(self) -> None:
+        while self._jobs:
+            job, done = self._jobs.pop(0)
+            try:
+                job()
+            except Exception as error:  # noqa: BLE001 - passed to `done`, as the real worker does
+                done(error)
+            else:
+                done(None)
+
+    def append_up_to(self, last: int) -> None:
+        """Delivers and commits the entries from 151 to `last`."""
+        entries = [(b"\x01", index, 2) for index in range(151, last + 1)]
+        self.replica.receive("n3", Append(APPEND, 0, 3, last, 150, 2, 0.0, entries))
+        while self.replica.group.applied < last:
+            self.replica.group.apply_committed()
+
+    def assert_refused(self, applied: int) -> None:
+        replica = self.replica
+        assert (self.acks[-1], replica.store.incoming_path.exists(), replica.receiver.busy) == (-1, False, False)
+        assert (replica.engine.applied, replica.engine.closed, replica.repairs) == (applied, False, 0)
+        assert replica.group.log.voter_status is VoterStatus.VOTER
+
+
+def test_a_voter_loads_a_snapshot_in_the_background_and_follows_raft_meanwhile(
+    config: Config, make_replica: Callable[..., Replica]
 ) -> None:
-    """What is wrong in its last frame shows by the index alone: it looks like a write that a crash has cut short."""
-    with Bitcask(config.dir / "leader", **LAYOUT) as cask:
-        for index, value in enumerate((b"first", b"last"), 2):
-            cask.append(index, 1, 1, Columns([0], [b"key"], *encode_puts([b"key"], [value])))
-        snapshot = cask.snapshot()
-        (file,) = snapshot.files
-        data = os.pread(file.fd, file.length, 0).replace(damaged, b"x" * len(damaged))
-        snapshot.close()
-    replica = make_replica(Journal.open(config.dir / "journal", [0]))
-    replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 1, 3, 1, [[file.name, len(data)]]))
-    replica.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, data))
-    replica.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 5, 1))
-    assert replica.group.log.voter_status is VoterStatus.LEARNER
-    assert (replica.engine.applied, replica.repairs, replica.corruption) == (0, 1, None)
+    receiver = Receiver(config, make_replica, _ignore)
+    replica = receiver.replica
+    receiver.append_up_to(160)
+    replica.tick()
+    assert (replica.engine.applied, replica.group.leader_id, receiver.acks) == (160, "n3", [0, 1, 1])
+    receiver.run_jobs()
+    assert (replica.group.applied, replica.engine.find(b"last"), receiver.acks[-1]) == (200, b"value", 2)
+    assert (replica.engine.path, replica.store.incoming_path.exists()) == (replica.store.path, False)
 
 
-def test_the_upkeep_removes_a_snapshot_that_has_become_pointless(
+def test_a_lost_link_or_another_transfer_does_not_disturb_the_load_of_a_snapshot(
+    config: Config, make_replica: Callable[..., Replica]
+) -> None:
+    receiver = Receiver(config, make_replica, _ignore)
+    receiver.replica.link_down("n2")
+    receiver.replica.receive("n3", SnapshotBegin(SNAPSHOT_BEGIN, 0, 6, 3, 300, 3, [["000001.0.data", 10]]))
+    assert receiver.acks[-1] == -1
+    receiver.run_jobs()
+    assert receiver.replica.group.applied == 200
+
+
+def test_a_snapshot_is_discarded_if_the_replica_passes_it_during_the_load(
+    config: Config, make_replica: Callable[..., Replica]
+) -> None:
+    receiver = Receiver(config, make_replica, _ignore)
+    receiver.append_up_to(201)
+    receiver.run_jobs()
+    receiver.assert_refused(applied=201)
+
+
+def test_a_repair_cancels_the_load_of_a_snapshot(config: Config, make_replica: Callable[..., Replica]) -> None:
+    receiver = Receiver(config, make_replica, _ignore)
+    receiver.replica._start_over()
+    receiver.run_jobs()
+    assert (receiver.replica.engine.applied, receiver.acks[-1], receiver.replica.receiver.busy) == (0, -1, False)
+
+
+@pytest.mark.parametrize("corrupted", [b"first", b"last"])
+def test_a_corrupt_snapshot_is_refused_and_the_replica_keeps_its_data(
+    config: Config, make_replica: Callable[..., Replica], corrupted: bytes
+) -> None:
+    """Corruption in the last frame looks like a torn write, so only the applied index reveals it."""
+    receiver = Receiver(
+        config, make_replica, lambda file: file.write_bytes(file.read_bytes().replace(corrupted, corrupted.upper()))
+    )
+    receiver.run_jobs()
+    receiver.assert_refused(applied=150)
+
+
+def test_a_snapshot_in_a_newer_format_stops_the_node_and_keeps_its_data(
+    config: Config, make_replica: Callable[..., Replica]
+) -> None:
+    receiver = Receiver(config, make_replica, lambda file: set_version(file, b"2", 60))
+    replica = receiver.replica
+    before = files(replica.store.path)
+    with pytest.raises(NewerFormat, match="run the newer version"):
+        receiver.run_jobs()
+    assert (replica.engine.applied, replica.repairs) == (150, 0)
+    assert files(replica.store.path) == before
+
+
+def test_maintenance_drops_an_obsolete_incoming_snapshot(
     make_replica: Callable[..., Replica], config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = make_replica(Journal.open(config.dir / "journal", [0]))
     asked: list[int] = []
-    monkeypatch.setattr(replica.receiver, "outrun", asked.append)
+    monkeypatch.setattr(replica.receiver, "drop_if_obsolete", asked.append)
     monkeypatch.setattr(replica.cleanup, "start", lambda: None)
     monkeypatch.setattr(replica.maintenance, "start", lambda: None)
     replica.start_maintenance()
     assert asked == [replica.group.applied]
 
 
-class LeaderRole:
-    """The group of a leader on n1 that can hand over to n2."""
+class StubGroup:
+    """A stub Raft group that leads on n1 and records its leadership transfers."""
 
     leader = True
     transferring: str | None = None
@@ -209,8 +308,8 @@ class LeaderRole:
         self.learners: set[str] = set()
         self.connected = {"n2", "n3"}
         self.behind = {"n2": 0, "n3": 0}
-        self.handed_to: list[str] = []
-        self.transfer = self.handed_to.append
+        self.transferees: list[str] = []
+        self.transfer = self.transferees.append
 
     def may_lead(self, name: str) -> bool:
         return name in self.connected and name not in self.learners
@@ -220,7 +319,7 @@ class LeaderRole:
 
 
 @pytest.mark.parametrize(
-    ("hindrance", "handed_to"),
+    ("obstacle", "transferees"),
     [
         (lambda replica, group: None, ["n2"]),
         (lambda replica, group: group.connected.remove("n2"), []),
@@ -229,9 +328,9 @@ class LeaderRole:
         (lambda replica, group: setattr(group, "transferring", "n3"), []),
         (lambda replica, group: setattr(group, "leader", False), []),
         (lambda replica, group: setattr(replica, "corruption", Damaged(Path(), 0, "bad")), []),
-        (lambda replica, group: setattr(replica, "_led_since", 98.0), []),
-        (lambda replica, group: replica.placement.begin("n1", "n2", 95.0), []),
-        (lambda replica, group: setattr(replica, "leader_role", SimpleNamespace(is_suspended=True)), []),
+        (lambda replica, group: setattr(replica.transfers, "_elected_at", 98.0), []),
+        (lambda replica, group: replica.transfers.placement.begin("n1", "n2", 95.0), []),
+        (lambda replica, group: setattr(replica.transfers, "_role", SimpleNamespace(is_suspended=True)), []),
     ],
     ids=[
         "none",
@@ -241,54 +340,54 @@ class LeaderRole:
         "transfer",
         "no leader",
         "corruption",
-        "led for long enough",
-        "transferred_by",
-        "run",
+        "recently elected",
+        "backoff",
+        "suspended execution",
     ],
 )
-def test_leadership_is_handed_to_where_it_belongs_if_nothing_speaks_against_it(
-    config: Config, make_replica: Callable[..., Replica], hindrance: Callable[..., None], handed_to: list[str]
+def test_leadership_is_transferred_to_the_preferred_replica_only_when_it_is_ready(
+    config: Config, make_replica: Callable[..., Replica], obstacle: Callable[..., None], transferees: list[str]
 ) -> None:
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n2", "n1", "n3"))
-    replica.group = group = LeaderRole()
-    replica._now = lambda: 100.0
-    hindrance(replica, group)
+    replica.group = replica.transfers._group = group = StubGroup()
+    replica.transfers._now = lambda: 100.0
+    obstacle(replica, group)
     for _ in range(2):
         replica.place_leader(follow_clients=False)
-    assert group.handed_to == handed_to, "once at the most: then it has a rest"
+    assert group.transferees == transferees, "at most one transfer, followed by a backoff"
 
 
 @pytest.mark.parametrize(
-    ("asked_at", "refuses", "handed_to"), [("n3", False, ["n3"]), ("n3", True, ["n2"]), ("n1", False, [])]
+    ("busy_node", "refuses", "transferees"), [("n3", False, ["n3"]), ("n3", True, ["n2"]), ("n1", False, [])]
 )
-def test_leadership_goes_to_the_clients_but_a_node_that_refuses_writes_keeps_it_not(
-    config: Config, make_replica: Callable[..., Replica], asked_at: str, refuses: bool, handed_to: list[str]
+def test_leadership_follows_clients_unless_the_leader_rejects_writes(
+    config: Config, make_replica: Callable[..., Replica], busy_node: str, refuses: bool, transferees: list[str]
 ) -> None:
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n2", "n1", "n3"))
-    replica.group = group = LeaderRole()
+    replica.group = replica.transfers._group = group = StubGroup()
     replica.handle.restriction = errors.misconf("no disk") if refuses else None
-    replica.placement.begin("n1", None, 100.0)
+    replica.transfers.placement.begin("n1", None, 100.0)
     for second in range(101, 104):
-        replica._now = lambda second=second: float(second)
-        replica.handle.requests.counts[asked_at] += 10_000
+        replica.transfers._now = lambda second=second: float(second)
+        replica.handle.requests.counts[busy_node] += 10_000
         replica.place_leader()
-    assert group.handed_to == handed_to
+    assert group.transferees == transferees
 
 
 @pytest.mark.parametrize("ends", ["close", "_start_over"])
-def test_a_long_value_that_is_being_written_is_waited_for_before_its_file_is_closed(
+def test_the_engine_is_closed_only_after_a_large_write_in_flight_finishes(
     config: Config, make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch, ends: str
 ) -> None:
     journal = Journal.open(config.dir / "journal", [0], segment_bytes=1 << 16)
     replica = make_replica(journal)
     order: list[str] = []
-    started, go_on = threading.Event(), threading.Event()
+    started, proceed = threading.Event(), threading.Event()
     cask, close = replica.engine, replica.engine.close
     monkeypatch.setattr(cask, "close", lambda: (order.append("closed"), close()))
 
     def write() -> None:
         started.set()
-        go_on.wait(10)
+        proceed.wait(10)
         order.append("written")
 
     def slices() -> Any:
@@ -302,7 +401,7 @@ def test_a_long_value_that_is_being_written_is_waited_for_before_its_file_is_clo
     monkeypatch.setattr(replica.handle.applier._chunked_applier, "_offload", offload)
     assert not replica.handle.applier._chunked_applier.advance(slices)
     started.wait(10)
-    threading.Timer(0.05, go_on.set).start()
+    threading.Timer(0.05, proceed.set).start()
     getattr(replica, ends)()
     assert order == ["written", "closed"]
     if ends != "close":
@@ -310,15 +409,15 @@ def test_a_long_value_that_is_being_written_is_waited_for_before_its_file_is_clo
     journal.close()
 
 
-def test_a_repair_hands_leadership_over_and_only_a_stop_takes_it_no_more(
+def test_repair_and_shutdown_transfer_leadership_but_only_shutdown_stops_campaigning(
     config: Config, make_replica: Callable[..., Replica]
 ) -> None:
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n1", "n2", "n3"))
-    replica.group = group = LeaderRole()
-    elections: Any = SimpleNamespace(stands=True)
-    elections.decline_leadership = lambda: setattr(elections, "stands", False)
+    replica.group = replica.transfers._group = group = StubGroup()
+    elections: Any = SimpleNamespace(accepts_leadership=True)
+    elections.decline_leadership = lambda: setattr(elections, "accepts_leadership", False)
     group.elections = elections  # type: ignore[attr-defined]
     replica._prepare_repair()
-    assert (group.handed_to, elections.stands) == (["n2"], True)
-    replica.prepare_shutdown()
-    assert (group.handed_to, elections.stands) == (["n2", "n2"], False)
+    assert (group.transferees, elections.accepts_leadership) == (["n2"], True)
+    replica.transfers.prepare_shutdown()
+    assert (group.transferees, elections.accepts_leadership) == (["n2", "n2"], False)

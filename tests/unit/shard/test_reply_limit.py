@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from respkv import reply_limit
+from respkv.commands.keys.transfer import payload_of
 from respkv.reply import OK, LargeBulk, OrderedSet, PairMap, Pairs, RespError
 from respkv.reply_limit import backlog_full, size_of, too_large
 from respkv.shard.pipeline.backlog import Backlog, RunBudget
@@ -57,13 +58,19 @@ METERED_READS = [
     "ZRANGE zset 0 -1 WITHSCORES",
     "XRANGE stream - +",
     "XINFO STREAM stream FULL COUNT 0",
+    "SUNION set one",
+    "SINTER set set",
+    "SDIFF set one",
+    "ZUNION 1 zset",
+    "ZINTER 1 zset",
+    "ZDIFF 2 zset member",
+    "SORT_RO set ALPHA LIMIT 0 1",
+    "GEOSEARCH zset FROMLONLAT 1 1 BYRADIUS 1 km",
+    *[f"DUMP {key}" for key in ("list", "set", "hash", "zset", "stream")],
 ]
 READS = [
     *METERED_READS,
     "MGET" + " string" * 2000,
-    "SUNION set one",
-    "ZUNION 1 zset",
-    "GEOSEARCH zset FROMLONLAT 1 1 BYRADIUS 1 km",
     "KEYS *",
 ]
 WRITES = [
@@ -78,6 +85,8 @@ WRITES = [
     "XREADGROUP GROUP g c STREAMS" + " entry" * 20 + " 0" * 20,
     "XCLAIM entry g other 0" + " 1" * 20,
     "SORT names BY nosort GET * STORE list",
+    "SUNIONSTORE list set one",
+    "ZUNIONSTORE list 1 zset",
     "EVAL redis.call('del','string');return(#redis.call('lpop','list',20)) 0",
     "EVAL redis.pcall('spop','set',20);return(1) 0",
     "EVAL redis.call('del','string');return{('x'):rep(200000)} 0",
@@ -125,6 +134,14 @@ def test_commands_stop_loading_values_at_the_limit(tmp_path: Path) -> None:
         assert run(line) == too_large(), short(line)
     with run.batch():
         assert run(METERED_READS[0]) == too_large()
+
+
+def test_members_that_several_sources_share_count_once(leader: Leader) -> None:
+    assert leader("ZUNION 20" + " member" * 20, "SUNIONSTORE copy" + " one" * 20) == [[VALUE.encode()], 1]
+
+
+def test_export_serializes_a_collection_that_is_too_large_for_dump(leader: Leader) -> None:
+    assert payload_of(leader.machine.db, b"list")
 
 
 @pytest.mark.parametrize("line", WRITES, ids=short)

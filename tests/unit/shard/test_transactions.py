@@ -185,12 +185,12 @@ def test_a_write_in_flight_during_watch_aborts_exec(leader: Leader) -> None:
 
 
 def test_versions_from_another_leader_are_invalid(leader: Leader, tmp_path: Path) -> None:
-    stamps = leader.watch(b"k")
+    versions = leader.watch(b"k")
     with leading(tmp_path / "other") as other:
         other.watch(b"k")
-        assert other.exec(stamps) is NULL_ARRAY
+        assert other.exec(versions) is NULL_ARRAY
     leader.machine.watches.clear()  # as on every role change
-    assert leader.exec(stamps) is NULL_ARRAY
+    assert leader.exec(versions) is NULL_ARRAY
 
 
 def test_versions_are_limited_in_age_and_number(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,6 +39,16 @@ def contents(cask: Bitcask) -> dict[bytes, Record | None]:
     return {key: cask.get(key) for key in cask}
 
 
+def test_expires_is_a_live_view(tmp_path: Path) -> None:
+    with Bitcask(tmp_path) as cask:
+        expires = cask.expires
+        cask.put(b"k", b"v", expire_ms=5)
+        cask.put(b"other", b"v")
+        assert (dict(expires), len(expires), expires.get(b"other")) == ({b"k": 5}, 1, None)
+        cask.delete(b"k")
+        assert b"k" not in expires
+
+
 def test_put_get_and_delete(tmp_path: Path) -> None:
     with Bitcask(tmp_path) as cask:
         assert (len(cask), cask.get(b"k"), cask.applied) == (0, None, 0)
@@ -111,8 +121,8 @@ def test_a_closed_store_raises_failed_and_reports_no_corruption(tmp_path: Path) 
     assert reported == []
 
 
-@pytest.mark.parametrize("damaged", [b"first", b"last", b"RKVDATA1", b"RKVB"])
-def test_verify_also_checks_dead_records_and_headers(tmp_path: Path, damaged: bytes) -> None:
+@pytest.mark.parametrize("corrupted", [b"first", b"last", b"RKVDATA1", b"RKVB"])
+def test_verify_also_checks_dead_records_and_headers(tmp_path: Path, corrupted: bytes) -> None:
     reported: list[Damaged] = []
     with Bitcask(tmp_path) as cask:
         cask.on_damage = reported.append
@@ -120,7 +130,7 @@ def test_verify_also_checks_dead_records_and_headers(tmp_path: Path, damaged: by
         cask.put(b"k", b"last")
         assert list(filter(None, cask.verify())) == []
         (file,) = cask.files
-        os.pwrite(file.fd, b"x", file.path.read_bytes().index(damaged))
+        os.pwrite(file.fd, b"x", file.path.read_bytes().index(corrupted))
         with pytest.raises(Damaged):
             list(cask.verify())
     assert len(reported) == 1
@@ -523,7 +533,7 @@ def test_a_file_is_synced_before_its_seal_is_written(tmp_path: Path) -> None:
     assert seals > 1
 
 
-@pytest.mark.parametrize("pattern", [b"%d", b"%08d"], ids=["of several sizes", "of one size"])
+@pytest.mark.parametrize("pattern", [b"key:%d", b"%08d"], ids=["of several sizes", "of one size"])
 def test_a_location_takes_32_bytes_of_memory(tmp_path: Path, pattern: bytes) -> None:
     """A location computed by addition would get a spare digit: 36 bytes, which the allocator rounds up to 48."""
     count = 5000

@@ -20,12 +20,12 @@ from respkv.storage.bitcask import bitcask, chain, live, merge
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES
 from respkv.storage.bitcask.keydir import locate, offset_of
-from respkv.storage.columns import SIZE_MASK
+from respkv.storage.columns import LARGE_BYTES, SIZE_MASK
 from respkv.storage.delta import EXPIRY_MAX
 from tests.unit.storage.test_recovery import QuickDisk, abandon, contents
 
 KEY = b"key"
-LONG = bytes(range(256)) * 40  # large enough for deltas
+LARGE = bytes(range(256)) * 40  # large enough for deltas
 GROUPS = [range(2), range(2, 4)]
 OPEN = {"buckets": 4, "groups": GROUPS, "disk": QuickDisk(), "segment_bytes": 1 << 17}
 
@@ -94,38 +94,38 @@ def live_records(cask: Bitcask, key: bytes = KEY) -> list[bytes]:
 
 
 def test_the_encoding_of_a_delta(cask: Bitcask) -> None:
-    cask.put(KEY, LONG, expire_ms=5)
-    change(cask, KEY, (7, b"one"), (len(LONG) + 2, b"three"), expire_ms=9)
+    cask.put(KEY, LARGE, expire_ms=5)
+    change(cask, KEY, (7, b"one"), (len(LARGE) + 2, b"three"), expire_ms=9)
     change(cask, KEY, expire_ms=0)
-    pieces = pack("<III", len(LONG) + 7, 7, 3) + b"one" + pack("<II", len(LONG) + 2, 5) + b"three"
+    pieces = pack("<III", len(LARGE) + 7, 7, 3) + b"one" + pack("<II", len(LARGE) + 2, 5) + b"three"
     assert live_records(cask) == [
-        record.encode(1, 5, KEY, LONG), record.encode(1, ~9, KEY, pieces), record.encode(1, ~(1 << 62), KEY, b"")
+        record.encode(1, 5, KEY, LARGE), record.encode(1, ~9, KEY, pieces), record.encode(1, ~(1 << 62), KEY, b"")
     ]  # fmt: skip
-    assert cask.get(KEY) == Record(1, 0, LONG[:7] + b"one" + LONG[10:] + b"\0\0three")
+    assert cask.get(KEY) == Record(1, 0, LARGE[:7] + b"one" + LARGE[10:] + b"\0\0three")
 
 
 def test_the_deltas_of_a_long_chain_are_joined(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch, "DELTAS_MAX", 3)
-    cask.put(KEY, LONG)
+    cask.put(KEY, LARGE)
     for number in range(4):
         change(cask, KEY, (number * 2, b"%02d" % number), expire_ms=77)
-    pieces = pack("<III", len(LONG), 0, 8) + b"00010203"
-    assert live_records(cask) == [record.encode(1, 0, KEY, LONG), record.encode(1, ~(77 | 1 << 61), KEY, pieces)]
-    assert cask.get(KEY) == Record(1, 77, b"00010203" + LONG[8:])
+    pieces = pack("<III", len(LARGE), 0, 8) + b"00010203"
+    assert live_records(cask) == [record.encode(1, 0, KEY, LARGE), record.encode(1, ~(77 | 1 << 61), KEY, pieces)]
+    assert cask.get(KEY) == Record(1, 77, b"00010203" + LARGE[8:])
 
 
 @pytest.mark.parametrize("expire_ms", [0, 1, EXPIRY_MAX, EXPIRY_MAX + 1, (1 << 63) - 1])
 def test_every_expiry_is_kept(tmp_path: Path, expire_ms: int) -> None:
     with Bitcask(tmp_path, **OPEN) as cask:
-        cask.put(KEY, LONG, expire_ms=3)
+        cask.put(KEY, LARGE, expire_ms=3)
         change(cask, KEY, expire_ms=expire_ms)
         assert (entry_of(cask) >= CHAIN_MIN) == (expire_ms <= EXPIRY_MAX)
     with Bitcask(tmp_path, **OPEN) as cask:
-        assert cask.get(KEY) == Record(1, expire_ms, LONG)
+        assert cask.get(KEY) == Record(1, expire_ms, LARGE)
         assert cask.expires == ({KEY: expire_ms} if expire_ms else {})
-        assert cask.measure(KEY, cask.bucket_of(KEY)) == (1, expire_ms, len(LONG))
+        assert cask.measure(KEY, cask.bucket_of(KEY)) == (1, expire_ms, len(LARGE))
         change(cask, KEY, (0, b"x"))  # keeps the expiry
-        assert cask.get(KEY) == Record(1, expire_ms, b"x" + LONG[1:])
+        assert cask.get(KEY) == Record(1, expire_ms, b"x" + LARGE[1:])
 
 
 # ---------------------------------------------------------------------- the int in the keydir
@@ -157,11 +157,11 @@ def test_extending_a_chain_handles_plain_empty_and_joined_deltas() -> None:
 def test_the_changes_of_a_value_with_a_long_key_are_kept(tmp_path: Path, key_bytes: int) -> None:
     key = b"k" * key_bytes
     with Bitcask(tmp_path, **OPEN) as cask:
-        cask.put(key, LONG)
+        cask.put(key, LARGE)
         for number in range(5):
             change(cask, key, (number, b"%d" % number))
             change(cask, key, expire_ms=number)
-        expected = Record(1, 4, b"01234" + LONG[5:])
+        expected = Record(1, 4, b"01234" + LARGE[5:])
         assert cask.get(key) == expected
         sizes = [link & SIZE_MASK for link in links(entry_of(cask, key))]
         assert len(sizes) == 7
@@ -207,17 +207,17 @@ def test_a_malformed_delta_is_rejected(value: bytes) -> None:
 
 
 def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
-    cask.put(KEY, LONG)
-    change(cask, KEY, (0, b"x" * (len(LONG) // 2)))
+    cask.put(KEY, LARGE)
+    change(cask, KEY, (0, b"x" * (len(LARGE) // 2)))
     assert entry_of(cask) < CHAIN_MIN
     sizes = []
     for number in range(100):
         change(cask, KEY, (number * 9, b"%d" % number))
         sizes.append(len(links(entry_of(cask))))
-    assert max(sizes) * batch.DELTA_COST <= len(LONG) // 2 + batch.DELTA_COST
+    assert max(sizes) * batch.DELTA_COST <= len(LARGE) // 2 + batch.DELTA_COST
     assert sizes.count(1) > 3
     monkeypatch.setattr(batch, "PIECES_MAX", 3)
-    cask.put(KEY, LONG)
+    cask.put(KEY, LARGE)
     change(cask, KEY, *((number * 9, b"x") for number in range(3)))
     assert entry_of(cask) >= CHAIN_MIN
     change(cask, KEY, *((number * 9, b"x") for number in range(4)))
@@ -225,22 +225,22 @@ def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask, monk
 
 
 def test_a_batch_limits_the_bytes_that_it_rewrites(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "REWRITTEN_BYTES_MAX", 5 * len(LONG) // 2)
+    monkeypatch.setattr(batch, "REWRITTEN_BYTES_MAX", 5 * len(LARGE) // 2)
     keys = [b"%d" % number for number in range(4)]
     for key in keys:
-        cask.put(key, LONG)
+        cask.put(key, LARGE)
     changes = cask.batch()
     for key in keys:
-        changes.patch(key).write(0, b"y" * (len(LONG) - 1))
+        changes.patch(key).write(0, b"y" * (len(LARGE) - 1))
     cask.commit(changes, cask.applied + 1, 1, 1)
     assert [entry_of(cask, key) >= CHAIN_MIN for key in keys] == [False, False, True, True]
-    assert set(contents(cask).values()) == {Record(1, 0, b"y" * (len(LONG) - 1) + LONG[-1:])}
+    assert set(contents(cask).values()) == {Record(1, 0, b"y" * (len(LARGE) - 1) + LARGE[-1:])}
 
 
 def test_a_greatly_extended_string_is_read_in_chunks(cask: Bitcask) -> None:
-    cask.put(KEY, LONG)
+    cask.put(KEY, LARGE)
     change(cask, KEY, (5 << 20, b"end"), (1 << 20, b"between"), expire_ms=8)
-    expected = (LONG.ljust(1 << 20, b"\0") + b"between").ljust(5 << 20, b"\0") + b"end"
+    expected = (LARGE.ljust(1 << 20, b"\0") + b"between").ljust(5 << 20, b"\0") + b"end"
     assert cask.measure(KEY, cask.bucket_of(KEY)) == (1, 8, len(expected))
     assert cask.read_long(KEY, cask.bucket_of(KEY), len(expected) + 1) is None
     reading = cask.read_long(KEY, cask.bucket_of(KEY), len(expected))
@@ -253,11 +253,11 @@ def test_a_greatly_extended_string_is_read_in_chunks(cask: Bitcask) -> None:
 
 
 def test_a_fingerprint_is_independent_of_deltas(cask: Bitcask) -> None:
-    cask.put(KEY, LONG)
+    cask.put(KEY, LARGE)
     change(cask, KEY, (3, b"one"), expire_ms=7)
     assert entry_of(cask) >= CHAIN_MIN
     found = cask.fingerprint(KEY)
-    cask.put(KEY, LONG[:3] + b"one" + LONG[6:], expire_ms=7)
+    cask.put(KEY, LARGE[:3] + b"one" + LARGE[6:], expire_ms=7)
     assert entry_of(cask) < CHAIN_MIN
     assert cask.fingerprint(KEY) == found
 
@@ -269,21 +269,21 @@ def test_a_fingerprint_is_independent_of_deltas(cask: Bitcask) -> None:
 @pytest.mark.parametrize("positions", [(0,), (1,), (2,), (3,), (0, 1), (1, 2), (1, 2, 3), (0, 1, 2, 3)], ids=str)
 def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(tmp_path: Path, positions: tuple[int]) -> None:
     with Bitcask(tmp_path, **OPEN) as cask:
-        cask.put(KEY, LONG[::-1])  # dead
-        cask.put(KEY, LONG, expire_ms=3)
+        cask.put(KEY, LARGE[::-1])  # dead
+        cask.put(KEY, LARGE, expire_ms=3)
         roll_over(cask)
         change(cask, KEY, expire_ms=4)  # dead
         change(cask, KEY, (0, b"one"))
         change(cask, KEY, (1, b"two"))
         roll_over(cask)
-        cask.put(b"other", LONG)
-        change(cask, KEY, (len(LONG), b"three"), expire_ms=5)
+        cask.put(b"other", LARGE)
+        change(cask, KEY, (len(LARGE), b"three"), expire_ms=5)
         change(cask, KEY, expire_ms=6)  # dead
         roll_over(cask)
         change(cask, KEY, expire_ms=7)
         roll_over(cask)
         expected, in_use = contents(cask), len(links(entry_of(cask)))
-        assert (expected[KEY], in_use) == (Record(1, 7, b"otwo" + LONG[4:] + b"three"), 5)
+        assert (expected[KEY], in_use) == (Record(1, 7, b"otwo" + LARGE[4:] + b"three"), 5)
         merge_only(cask, *positions)
         assert contents(cask) == expected
         assert len(cask.files) == 6 - len(positions)
@@ -292,13 +292,33 @@ def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(tmp_path: 
         cask.cache.clear()
         change(cask, KEY, (0, b"O"))
         expected = contents(cask)
-        assert expected[KEY] == Record(1, 7, b"Otwo" + LONG[4:] + b"three")
+        assert expected[KEY] == Record(1, 7, b"Otwo" + LARGE[4:] + b"three")
         assert len(links(entry_of(cask))) == in_use
     assert check(tmp_path) == []
     with Bitcask(tmp_path, **OPEN) as cask:
         assert contents(cask) == expected
         cask.merge()
         assert contents(cask) == expected
+
+
+@pytest.mark.usefixtures("merge_strategy")
+def test_a_merge_keeps_large_and_small_deltas_in_order(tmp_path: Path) -> None:
+    with Bitcask(tmp_path, **OPEN | {"segment_bytes": 1 << 26}) as cask:
+        cask.put(KEY, LARGE)  # dead; without one, the merge never scans the keydir
+        cask.put(KEY, bytes(16 * LARGE_BYTES))
+        change(cask, KEY, (0, b"earlier"))
+        change(cask, KEY, (0, b"L" * LARGE_BYTES))
+        change(cask, KEY, (1, b"later"))
+        roll_over(cask)
+        assert len(links(entry_of(cask))) == 4
+        expected = cask.get(KEY).value[:8]
+        assert expected == b"LlaterLL"
+        merge_only(cask, 0)
+        cask.cache.clear()
+        assert cask.get(KEY).value[:8] == expected
+    assert check(tmp_path) == []
+    with Bitcask(tmp_path, **OPEN) as cask:
+        assert cask.get(KEY).value[:8] == expected
 
 
 def bytes_in_use(cask: Bitcask, number: int) -> int:
@@ -316,10 +336,10 @@ def test_a_dead_chain_never_comes_back(tmp_path: Path, end: str, first: int, sec
     """Any merge order is safe, although it may leave dead deltas after a different base or after none."""
     with Bitcask(tmp_path, **OPEN) as cask:
         cask.put(b"stays", b"1")
-        cask.put(KEY, LONG[::-1])
+        cask.put(KEY, LARGE[::-1])
         roll_over(cask)
         cask.put(b"stays too", b"1")
-        cask.put(KEY, LONG, expire_ms=3)
+        cask.put(KEY, LARGE, expire_ms=3)
         roll_over(cask)
         cask.put(b"and this", b"1")
         change(cask, KEY, (0, b"one"), expire_ms=4)
@@ -337,7 +357,7 @@ def test_a_dead_chain_never_comes_back(tmp_path: Path, end: str, first: int, sec
         roll_over(cask)
         cask.put(b"last", b"1")
         if end == "deleted, and there again":
-            cask.put(KEY, LONG * 2)
+            cask.put(KEY, LARGE * 2)
             change(cask, KEY, (3, b"new"))
         roll_over(cask)
         expected, expires = contents(cask), dict(cask.expires)
@@ -361,7 +381,7 @@ def test_a_chain_may_change_at_any_moment_of_a_merge(
         step += 1
         path = tmp_path / str(step)
         with Bitcask(path, **OPEN) as cask:
-            cask.put(KEY, LONG)
+            cask.put(KEY, LARGE)
             change(cask, KEY, (0, b"one"))
             roll_over(cask)
             change(cask, KEY, (3, b"two"))
@@ -375,7 +395,7 @@ def test_a_chain_may_change_at_any_moment_of_a_merge(
                     task()
             finished = task == "finished"
             if after == "replace":
-                cask.put(KEY, LONG[::-1])
+                cask.put(KEY, LARGE[::-1])
             elif after == "delete":
                 cask.delete(KEY)
             else:
@@ -394,7 +414,7 @@ def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask, monkeyp
     monkeypatch.setattr(live, "SLICE_KEYS", 100)
     keys = [b"%d" % number for number in range(20)]
     for key in keys:
-        cask.put(key, LONG)
+        cask.put(key, LARGE)
         for number in range(60):
             change(cask, key, (number, b"x"))
     roll_over(cask)
@@ -407,13 +427,13 @@ def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask, monkeyp
     tally(cask)
     file = cask.files[0]
     assert file.live_bytes == bytes_in_use(cask, file.number)
-    assert file.put_bytes - file.live_bytes == len(record.encode(1, 0, keys[0], LONG)) + 60 * (22 + 13)
+    assert file.put_bytes - file.live_bytes == len(record.encode(1, 0, keys[0], LARGE)) + 60 * (22 + 13)
     assert not file.clean
 
 
 def test_a_snapshot_preserves_chains(tmp_path: Path) -> None:
     with Bitcask(tmp_path / "from", **OPEN) as cask:
-        cask.put(KEY, LONG)
+        cask.put(KEY, LARGE)
         roll_over(cask)
         change(cask, KEY, (0, b"one"), expire_ms=6)
         expected = contents(cask)
@@ -499,7 +519,7 @@ def test_a_log_with_chains_truncated_at_any_byte_recovers_its_last_complete_batc
 def test_a_flipped_bit_in_any_record_of_a_chain_is_detected(tmp_path: Path) -> None:
     """Corruption of the base is also detected by `measure`."""
     cask = Bitcask(tmp_path, **OPEN)
-    cask.put(KEY, LONG)
+    cask.put(KEY, LARGE)
     change(cask, KEY, (3, b"one"))
     change(cask, KEY, expire_ms=1000)
     expected = cask.get(KEY)
@@ -544,8 +564,8 @@ def deltas(cask: Bitcask, *rows: tuple[bytes, int, bytes]) -> None:
 
 def test_an_inconsistent_delta_is_corruption_and_check_reports_it(tmp_path: Path) -> None:
     with Bitcask(tmp_path, **OPEN) as cask:
-        cask.put(KEY, LONG)
-        cask.put(b"good", LONG)
+        cask.put(KEY, LARGE)
+        cask.put(b"good", LARGE)
         change(cask, b"good", (0, b"x"))
         deltas(cask, (b"gone", ~8, b""), (KEY, ~7, pack("<I", 5)))
         with pytest.raises(Damaged, match="inconsistent with its base") as caught:
@@ -606,15 +626,15 @@ def test_the_encoding_of_a_batch_is_stable(cask: Bitcask) -> None:
 
 
 def test_a_patch_is_readable_before_the_commit(cask: Bitcask) -> None:
-    cask.put(KEY, LONG, expire_ms=5)
+    cask.put(KEY, LARGE, expire_ms=5)
     changes = cask.batch()
     patch = changes.patch(KEY)
     assert isinstance(changes.changes[KEY], Patch)
     patch.write(1, b"one")
-    assert changes.get(KEY) == Record(1, 5, LONG[:1] + b"one" + LONG[4:])
-    patch.write(len(LONG) + 1, b"end")
+    assert changes.get(KEY) == Record(1, 5, LARGE[:1] + b"one" + LARGE[4:])
+    patch.write(len(LARGE) + 1, b"end")
     patch.expire_ms = 6
-    assert changes.get(KEY) == Record(1, 6, LONG[:1] + b"one" + LONG[4:] + b"\0end")
+    assert changes.get(KEY) == Record(1, 6, LARGE[:1] + b"one" + LARGE[4:] + b"\0end")
     assert (changes.expire_of(KEY), changes.has(KEY), changes.key_count()) == (6, True, 1)
     assert changes.encode()[1] == [(KEY, cask.bucket_of(KEY), 6, 21 + 3 + 26)]
-    assert cask.get(KEY) == Record(1, 5, LONG)
+    assert cask.get(KEY) == Record(1, 5, LARGE)

@@ -1,91 +1,130 @@
-"""`Deadlines` agrees with the authoritative expiry table under any changes to the keys and the clock."""
+"""`Deadlines` finds exactly the due keys, and its memory and its work per call do not grow with writes or keys."""
 
 from __future__ import annotations
 
+import gc
 import random
+import tracemalloc
+from collections.abc import Iterable
+from zlib import crc32
 
 import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from respkv.storage.bitcask import deadlines as deadlines_module
+from respkv.storage.bitcask import table as table_module
 from respkv.storage.bitcask.deadlines import Deadlines
+from respkv.storage.bitcask.table import LEAF_KEYS_MAX, leaves_of
+
+LAYOUTS = pytest.mark.parametrize("buckets", [1, 300], ids=["one hash tag", "many slots"])
 
 
-class DeadlinesMachine(RuleBasedStateMachine):
-    """Compares the index with a dict while keys are set, changed and removed without notice, and the clock moves both
-    ways. A "second" is 4 ms, and no stale entries are tolerated.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.patches = pytest.MonkeyPatch()
-        self.patches.setattr(deadlines_module, "_SECOND_BITS", 2)
-        self.patches.setattr(deadlines_module, "_SLACK", 0)
-        self.expires: dict[bytes, int] = {}
-        self.deadlines = Deadlines(self.expires)
-        self.now_ms = 50
-
-    @rule(key=st.integers(0, 20), at_ms=st.integers(1, 100))
-    def set_deadline(self, key: int, at_ms: int) -> None:
-        self.expires[b"%d" % key] = at_ms
-        self.deadlines.add_all([b"%d" % key], [at_ms])
-
-    @rule(key=st.integers(0, 20))
-    def remove_deadline(self, key: int) -> None:
-        self.expires.pop(b"%d" % key, None)
-
-    @rule(now_ms=st.integers(0, 110))
-    def tick(self, now_ms: int) -> None:
-        self.now_ms = now_ms
-
-    @rule(limit=st.integers(0, 5))
-    def some_are_due(self, limit: int) -> None:
-        found = self.deadlines.due(self.now_ms, limit)
-        expected = self.expected()
-        assert len(found) == min(limit, len(expected))
-        assert set(found) <= expected
-
-    @rule()
-    def rebuild(self) -> None:
-        self.deadlines = Deadlines(self.expires)
-
-    @invariant()
-    def all_due(self) -> None:
-        assert set(self.deadlines.due_keys(self.now_ms)) == self.expected()
-
-    def teardown(self) -> None:
-        self.patches.undo()
-
-    def expected(self) -> set[bytes]:
-        return {key for key, at_ms in self.expires.items() if at_ms <= self.now_ms}
+def set_all(deadlines: Deadlines, items: Iterable[tuple[bytes, int]]) -> None:
+    for key, at_ms in items:
+        deadlines.set_all([crc32(key) % len(deadlines.tables)], [key], [at_ms])
 
 
-TestDeadlines = DeadlinesMachine.TestCase
+def all_due(deadlines: Deadlines, now_ms: int) -> list[bytes]:
+    return sorted(key for keys in deadlines.due_in(range(len(deadlines.tables)), now_ms) for key in keys)
 
 
-def test_rewriting_one_key_does_not_grow_the_index() -> None:
-    expires: dict[bytes, int] = {}
-    deadlines = Deadlines(expires)
-    for at_ms in range(1, 50_000):
-        expires[b"k"] = at_ms
-        deadlines.add_all([b"k"], [at_ms])
-    assert sum(map(len, deadlines._keys.values())) + len(deadlines._cleaned) < 2000
-    assert deadlines.due(49_999, 10) == [b"k"]
-    assert deadlines.due(49_998, 10) == []
+@pytest.mark.parametrize("seed", range(30))
+def test_it_agrees_with_a_dict_under_random_writes_and_clock_changes(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The limits are so small that leaves split, fronts overflow and searches stop early all the time."""
+    for name, value in {"_BLOCK_BUCKETS": 2, "_SMALL_LEAF_KEYS": 2, "_FRONT_KEYS_MAX": 4, "LEAF_KEYS_MAX": 8}.items():
+        monkeypatch.setattr(deadlines_module, name, value)
+    monkeypatch.setattr(table_module, "LEAF_KEYS_MAX", 8)
+    rng = random.Random(seed)
+    buckets, key_count = rng.choice([1, 3, 5]), rng.choice([10, 100])
+    deadlines, model, now_ms = Deadlines(buckets), dict[bytes, int](), 50
+    for _ in range(1500):
+        choice, key = rng.random(), b"%d" % rng.randrange(key_count)
+        due = sorted(key for key, at_ms in model.items() if at_ms <= now_ms)
+        if choice < 0.6:
+            model[key] = max(1, now_ms + rng.randrange(-5, 100))
+            set_all(deadlines, [(key, model[key])])
+        elif choice < 0.7:
+            model.pop(key, None)
+            deadlines.remove(crc32(key) % buckets, key)
+        elif choice < 0.8:
+            now_ms = max(0, now_ms + rng.randrange(-10, 20))
+        elif choice < 0.9:
+            limit = rng.randrange(1, 6)
+            found = deadlines.due(now_ms, limit)
+            assert (len(found), set(found) <= set(due)) == (min(limit, len(due)), True)
+            set_all(deadlines, [(key, 0) for key in found])
+            model = {key: at_ms for key, at_ms in model.items() if key not in found}
+        elif choice < 0.995:
+            assert (all_due(deadlines, now_ms), deadlines.count) == (due, len(model))
+        else:
+            deadlines.clear(range(1))
+            model = {key: at_ms for key, at_ms in model.items() if crc32(key) % buckets}
 
 
-def test_many_keys_that_expire_at_once_are_all_returned() -> None:
-    deadlines = Deadlines({b"%d" % i: 5 + i % 2 for i in range(40_000)})
-    assert len(list(deadlines.due_keys(4))) == 0
-    assert len(list(deadlines.due_keys(5))) == 20_000
-    assert len(list(deadlines.due_keys(6))) == 40_000
+@LAYOUTS
+def test_renewing_jittered_ttls_takes_no_memory(buckets: int) -> None:
+    deadlines, rng = Deadlines(buckets), random.Random(1)
+
+    def renew(rounds: range) -> int:
+        for now_ms in rounds:
+            set_all(deadlines, ((b"%0200d" % key, now_ms + 5 + rng.randrange(10**8)) for key in range(1000)))
+            deadlines.due(now_ms, 10)
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        before = renew(range(3))
+        assert renew(range(3, 30)) - before < 100_000
+    finally:
+        tracemalloc.stop()
+    assert len(set(deadlines.sample(100, rng))) == 100
 
 
-def test_sampling_is_uniform_across_dense_and_sparse_seconds() -> None:
-    crowd = {b"c%d" % i: 5000 for i in range(900)}
-    scattered = {b"s%d" % i: 10_000 + 2000 * i for i in range(100)}
-    deadlines = Deadlines(crowd | scattered)
-    rng = random.Random(1)
-    found = [key for _ in range(300) for key in deadlines.sample(10, rng)]
-    assert 0.8 < sum(key in crowd for key in found) / len(found) < 0.97
+@LAYOUTS
+def test_no_table_is_large_or_visited_by_the_garbage_collector(buckets: int) -> None:
+    deadlines = Deadlines(buckets)
+    set_all(deadlines, ((b"%d" % key, 1000 + key) for key in range(30_000)))
+    leaves = leaves_of(deadlines.tables)
+    assert max(map(len, leaves)) <= LEAF_KEYS_MAX
+    if not gc.is_tracked({b"": 0}):  # Python 3.14 tracks every dict
+        assert not any(map(gc.is_tracked, leaves))
+
+
+@LAYOUTS
+def test_steady_expiry_examines_few_deadlines_per_key(buckets: int) -> None:
+    deadlines = Deadlines(buckets)
+    set_all(deadlines, ((b"%d" % key, 1 + key) for key in range(60_000)))
+    removed = 0
+    for now_ms in range(20, 10_001, 20):
+        found = deadlines.due(now_ms, 256)
+        set_all(deadlines, [(key, 0) for key in found])
+        removed += len(found)
+    assert removed == 10_000
+    assert deadlines.work < 200 * removed
+
+
+@LAYOUTS
+def test_one_call_does_bounded_work_when_all_bounds_pass_at_once(buckets: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deadlines_module, "_SEARCH_WORK", 5000)
+    deadlines, keys, work_max = Deadlines(buckets), [b"%d" % key for key in range(60_000)], 6000 + 2 * LEAF_KEYS_MAX
+    set_all(deadlines, ((key, 100) for key in keys))
+    set_all(deadlines, ((key, 200 + number % 2) for number, key in enumerate(keys[1:])))
+    for _ in range(100):
+        before = deadlines.work
+        found = deadlines.due(100, 1)
+        assert deadlines.work - before < work_max
+        if found:
+            break
+    assert found == keys[:1]
+    before = deadlines.work
+    assert deadlines.estimate_due(range(buckets), 200) == pytest.approx(30_000, rel=0.1)
+    assert deadlines.work - before < work_max
+
+
+def test_count_in_excludes_deadlines_of_later_buckets_however_they_were_set() -> None:
+    deadlines = Deadlines(16)
+    deadlines.set_all([0, 12], [b"a", b"b"], [5, 5])
+    assert deadlines.count_in(range(12)) == 1
+    deadlines.set_in_bucket(15, [b"c", b"d"], [5, 6])
+    assert (deadlines.count_in(range(12)), deadlines.count_in(range(12, 16))) == (1, 3)

@@ -26,8 +26,9 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.reader import Contents
 from respkv.raft import segment
 from respkv.raft.identity import Identity
-from respkv.raft.journal import SMALL_SEGMENT_BYTES, Journal
-from respkv.raft.journal import check as check_journal
+from respkv.raft.journal import Journal
+from respkv.raft.journal_files import SMALL_SEGMENT_BYTES
+from respkv.raft.journal_reader import check as check_journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, SnapshotChunk, SnapshotEnd
 from respkv.raft.segment import JournalCorrupt
@@ -35,7 +36,7 @@ from respkv.raft.snapshot import SnapshotReceiver
 from respkv.shard.replica.repair import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged, Failed, check
-from tests.property.test_bitcask import CrashDisk, PowerCutError, Story, abandon, contents, open_cask
+from tests.property.test_bitcask import CrashDisk, PowerCutError, WriteScenario, abandon, contents, open_cask
 from tests.unit.raft.test_journal import states
 
 
@@ -74,12 +75,13 @@ class Faulty(CrashDisk):
 FAULTS = [(errno.EIO, False), (errno.ENOSPC, False), (errno.EIO, True)]
 
 
-def each_call(tmp_path: Path, story: Callable[[Path, Faulty], Any], step: int = 1) -> Iterator[tuple[Path, Faulty]]:
-    """Yields a fresh directory and a faulty disk for each disk call of `story`, cycling through the kinds of fault."""
+def each_call(tmp_path: Path, scenario: Callable[[Path, Faulty], Any], step: int = 1) -> Iterator[tuple[Path, Faulty]]:
+    """Yields a fresh directory and a faulty disk for each disk call of `scenario`, cycling through the kinds of
+    fault."""
     whole = tmp_path / "whole"
     whole.mkdir()
     disk = Faulty(whole, 0, 0)
-    story(whole, disk)
+    scenario(whole, disk)
     shutil.rmtree(whole)
     assert disk.calls > 3
     for at in range(1, disk.calls + 1, step):
@@ -96,20 +98,20 @@ def each_call(tmp_path: Path, story: Callable[[Path, Faulty], Any], step: int = 
 def test_a_failed_call_loses_no_synced_bitcask_data(tmp_path: Path) -> None:
     """The scenario covers opening, rollover, sealing, hints, merges, a clear, a snapshot installation and closing."""
     refused = 0
-    for root, disk in each_call(tmp_path, lambda root, disk: Story(root, disk).tell()):
-        story = Story(root, disk)
+    for root, disk in each_call(tmp_path, lambda root, disk: WriteScenario(root, disk).run()):
+        scenario = WriteScenario(root, disk)
         try:
-            story.tell()
+            scenario.run()
         except (OSError, Failed):
             refused += 1
         assert disk.faults
-        if story.cask is not None and not story.cask.closed:
-            assert contents(story.cask) == story.states[story.cask.applied]  # reads stay correct
-        abandon(story.cask)
-        story.states.setdefault(0, {})
+        if scenario.cask is not None and not scenario.cask.closed:
+            assert contents(scenario.cask) == scenario.states[scenario.cask.applied]  # reads stay correct
+        abandon(scenario.cask)
+        scenario.states.setdefault(0, {})
         cask = open_cask(root / "log", CrashDisk(root))
-        assert cask.applied >= story.synced
-        assert contents(cask) == story.states[cask.applied]
+        assert cask.applied >= scenario.synced
+        assert contents(cask) == scenario.states[cask.applied]
         cask.put(b"more", b"1")
         cask.merge()
         cask.close()
@@ -184,9 +186,9 @@ def unreadable_cask(path: Path) -> tuple[Bitcask, Unreadable, list[Damaged]]:
 )
 def test_a_read_error_affects_only_its_own_record(tmp_path: Path, read: Callable[[Bitcask], Any]) -> None:
     cask, disk, reported = unreadable_cask(tmp_path)
-    with pytest.raises(Damaged, match=r"000001\.0\.data is damaged at byte \d+: .*cannot be read"):
+    with pytest.raises(Damaged, match=r"000001\.0\.data is corrupt at byte \d+: .*cannot be read"):
         read(cask)
-    assert [damage.file.name for damage in reported] in (["000001.0.data"], [])
+    assert [corruption.file.name for corruption in reported] in (["000001.0.data"], [])
     assert cask.get_plain(cask.bucket_of(b"good"), b"good") == b"value"
     cask.put(b"more", b"1")
     disk.bad.clear()
@@ -239,7 +241,7 @@ def test_opening_refuses_a_file_that_cannot_be_read(tmp_path: Path, bad: str) ->
 # --- journal ---
 
 
-def test_a_journal_that_cannot_be_read_is_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_journal_that_cannot_be_read_counts_as_corrupt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal.open(tmp_path, (0,))
     journal.close()
 
@@ -307,6 +309,7 @@ def test_a_failed_call_is_reported_and_loses_no_synced_journal_data(tmp_path: Pa
         except OSError:
             refused += 1
         assert disk.faults
+        assert not disk.open_files, "every descriptor is closed"
         journal = Journal.open(root / "journal", (0,), segment_bytes=1024)
         found = (states(journal), journal.logs[0].voter_status)
         assert not synced or found in [*synced, only_checkpoint(synced[0][0][0], synced[-1][0][0], synced[-1][1])]
@@ -357,7 +360,7 @@ def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -
     disk.size = disk.used() + MIB
     journal = start()
     assert states(journal) == before
-    assert segment_sizes(tmp_path) == [journal._at + SMALL_SEGMENT_BYTES]
+    assert segment_sizes(tmp_path) == [journal._files.offset + SMALL_SEGMENT_BYTES]
     disk.size = disk.used() + MIB  # another process has used the space that the old segment freed
     grow(journal, 12)
     assert len(segment_sizes(tmp_path)) == 3
@@ -403,8 +406,8 @@ def test_a_journal_opens_without_space_for_a_second_copy(tmp_path: Path) -> None
     before = states(journal)
     disk.size = disk.used() + MIB // 2
     sizes = segment_sizes(tmp_path)
-    for life in range(5):
-        if life == 3:
+    for restart in range(5):
+        if restart == 3:
             tear(tmp_path)
             before[0][2].pop()
             sizes.append(SMALL_SEGMENT_BYTES)
@@ -480,7 +483,9 @@ def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_p
         disk = Small(root)
         disk.size, disk.calls_left = disk.used() + 1200, calls
         with suppress(PowerCutError):
-            start(root, disk=disk)._failed = True
+            journal = start(root, disk=disk)
+            journal._failed = True  # so that closing it writes nothing
+            journal.close()
             started = True
         disk.power_cut(Random(calls), after)
         journal = start(after)
@@ -491,22 +496,22 @@ def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_p
 
 
 def test_a_failed_call_leaves_the_old_or_the_new_identity(tmp_path: Path) -> None:
-    def story(root: Path, disk: Faulty) -> None:
+    def scenario(root: Path, disk: Faulty) -> None:
         identity = Identity(root, disk)
-        identity.meet(0, "n2", "a life")
-        identity.meet(0, "n2", "another life")
+        identity.remember(0, "n2", "a life")
+        identity.remember(0, "n2", "another life")
 
-    for root, disk in each_call(tmp_path, story):
-        Identity(root, Disk()).meet(0, "n3", "kept")
+    for root, disk in each_call(tmp_path, scenario):
+        Identity(root, Disk()).remember(0, "n3", "kept")
         disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         before = Identity(root, Disk()).incarnation
         try:
-            story(root, disk)
+            scenario(root, disk)
         except OSError:
             pass
         after = Identity(root, Disk())
-        assert (after.incarnation, after.met(0, "n3")) == (before, "kept")
-        assert after.met(0, "n2") in {None, "a life", "another life"}
+        assert (after.incarnation, after.incarnation_of(0, "n3")) == (before, "kept")
+        assert after.incarnation_of(0, "n2") in {None, "a life", "another life"}
 
 
 def test_a_corrupt_identity_starts_a_new_incarnation(tmp_path: Path) -> None:
@@ -533,28 +538,30 @@ def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_stat
             files = [(file.name, os.pread(file.fd, file.length, 0)) for file in snapshot.files]
             index = snapshot.index
 
-    def story(root: Path, disk: Faulty) -> None:
+    def scenario(root: Path, disk: Faulty) -> None:
         def install(index: int, term: int) -> None:
             Bitcask.install(root / "log", root / "log.incoming", disk)
 
         receiver = SnapshotReceiver(0, root / "log.incoming", disk, lambda peer, message: True, install)
         head = [(name, len(content)) for name, content in files]
-        receiver.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 1, 1, index, 0, head), 0)
-        for number, (_, content) in enumerate(files):
-            receiver.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 1, number, number, 0, content), 0)
-        receiver.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 1, len(files)), 0)
+        try:
+            receiver.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 1, 1, index, 0, head), 0)
+            for number, (_, content) in enumerate(files):
+                receiver.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 1, number, number, 0, content), 0)
+            receiver.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 1, len(files)), 0)
+        finally:
+            receiver.drop()  # as a node does when it stops
 
     outcomes = set()
-    for root, disk in each_call(tmp_path, story):
+    for root, disk in each_call(tmp_path, scenario):
         with Bitcask(root / "log", segment_bytes=1024, buckets=7) as cask:
             cask.put(b"old", b"1")
             old = contents(cask)
         disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
-        try:
-            story(root, disk)
-        except OSError:
-            pass
-        shutil.rmtree(root / "log.incoming", ignore_errors=True)
+        with suppress(OSError):
+            scenario(root, disk)
+        assert not disk.open_files, "every descriptor is closed"
+        assert not (root / "log.incoming").exists()
         with Bitcask(root / "log", segment_bytes=1024, buckets=7) as cask:
             found = contents(cask)
             assert found in (old, new)
@@ -588,8 +595,8 @@ def make_replica(root: Path, disk: Disk, replicas: tuple[str, ...] = ("n1", "n2"
         raise
 
 
-def lay_out(root: Path, damage: str) -> None:
-    """Creates a member's directory whose journal starts after entry 30, with the given kind of `damage`."""
+def lay_out(root: Path, corruption: str) -> None:
+    """Creates a member's directory whose journal starts after entry 30, with the given kind of `corruption`."""
     journal = Journal.open(root / "journal", [0], segment_bytes=1 << 16)
     for index in range(2, 60):
         journal.logs[0].add(b"\x01", index, 1)
@@ -597,17 +604,17 @@ def lay_out(root: Path, damage: str) -> None:
     journal.logs[0].trim(30)
     journal.close()
     Identity(root / "journal")
-    with Bitcask(root / "shard-0", buckets=SLOTS, bucket_of=slot_of) as cask:
+    with Bitcask(root / "shard-0", buckets=SLOTS, bucket_of=slot_of, segment_bytes=1 << 16) as cask:
         for index in range(2, 40):
             cask.append_puts(index, 1, 1, [], [], [], b"")
-    if damage == "data":
+    if corruption == "data":
         file = next((root / "shard-0").glob("*.data"))
         content = bytearray(file.read_bytes())
         content[70] ^= 1
         file.write_bytes(content)
-    elif damage == "shard":
+    elif corruption == "shard":
         shutil.rmtree(root / "shard-0")
-    elif damage == "journal":
+    elif corruption == "journal":
         file = next((root / "journal").glob("*.journal"))
         content = bytearray(file.read_bytes())
         content[20] ^= 1
@@ -616,29 +623,29 @@ def lay_out(root: Path, damage: str) -> None:
         next((root / "journal").glob("*.journal")).unlink()
 
 
-@pytest.mark.parametrize("damage", ["data", "shard", "journal", "segments"])
-def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, damage: str) -> None:
-    def story(root: Path, disk: Faulty) -> None:
-        lay_out(root, damage)
+@pytest.mark.parametrize("corruption", ["data", "shard", "journal", "segments"])
+def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, corruption: str) -> None:
+    def scenario(root: Path, disk: Faulty) -> None:
+        lay_out(root, corruption)
         disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         replica = make_replica(root, disk)
         assert not replica.group.votes
         replica.close()
         replica._journal.close()
 
-    begun = 0
-    for root, disk in each_call(tmp_path, story):
+    started = 0
+    for root, disk in each_call(tmp_path, scenario):
         try:
-            story(root, disk)
+            scenario(root, disk)
         except OSError:
-            begun += 1
+            started += 1
         except Damaged:  # pragma: no cover - a replica with peers repairs itself
             raise AssertionError("refused") from None
         for _ in range(2):  # the data loss must be remembered across restarts
             replica = make_replica(root, Disk())
             assert not replica.group.votes
-            if damage in {"data", "shard"}:
+            if corruption in {"data", "shard"}:
                 assert (replica.group.term, replica.group.log.voted_for) == (7, "n2")
             replica.close()
             replica._journal.close()
-    assert begun > 3
+    assert started > 3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 
 import pytest
@@ -232,7 +232,8 @@ def test_a_merge_that_runs_out_of_space_is_undone_and_retried_later(
     with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk) as cask:
         for number in range(4):
             cask.put(b"kept:%d" % number, b"1" * (LARGE_BYTES if large and not number else 1000))
-        fill(cask, keys=20, count=12_000)
+        for number in range(1000):
+            cask.put(b"key:%d" % (number % 20), b"%010d" % number * 1000)
         before = contents(cask)
         keep_up(cask)
         assert disk.refusals == 1
@@ -395,3 +396,22 @@ def test_counters_kept_while_writing_match_the_files(tmp_path: Path) -> None:
         assert sum(tombstone_bytes for _, _, tombstone_bytes in cleared[len(written) - 1 :]) > 0
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
         assert counts(cask) == cleared
+
+
+def test_closing_at_any_point_of_a_merge_closes_every_data_file(tmp_path: Path) -> None:
+    """A descriptor that stayed open would keep the disk space of its file after the replica is dropped."""
+    for steps in range(1000):
+        cask = Bitcask(tmp_path / str(steps), segment_bytes=4096, buckets=7, disk=QuickDisk())
+        fill(cask, keys=2, count=24)
+        files, done = list(cask.files), 0
+        for job in islice(cask.maintain(), steps):
+            if job is not None:
+                job()
+            done += 1
+        is_merged = files[0] not in cask.files
+        cask.close()
+        assert {file.fd for file in files} == {-1}, f"after {steps} steps"
+        if done < steps:
+            break
+    assert is_merged
+    assert done < steps

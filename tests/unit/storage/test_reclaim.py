@@ -57,7 +57,7 @@ def test_reclaim_frees_dead_bytes_in_the_active_file(tmp_path: Path) -> None:
         assert cask.put(b"more", b"1") is None
 
 
-def test_reclaiming_wholly_continues_while_there_is_any_gain(tmp_path: Path) -> None:
+def test_a_full_reclaim_continues_while_it_frees_any_space(tmp_path: Path) -> None:
     left = []
     for wholly in (False, True):
         with Bitcask(tmp_path / str(wholly), segment_bytes=SEGMENT) as cask:
@@ -196,7 +196,7 @@ def test_a_hint_does_not_use_the_reserve(tmp_path: Path) -> None:
         assert [file.hinted for file in cask.files] == [True, False]
 
 
-def test_a_disk_without_room_for_a_new_file_keeps_the_active_one(tmp_path: Path) -> None:
+def test_the_active_file_is_kept_if_there_is_no_space_for_a_new_one(tmp_path: Path) -> None:
     class Full(QuickDisk):
         full = False
 

@@ -96,7 +96,7 @@ def test_old_frames_after_a_truncation_never_reappear(tmp_path: Path) -> None:
     batch.put(b"same", b"3", type=2)
     batch.delete(b"key:1")
     cask.commit(batch, 25, 3, 300)
-    assert cask.files[-1].length == ends[30]  # just where the frame of index 40 used to start
+    assert cask.files[-1].length == ends[30]  # the former offset of the frame with index 40
     state = contents(cask)
     abandon(cask)
     cask = opened(tmp_path)
@@ -180,16 +180,16 @@ def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_returned(tmp_path: P
         assert any(one.file == file for one in check(tmp_path)), at
         try:
             cask = opened(tmp_path, segment_bytes=1024)
-        except Damaged as damaged:
-            refused += damaged.file == file
+        except Damaged as corruption:
+            refused += corruption.file == file
             continue
         if with_hints:
             assert set(cask) == set(state)
             for key in cask:
                 try:
                     assert cask.get(key) == state[key]
-                except Damaged as damaged:
-                    refused += damaged.file == file
+                except Damaged as corruption:
+                    refused += corruption.file == file
         else:
             assert at >= len(data) - FRAME_HEAD_BYTES  # only the seal is corrupt: no data is lost, and it is rewritten
             assert contents(cask) == state

@@ -26,7 +26,7 @@ V1_MEMORY = "36 32 0:33 / {tmp}/cg rw,relatime - cgroup cgroup rw,memory\n"
 
 
 @pytest.mark.parametrize(
-    ("cgroup", "mountinfo", "files", "wanted"),
+    ("cgroup", "mountinfo", "files", "expected"),
     [
         ("0::/pod/box\n", V2, {"pod/memory.max": "1048576", "pod/box/memory.max": "max"}, 1 << 20),
         ("0::/pod/box\n", V2, {"pod/memory.max": "2097152", "pod/box/memory.max": "1048576"}, 1 << 20),
@@ -37,7 +37,7 @@ V1_MEMORY = "36 32 0:33 / {tmp}/cg rw,relatime - cgroup cgroup rw,memory\n"
     ],
 )
 def test_the_smallest_cgroup_limit_applies(
-    cgroup: str, mountinfo: str, files: dict[str, str], wanted: int, tmp_path: Path
+    cgroup: str, mountinfo: str, files: dict[str, str], expected: int, tmp_path: Path
 ) -> None:
     lay_out(tmp_path, cgroup, mountinfo, files)
-    assert usable_bytes(tmp_path) == wanted
+    assert usable_bytes(tmp_path) == expected

@@ -31,8 +31,8 @@ class RecordingDisk(Disk):
         self.synced.append(fd)
 
 
-def with_syncer(body: Body, wanted: Callable[[Outcomes], bool], disk: Disk | None = None) -> Outcomes:
-    """Runs `body(syncer)` on a loop until `wanted(outcomes)`."""
+def with_syncer(body: Body, is_done: Callable[[Outcomes], bool], disk: Disk | None = None) -> Outcomes:
+    """Runs `body(syncer)` on a loop until `is_done(outcomes)`."""
 
     async def run() -> Outcomes:
         outcomes: Outcomes = []
@@ -40,7 +40,7 @@ def with_syncer(body: Body, wanted: Callable[[Outcomes], bool], disk: Disk | Non
         syncer = Syncer(asyncio.get_running_loop(), lambda *outcome: outcomes.append(outcome), sync)
         body(syncer)
         async with asyncio.timeout(20):
-            while not wanted(outcomes):  # noqa: ASYNC110 - there is no event to wait for
+            while not is_done(outcomes):  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(0.001)
         syncer.stop()
         return outcomes
@@ -145,7 +145,7 @@ class SyncDriver:
     def sync(self) -> bool:
         """Requests one sync and waits for it. Returns whether it ran on the loop."""
         self._sequence += 1
-        self.syncer.request_at_once((7,), self._sequence)
+        self.syncer.request_inline((7,), self._sequence)
         assert not self.outcomes or self.outcomes[-1][0] < self._sequence
         self.syncer.end_iteration()
         on_loop = bool(self.outcomes) and self.outcomes[-1][0] == self._sequence
@@ -216,7 +216,7 @@ def test_a_sync_on_the_loop_never_overtakes_one_in_the_thread(driver: SyncDriver
     driver._sequence += 1
     driver.syncer.request((7,), driver._sequence)
     driver._sequence += 1
-    driver.syncer.request_at_once((7,), driver._sequence)
+    driver.syncer.request_inline((7,), driver._sequence)
     driver.syncer.end_iteration()
     driver.disk.unblocked.set()
     driver.wait()
@@ -261,3 +261,46 @@ def test_concurrent_background_tasks_pause_between_any_two_slices(
     assert sorted(events) == sorted([*"abc" * 5, *["pause"] * 15])
     settled = events[events.index("a", 1) :]  # each has had its first slice
     assert all("pause" in two for two in pairwise(settled)), events
+
+
+def test_a_slow_job_delays_no_other_job() -> None:
+    may_finish, finished = threading.Event(), threading.Event()
+
+    def slow() -> None:
+        if may_finish.wait(60):
+            finished.set()
+
+    async def run() -> None:
+        worker = Worker(asyncio.get_running_loop(), "test")
+        worker.submit_slow(slow, lambda _error: None)
+        await worker.run(may_finish.set)
+        worker.stop()
+
+    asyncio.run(run())
+    assert finished.is_set()
+
+
+def test_a_slow_job_runs_even_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    finished = threading.Event()
+
+    def refuse(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    async def run() -> None:
+        worker = Worker(asyncio.get_running_loop(), "test")
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", refuse)
+            worker.submit_slow(finished.set, lambda _error: None)
+        worker.stop()
+
+    asyncio.run(run())
+    assert finished.is_set()
+
+
+def test_stopping_ends_the_pauses_of_a_slow_job() -> None:
+    async def run() -> None:
+        worker = Worker(asyncio.get_running_loop(), "test")
+        worker.submit_slow(lambda: worker.sleep(3600), lambda _error: None)
+        worker.stop()
+
+    asyncio.run(run())

@@ -1,0 +1,119 @@
+# Prometheus alert rules for respkv; docs/monitoring.md lists them. A cluster is identified by the labels `job` and, if
+# present, `namespace`. Prefix each runbook_url with the address at which you publish the docs.
+groups:
+  - name: respkv
+    rules:
+      - alert: RespkvNoMajority
+        expr: max by (job, namespace, shard) (respkv_shard_has_majority) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No node reaches a majority of the voters of shard {{ $labels.shard }}.
+          runbook_url: docs/operations.md#lost-majority
+
+      - alert: RespkvNoLeader
+        expr: >-
+          max by (job, namespace, shard) (respkv_shard_has_majority) == 1
+          unless max by (job, namespace, shard) (respkv_shard_is_leader) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Shard {{ $labels.shard }} has no leader, although a majority of its voters is up.
+          runbook_url: docs/operations.md#lost-majority
+
+      - alert: RespkvShardAwaitingOutcome
+        expr: max by (job, namespace, shard) (respkv_shard_prepared_seconds and respkv_shard_is_leader == 1) > 60
+        labels: {severity: critical}
+        annotations:
+          summary: Shard {{ $labels.shard }} accepts no writes until shard 0 reports the outcome of a transaction.
+          runbook_url: docs/sharding.md#a-shard-awaits-an-outcome
+
+      - alert: RespkvReplicasDiffer
+        expr: max by (job, namespace, shard) (respkv_replica_mismatch) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The replicas of shard {{ $labels.shard }} hold different data.
+          runbook_url: docs/operations.md#replicas-differ
+
+      - alert: RespkvDiskFull
+        expr: respkv_disk_free_bytes < respkv_disk_headroom_bytes
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects writes because its disk is nearly full."
+          runbook_url: docs/operations.md#full-disk
+
+      - alert: RespkvUnreachable
+        expr: max by (job, namespace) (up{job="respkv"}) == 0 or absent(up{job="respkv"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: No respkv node can be scraped.
+          runbook_url: docs/operations.md#a-node-is-down
+
+      - alert: RespkvDiskFilling
+        expr: predict_linear(respkv_disk_free_bytes[1h], 6 * 3600) < respkv_disk_headroom_bytes
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of {{ $labels.instance }} will be full within six hours.
+          runbook_url: docs/operations.md#full-disk
+
+      - alert: RespkvNodeDown
+        expr: min by (job, namespace, member) (respkv_member_up) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.member }} is down, or cut off from another node.
+          runbook_url: docs/operations.md#a-node-is-down
+
+      - alert: RespkvReplicaLagging
+        expr: >-
+          max by (job, namespace, shard) (respkv_shard_lag_entries) > 1000
+          unless min by (job, namespace, shard) (respkv_shard_voters_up - respkv_shard_voters) < 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A replica of shard {{ $labels.shard }} is up but lags behind its leader.
+          runbook_url: docs/operations.md#a-replica-lags
+
+      - alert: RespkvReplicaNotVoting
+        expr: respkv_shard_is_learner == 1 unless on (job, namespace) respkv_change_running == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The replica of shard {{ $labels.shard }} on {{ $labels.instance }} does not vote.
+          runbook_url: docs/operations.md#a-replica-lags
+
+      - alert: RespkvReplicaRepaired
+        expr: respkv_shard_repairs > 0 unless respkv_shard_repairs == respkv_shard_repairs offset 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Shard {{ $labels.shard }} was corrupt on {{ $labels.instance }}. Check the disk.
+          runbook_url: docs/directories.md#corrupt-files
+
+      - alert: RespkvReplicasNotCompared
+        expr: >-
+          time() - max by (job, namespace, shard) (respkv_replica_compared_timestamp_seconds) > 2 * 86400
+          and max by (job, namespace, shard) (respkv_shard_voters) > 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: The replicas of shard {{ $labels.shard }} have not been compared for two days.
+          runbook_url: docs/monitoring.md#replica-checksums
+
+      - alert: RespkvChangeStuck
+        expr: max by (job, namespace) (changes(respkv_change_progress_ratio[15m]) and respkv_change_running == 1) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A membership change is making no progress.
+          runbook_url: docs/operations.md#watch-or-cancel-a-change
+
+      - alert: RespkvUpgradeUnfinished
+        expr: max by (job, namespace) (respkv_cluster_upgrade_due) == 1
+        for: 7d
+        labels: {severity: info}
+        annotations:
+          summary: Every node is upgraded, but the cluster version has not been raised.
+          runbook_url: docs/operations.md#raise-the-cluster-version

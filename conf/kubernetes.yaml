@@ -1,0 +1,189 @@
+# A three-node respkv cluster. docs/kubernetes.md explains how to create the Secret, scale the cluster and upgrade it.
+#
+#   kubectl apply -f conf/kubernetes.yaml
+#
+# Set `image` to your build of conf/Dockerfile first.
+
+# Stable names for the pods: respkv-0.respkv-peers and so on.
+apiVersion: v1
+kind: Service
+metadata:
+  name: respkv-peers
+  labels: {app.kubernetes.io/name: respkv}
+spec:
+  clusterIP: None
+  # A pod becomes ready only after it has reached its peers, so their names must resolve before that.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: respkv}
+  ports:
+    - {name: cluster-view, port: 7379, targetPort: cluster-view}
+    - {name: peer, port: 16379, targetPort: peer}
+    - {name: metrics, port: 9121, targetPort: metrics}
+---
+# One address for clients. Any ready pod accepts any command.
+apiVersion: v1
+kind: Service
+metadata:
+  name: respkv
+  labels: {app.kubernetes.io/name: respkv}
+spec:
+  selector: {app.kubernetes.io/name: respkv}
+  ports:
+    - {name: client, port: 6379, targetPort: client}
+---
+# A node's id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a pod
+# that returns after `respkv node remove` needs an entry, such as `respkv-3: respkv-3b`.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: respkv-node-ids
+  labels: {app.kubernetes.io/name: respkv}
+data: {}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: respkv
+  labels: {app.kubernetes.io/name: respkv}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow  # a pod that cannot serve must not block a drain
+  selector:
+    matchLabels: {app.kubernetes.io/name: respkv}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: respkv
+  labels: {app.kubernetes.io/name: respkv}
+spec:
+  replicas: 3  # run `respkv node remove` before you lower this
+  serviceName: respkv-peers
+  # No pod is ready without its peers, so OrderedReady would wait for respkv-0 forever. Updates still go one by one.
+  podManagementPolicy: Parallel
+  updateStrategy: {type: RollingUpdate}
+  minReadySeconds: 15  # lets a restarted node catch up before the next one stops
+  selector:
+    matchLabels: {app.kubernetes.io/name: respkv}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: respkv}
+    spec:
+      terminationGracePeriodSeconds: 30  # 5 for preStop, and 5 for the leadership transfer and commands in flight
+      automountServiceAccountToken: false
+      enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 6379
+        runAsGroup: 6379
+        fsGroup: 6379
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: respkv}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway  # use DoNotSchedule if every machine has a zone label
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: respkv}
+      containers:
+        - name: respkv
+          image: respkv:0.2.0
+          command:
+            - sh
+            - -c
+            - |
+              RESPKV_NODE=`cat /etc/respkv/node-ids/$POD_NAME 2>/dev/null || echo $POD_NAME`
+              export RESPKV_NODE
+              exec /opt/respkv/bin/respkv server
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            - name: DOMAIN
+              value: respkv-peers.$(POD_NAMESPACE).svc
+            - name: RESPKV_HOST
+              value: $(POD_NAME).$(DOMAIN)
+            # The founders. Do not edit these three options later: use `respkv node` and `respkv shard`.
+            - name: RESPKV_CLUSTER_NODES
+              value: respkv-0=respkv-0.$(DOMAIN):6379,respkv-1=respkv-1.$(DOMAIN):6379,respkv-2=respkv-2.$(DOMAIN):6379
+            - name: RESPKV_CLUSTER_REPLICAS
+              value: "3"
+            - name: RESPKV_CLUSTER_SHARDS
+              value: "1"
+            # Every other pod joins through a founder.
+            - name: RESPKV_JOIN
+              value: respkv-0.$(DOMAIN):6379,respkv-1.$(DOMAIN):6379,respkv-2.$(DOMAIN):6379
+            - name: RESPKV_ZONE  # empty if the pod lacks this label; the node then counts as a zone of its own
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            - name: RESPKV_CLUSTER_SECRET_FILE  # reloaded when the Secret changes
+              value: /etc/respkv/secret/cluster-secret
+            - name: RESPKV_REQUIREPASS
+              valueFrom:
+                secretKeyRef: {name: respkv, key: password}
+            - name: RESPKVCLI_AUTH  # for `kubectl exec ... respkv status`
+              value: $(RESPKV_REQUIREPASS)
+            - name: RESPKV_METRICS_PORT
+              value: "9121"
+          ports:
+            - {name: client, containerPort: 6379}
+            - {name: cluster-view, containerPort: 7379}
+            - {name: peer, containerPort: 16379}
+            - {name: metrics, containerPort: 9121}
+          # /healthz does not depend on other pods, so a lost majority restarts nothing. The port opens once the data
+          # is loaded, which may take 30 minutes here.
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 2
+          lifecycle:
+            preStop:  # keeps accepting connections until the Service has dropped the pod
+              exec: {command: [sleep, "5"]}
+          resources:  # a node uses about one core, and sizes its collection cache by the memory limit
+            requests: {cpu: "1", memory: 2Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: secret, mountPath: /etc/respkv/secret, readOnly: true}
+            - {name: node-ids, mountPath: /etc/respkv/node-ids, readOnly: true}
+            - {name: tmp, mountPath: /tmp}  # for `respkv export` and `respkv import`
+      volumes:
+        - name: secret
+          secret:
+            secretName: respkv
+            defaultMode: 288  # 0440
+            items: [{key: cluster-secret, path: cluster-secret}]
+        - name: node-ids
+          configMap: {name: respkv-node-ids}
+        - name: tmp
+          emptyDir: {}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}

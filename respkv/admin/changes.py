@@ -1,0 +1,107 @@
+"""A client for CLUSTER CHANGE, the command that plans, starts and reports membership changes.
+
+It fails over to another member when its node is down, partitioned or removed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final, TypeVar
+
+import msgspec
+
+from respkv.admin.client import Address, Client, ClientError
+from respkv.cluster.planner import Plan
+from respkv.cluster.status import ChangeStatus, ClusterStatus
+
+QUERY_TIMEOUT_S: Final = 5.0
+COMMIT_TIMEOUT_S: Final = 20.0  # longer than a node waits for the outcome of a request
+_TRANSIENT_CODES: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT", "LOADING"))
+
+_Reply = TypeVar("_Reply", Plan, ClusterStatus)
+
+
+def is_transient(error: ClientError) -> bool:
+    """Returns whether a request that failed with `error` is worth repeating. All requests are idempotent."""
+    return error.code in _TRANSIENT_CODES
+
+
+def describe_step(change: ChangeStatus) -> str:
+    """Describes the current step of a membership change, such as `step 2 of 3`."""
+    if change.is_cancelled:
+        return "cancelling"
+    return f"step {change.steps_done + 1} of {change.steps}" if change.steps_done < change.steps else "finishing"
+
+
+def describe_progress(change: ChangeStatus) -> str:
+    """Describes a membership change: its step, its overall percentage and what it waits for."""
+    return f"{describe_step(change)} ({change.percent}%)" + (f": {change.waiting_for}" if change.waiting_for else "")
+
+
+class ChangeClient:
+    """Sends each command to one member, over a new connection. Every method may raise ClientError.
+
+    Attributes:
+        address: the member that receives the next command.
+    """
+
+    def __init__(self, first: Address) -> None:
+        self.address = first
+        self._first = first
+        self._first_host = ""  # the host of the first node according to the map
+        self._members = [first]
+        self._newest: ClusterStatus | None = None
+
+    def status(self) -> ClusterStatus:
+        """Returns the cluster status from the current member, and learns the other members' addresses from it.
+
+        If that member has an older revision of the cluster map (the replicated record of members and replica placement)
+        than was seen before, returns the earlier status and switches to the next member.
+        """
+        status = self._call(ClusterStatus, QUERY_TIMEOUT_S, "STATUS")
+        if self._newest is not None and status.revision < self._newest.revision:
+            self.switch()
+            return self._newest
+        self._newest = status
+        self._learn(status)
+        return status
+
+    def plan(self, words: list[str]) -> Plan:
+        return self._call(Plan, QUERY_TIMEOUT_S, "PLAN", *words)
+
+    def confirm(self, plan: Plan, words: list[str]) -> Plan:
+        return self._call(Plan, COMMIT_TIMEOUT_S, "CONFIRM", plan.token, *words)
+
+    def switch(self) -> None:
+        """Sends the following commands to the next member."""
+        members = self._members
+        following = members.index(self.address) + 1 if self.address in members else 0
+        self.address = members[following % len(members)]
+
+    def _learn(self, status: ClusterStatus) -> None:
+        """Stores the members' addresses.
+
+        Members on the same host as the node that the user named keep the user's host name for it.
+        """
+        first = self._first
+        self._first_host = self._first_host or next((each.host for each in status.nodes if each.id == status.node), "")
+        members = [first]  # it may be a proxy, or the only address that can be reached from here
+        for node in status.nodes:
+            port = node.tls_port if first.tls is not None else node.port
+            if port:
+                members.append(
+                    replace(first, host=first.host if node.host == self._first_host else node.host, port=port)
+                )
+        self._members = list(dict.fromkeys(members))
+
+    def _call(self, kind: type[_Reply], timeout_s: float, *words: str) -> _Reply:
+        try:
+            with Client(self.address, timeout_s) as client:
+                return msgspec.json.decode(client.text("CLUSTER", "CHANGE", *words), type=kind)
+        except msgspec.DecodeError as error:
+            raise ClientError(f"{self.address} sent an unexpected reply: {error}", "ERR") from None
+        except ClientError as error:
+            if str(error).startswith(("ERR unknown subcommand 'CHANGE'", "ERR This instance has cluster support")):
+                text = f"{self.address} cannot change its membership: it is an older release of respkv, or not respkv"
+                raise ClientError(text, error.code) from None
+            raise

@@ -1,0 +1,78 @@
+"""One sample of the cluster's state and activity, which `respkv top` and the dashboard display."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+import msgspec
+
+from respkv.admin.overview import CLIENT_NAME, NodeStatus, Watcher
+from respkv.admin.summary import NodeSummary, summarize
+from respkv.printable import printable
+
+SLOWLOG_ENTRIES: Final = 10
+CROSS_SHARD_COUNTERS: Final = ("commands", "rounds", "aborts", "lock_waits")
+_WORD_MAX: Final = 100
+
+
+def sample_cluster(watcher: Watcher) -> dict[str, Any]:
+    """Returns the summary that `respkv status --json` prints, with each node's counters and the slow commands.
+
+    The result is JSON-compatible.
+
+    Counters are cumulative; callers compute rates from the difference between two samples. Each node's `polling` list
+    names the commands that were sent to take the sample; callers subtract one call of each from that difference.
+    """
+    nodes = watcher.gather(SLOWLOG_ENTRIES)
+    summary = summarize(nodes)
+    slow = [_slow(node, entry) for node in nodes for entry in node.slow if entry[5] != CLIENT_NAME.encode()]
+    data: dict[str, Any] = msgspec.to_builtins(summary)
+    return data | {
+        "time": time.time(),
+        "nodes": [_node(*each) for each in zip(nodes, summary.nodes, strict=True)],
+        "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOWLOG_ENTRIES],
+    }
+
+
+def _node(node: NodeStatus, summary: NodeSummary) -> dict[str, Any]:
+    described = msgspec.structs.asdict(summary) | {"error": node.reason, "not_ready": node.not_ready}
+    if node.error:
+        return described
+    info = node.info
+    counts = {
+        "commands": "total_commands_processed", "blocked": "blocked_clients", "memory": "used_memory_rss",
+        "uptime": "uptime_in_seconds", "metrics_port": "metrics_port",
+    }  # fmt: skip
+    return (
+        described
+        | {name: int(info.get(field_name, 0)) for name, field_name in counts.items()}
+        | {
+            "clients": max(0, int(info.get("connected_clients", 0)) - 1),  # without this query's connection
+            "cpu": float(info.get("used_cpu_user", 0)) + float(info.get("used_cpu_sys", 0)),
+            "by_command": _by_command(info),
+            "cross_shard": {name: int(info.get(f"cross_shard_{name}", 0)) for name in CROSS_SHARD_COUNTERS},
+            "polling": node.commands_sent,
+        }
+    )
+
+
+def _by_command(info: dict[str, str]) -> dict[str, dict[str, float]]:
+    """Returns, per command, the calls and microseconds since startup and the 99th percentile of latency."""
+    found = {}
+    for line, text in info.items():
+        if line.startswith("cmdstat_"):
+            name = line.removeprefix("cmdstat_")
+            values = dict(part.split("=") for part in text.split(","))
+            percentiles = info.get(f"latency_percentiles_usec_{name}", "")
+            p99 = dict(part.split("=") for part in percentiles.split(",") if part).get("p99", 0)
+            found[name.replace("|", " ")] = {
+                "calls": int(values["calls"]), "us": int(values["usec"]), "p99_us": float(p99)
+            }  # fmt: skip
+    return found
+
+
+def _slow(node: NodeStatus, entry: Any) -> dict[str, Any]:
+    _, at, took_us, words, client, *_ = entry
+    command = " ".join(printable(word[:_WORD_MAX]) for word in words)
+    return {"node": node.node, "time": at, "us": took_us, "command": command, "client": printable(client)}

@@ -1,0 +1,339 @@
+"""Merges what the nodes report into one description of the cluster.
+
+`respkv status --json` prints these structs, so their fields are a stable interface (docs/status.md). A field is
+None if no node reports it: releases without `INFO membership` describe only their own replicas.
+
+The *cluster map* is the replicated record of the members and of replica placement; a *change* is a membership change. A
+*zone* is a failure domain. Shard 0 coordinates cross-shard transactions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Literal
+
+import msgspec
+
+from respkv.admin.changes import describe_progress
+from respkv.admin.overview import NodeStatus, find_leaders, find_mismatches, find_warnings
+from respkv.cluster.map import FIRST_VERSION
+from respkv.cluster.status import ChangeStatus, ClusterStatus, ShardStatus
+
+PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
+
+
+class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """One node and its state.
+
+    `client_address` is the `host:port` at which it acts as a standalone Redis server. If there are several nodes,
+    `address` is the one for Redis Cluster clients. The state `refuses` means that it replied with an error, such as
+    NOAUTH.
+    """
+
+    node: str
+    address: str
+    client_address: str | None
+    zone: str | None
+    state: Literal["up", "not ready", "refuses", "down"]
+    error: str | None
+    not_ready: str | None
+
+
+class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A replica on a node that responded. `lag` is the number of committed entries that it has not applied."""
+
+    node: str
+    role: str
+    term: int
+    commit: int
+    applied: int
+    lag: int
+    keys: int
+    bytes: int
+
+
+class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """One shard.
+
+    Attributes:
+        target: the nodes that the cluster map assigns to it, which differ from `voters` during a change.
+        keys, bytes: the leader's key count and data size, or else those of the most up-to-date replica.
+        max_lag: the most committed entries that any voter has not applied.
+        prepared_ms: for how long the leader has awaited the outcome of a cross-shard transaction; 0 if it awaits none.
+    """
+
+    shard: int
+    leader: str | None
+    voters: tuple[str, ...] | None
+    non_voters: tuple[str, ...] | None
+    target: tuple[str, ...] | None
+    has_majority: bool | None
+    keys: int | None
+    bytes: int | None
+    max_lag: int | None
+    prepared_ms: int | None
+    replicas: tuple[ReplicaSummary, ...]
+
+
+class ClusterSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster's identity and versions.
+
+    `id` is the option `cluster.id`. `history_id` is the random cluster id stored in the data directories, or None if
+    unknown. `version` selects the peer messages and file formats in use, and `revision` is that of the cluster map.
+    """
+
+    id: str
+    history_id: str | None
+    version: int
+    upgrade_due: bool
+    revision: int
+    removed: tuple[str, ...]
+
+
+class ChangeSummary(ChangeStatus, frozen=True, kw_only=True):
+    """The running change. `progress` is its step, percentage and `waiting_for` as one line of text."""
+
+    progress: str
+
+
+class Summary(msgspec.Struct, frozen=True, kw_only=True):
+    """The whole cluster.
+
+    Attributes:
+        healthy: every node in `nodes` is up and connected to the cluster, every shard has a leader, and no replicas
+            are known to differ.
+        cluster: None if no respkv node responded.
+        down_since: the members that neither responded nor are connected to one that did, each with the Unix time at
+            which a node lost its connection to it, or else started.
+    """
+
+    healthy: bool
+    cluster: ClusterSummary | None
+    change: ChangeSummary | None
+    nodes: tuple[NodeSummary, ...]
+    down_since: dict[str, int]
+    shards: tuple[ShardSummary, ...]
+    warnings: tuple[str, ...]
+
+
+def summarize(nodes: Sequence[NodeStatus]) -> Summary:
+    """Describes a cluster from `nodes`, which has the report or the error of each member."""
+    leaders = find_leaders(nodes)
+    views = [node.membership for node in nodes if node.membership is not None]
+    # The leader of shard 0 coordinates changes, so it knows best what they wait for.
+    newest = max(views, key=lambda view: (view.revision, view.node == leaders.get(0)), default=None)
+    down_since = {} if newest is None else _down_since(nodes, views, newest)
+    numbers = sorted(leaders) if newest is None else range(len(newest.shards))
+    shards = tuple(_shard(nodes, number, leaders.get(number), newest, down_since) for number in numbers)
+    described = tuple(_node(node, newest) for node in nodes)
+    change = None if newest is None else newest.change
+    mismatches = find_mismatches(nodes)
+    idle, zones = [], []
+    if newest is not None and change is None:  # a change may be about to correct the placement
+        idle, zones = _idle_node_warnings(newest), _zone_warnings(newest)
+    settings = find_warnings(nodes, omit=["cluster.replicas"] if idle else [])  # both are about a single replica
+    isolated = _isolation_warnings(nodes, views)
+    links = isolated + _address_warnings(nodes, views)
+    outages = _majority_warnings(shards, down_since) + _prepared_warnings(shards)
+    warnings = mismatches + outages + links + settings + idle + zones
+    serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
+    return Summary(
+        healthy=serves and not mismatches and not isolated,
+        cluster=_cluster(nodes, newest),
+        change=None if change is None else _change(change),
+        nodes=described,
+        down_since=down_since,
+        shards=shards,
+        warnings=tuple(warnings),
+    )
+
+
+def _change(change: ChangeStatus) -> ChangeSummary:
+    return ChangeSummary(**msgspec.structs.asdict(change), progress=describe_progress(change))
+
+
+def _cluster(nodes: Sequence[NodeStatus], newest: ClusterStatus | None) -> ClusterSummary | None:
+    id_ = next((node.info["cluster_id"] for node in nodes if "cluster_id" in node.info), None)
+    if id_ is None:
+        return None
+    if newest is None:
+        return ClusterSummary(id=id_, history_id=None, version=FIRST_VERSION, upgrade_due=False, revision=0, removed=())
+    return ClusterSummary(
+        id=id_,
+        history_id=newest.history_id or None,
+        version=newest.version,
+        upgrade_due=newest.is_upgrade_due,
+        revision=newest.revision,
+        removed=newest.removed,
+    )
+
+
+def _down_since(nodes: Sequence[NodeStatus], views: Sequence[ClusterStatus], newest: ClusterStatus) -> dict[str, int]:
+    reports = [member for view in views for member in view.nodes]
+    alive = {node.node for node in nodes if node.refuses or not node.error}
+    alive |= {member.id for member in reports if member.is_alive}
+    down = [member.id for member in newest.nodes if member.id not in alive]
+    return {name: min(member.since_ms for member in reports if member.id == name) // 1000 for name in down}
+
+
+def _node(node: NodeStatus, newest: ClusterStatus | None) -> NodeSummary:
+    members = () if newest is None else newest.nodes
+    member = next((member for member in members if member.id == node.node), None)
+    # The map of a single node holds its bind address, which may be a wildcard.
+    client_address = None if member is None else member.address if len(members) > 1 else _with_port(node, member.port)
+    return NodeSummary(
+        node=node.node,
+        address=node.address,
+        client_address=client_address,
+        zone=None if member is None else member.zone,
+        state="refuses" if node.refuses else "down" if node.error else "not ready" if node.not_ready else "up",
+        error=node.error or None,
+        not_ready=node.not_ready or None,
+    )
+
+
+def _with_port(node: NodeStatus, port: int) -> str:
+    return f"{node.address.rpartition(':')[0]}:{port}"
+
+
+def _shard(
+    nodes: Sequence[NodeStatus], number: int, leader: str | None, newest: ClusterStatus | None, down: dict[str, int]
+) -> ShardSummary:
+    replicas = _replicas(nodes, number)
+    by_recency = sorted(replicas, key=lambda each: (each.node == leader, each.term, each.applied), reverse=True)
+    members = None if newest is None else _members(nodes, by_recency, newest.shards[number])
+    responded = {node.node for node in nodes if not node.error}
+    if members is not None and leader is None and members.leader not in responded | down.keys():
+        leader = members.leader  # it is connected to its peers, but could not be queried from here
+    voters, non_voters = (None, None) if members is None else (members.voters, members.non_voters)
+    lags = [each.lag for each in replicas if each.node not in (non_voters or ())]
+    prepared_ms = next((node.shards.get(number, {}).get("prepared_ms") for node in nodes if node.node == leader), None)
+    return ShardSummary(
+        shard=number,
+        leader=leader,
+        voters=voters,
+        non_voters=non_voters,
+        target=None if newest is None else newest.shards[number].replicas,
+        has_majority=None if voters is None else 2 * sum(name not in down for name in voters) > len(voters),
+        keys=by_recency[0].keys if replicas else None,
+        bytes=by_recency[0].bytes if replicas else None,
+        max_lag=max(lags, default=0) if replicas else None,
+        prepared_ms=None if prepared_ms is None else int(prepared_ms),
+        replicas=replicas,
+    )
+
+
+def _members(nodes: Sequence[NodeStatus], by_recency: Sequence[ReplicaSummary], mapped: ShardStatus) -> ShardStatus:
+    """Returns a shard's Raft membership from its most up-to-date replica that reports it.
+
+    If none does, returns `mapped`, the shard's status from the node with the newest cluster map.
+    """
+    views = {node.node: node.membership for node in nodes}
+    reported = (view.shards for each in by_recency if (view := views[each.node]) is not None)
+    return next((shards[mapped.id] for shards in reported if mapped.id < len(shards)), mapped)
+
+
+def _replicas(nodes: Sequence[NodeStatus], shard: int) -> tuple[ReplicaSummary, ...]:
+    holding = [(node.node, node.shards[shard]) for node in nodes if shard in node.shards]
+    commit = max((int(values.get("commit", 0)) for _, values in holding), default=0)
+    return tuple(
+        ReplicaSummary(
+            node=name,
+            role=values.get("role", "?"),
+            lag=commit - int(values.get("applied", 0)),
+            **{field: int(values.get(field, 0)) for field in ("term", "commit", "applied", "keys", "bytes")},
+        )
+        for name, values in holding
+    )
+
+
+# -- warnings
+
+
+def _majority_warnings(shards: Sequence[ShardSummary], down: dict[str, int]) -> list[str]:
+    lost = [shard for shard in shards if shard.has_majority is False]
+    if not lost:
+        return []
+    names = ", ".join(name for name in down if any(name in (shard.voters or ()) for shard in lost))
+    warning = (
+        f"the majority of {_shards([shard.shard for shard in lost])} is lost (down: {names}): start or reconnect those"
+        " nodes; if they are lost for good, stop the surviving nodes and run `respkv recover`, which may lose"
+        " acknowledged writes"
+    )
+    return [warning]
+
+
+def _prepared_warnings(shards: Sequence[ShardSummary]) -> list[str]:
+    """Warns about each shard whose writes are blocked because shard 0 has not reported a transaction's outcome."""
+    coordinator = next((shard for shard in shards if shard.shard == 0), None)
+    if coordinator is not None and coordinator.has_majority is False:
+        remedy = "restore the majority of shard 0"
+    elif coordinator is None or coordinator.leader is None:
+        remedy = "shard 0 needs a leader"
+    else:
+        remedy = f"check the link to {coordinator.leader}, which leads shard 0, and whether it runs a large transaction"
+    return [
+        f"shard {shard.shard} accepts no writes, because it has waited {shard.prepared_ms // 1000} s for shard 0 to"
+        f" report the outcome of a cross-shard transaction: {remedy}"
+        for shard in shards
+        if shard.prepared_ms is not None and shard.prepared_ms >= PREPARED_WARNING_MS
+    ]
+
+
+def _links_to(name: str, views: Sequence[ClusterStatus]) -> dict[str, bool]:
+    """Returns whether each other node that reports on node `name` is connected to it."""
+    return {view.node: each.is_alive for view in views for each in view.nodes if each.id == name != view.node}
+
+
+def _isolation_warnings(nodes: Sequence[NodeStatus], views: Sequence[ClusterStatus]) -> list[str]:
+    """Warns about each member that responds, although none of the others is connected to it."""
+    links = {node.node: _links_to(node.node, views) for node in nodes if not node.error}
+    return [
+        f"{name} responds, but has no link to {', '.join(found)}: check its peer port, secret and release, and look for"
+        " peer_refused and peer_link_broken in the logs"
+        for name, found in links.items()
+        if found and not any(found.values())
+    ]
+
+
+def _address_warnings(nodes: Sequence[NodeStatus], views: Sequence[ClusterStatus]) -> list[str]:
+    """Warns about each member that is connected to the cluster, but does not respond at its address in the map."""
+    return [
+        f"{node.node} is connected to its peers, but unreachable from here at {node.address}: if it has moved, run"
+        " `respkv node address`"
+        for node in nodes
+        if node.error and not node.refuses and any(_links_to(node.node, views).values())
+    ]
+
+
+def _idle_node_warnings(status: ClusterStatus) -> list[str]:
+    unreplicated = [shard.id for shard in status.shards if len(shard.replicas) == 1]
+    idle = [node.id for node in status.nodes if all(node.id not in shard.replicas for shard in status.shards)]
+    if not unreplicated or not idle:
+        return []
+    warning = (
+        f"{_shards(unreplicated)} {'has' if len(unreplicated) == 1 else 'have'} only one replica, so losing a disk"
+        f" loses keys, and {', '.join(idle)} {'holds' if len(idle) == 1 else 'hold'} no replica: joining moves no data;"
+        f" run `respkv shard replicas {min(3, len(status.nodes))}`"
+    )
+    return [warning]
+
+
+def _zone_warnings(status: ClusterStatus) -> list[str]:
+    """Warns about the shards that have several replicas in one zone although there is a zone for each replica."""
+    zones = {node.id: node.zone for node in status.nodes}
+    count = len(set(zones.values()))
+    crowded = [
+        each.id for each in status.shards if len(set(map(zones.get, each.replicas))) < len(each.replicas) <= count
+    ]
+    if not crowded:
+        return []
+    warning = (
+        f"replicas of {_shards(crowded)} share a zone and can fail together, although the cluster has {count} zones:"
+        " spread them with `respkv shard move`"
+    )
+    return [warning]
+
+
+def _shards(numbers: Sequence[int]) -> str:
+    return f"{'shard' if len(numbers) == 1 else 'shards'} {', '.join(map(str, numbers))}"

@@ -1,0 +1,65 @@
+"""Groups the writes that a live import replays, so that each group is either pipelined or one transaction.
+
+A live import replays the replication stream of a Redis server, the *source*, on a respkv cluster, the *target*. A group
+is sent between MULTI and EXEC in two cases:
+
+- It contains a transaction of the source, whose writes readers of the target should see all at once.
+- It contains a command with several keys. If those are on several shards, the target would interrupt the pipeline for a
+  two-phase commit of that command alone, whereas a transaction needs one for all its commands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from respkv.admin.transfer.replication import Write
+
+# A transaction across shards delays their other writes, and is aborted after `cluster-timeout-ms`.
+_GROUP_WRITES: Final = 250
+_GROUP_BYTES: Final = 256 << 10
+
+
+class Step(NamedTuple):
+    """A write to replay. The target must execute it before `safe_until_ms`, when a key or field it uses may expire."""
+
+    write: Write
+    keys: Sequence[bytes]
+    safe_until_ms: int
+
+
+@dataclass(slots=True)
+class Group:
+    steps: list[Step] = field(default_factory=list)
+    needs_transaction: bool = False
+
+    @property
+    def is_full(self) -> bool:
+        steps = self.steps
+        return len(steps) >= _GROUP_WRITES or steps[-1].write.end - steps[0].write.end >= _GROUP_BYTES
+
+
+class Batch:
+    """Collects steps in order. A group ends only between two transactions of the source."""
+
+    def __init__(self) -> None:
+        self._groups: list[Group] = []
+        self._is_first = True  # the next step is the first of its transaction
+
+    def begin_transaction(self) -> None:
+        """Must be called before the steps of each MULTI block, and before each step outside one."""
+        self._is_first = True
+
+    def add(self, step: Step) -> None:
+        if not self._groups or (self._is_first and self._groups[-1].is_full):
+            self._groups.append(Group())
+        group = self._groups[-1]
+        group.steps.append(step)
+        group.needs_transaction |= len(step.keys) > 1 or not self._is_first
+        self._is_first = False
+
+    def take(self) -> list[Group]:
+        """Removes and returns the groups collected so far."""
+        groups, self._groups, self._is_first = self._groups, [], True
+        return groups

@@ -1,0 +1,251 @@
+"""Converts an append-only log (AOF) to an RDB file, by replaying it in a temporary, unreplicated local shard.
+
+The log is not replayed on the cluster that is imported into. There, keys would expire before later commands renew them,
+a command could span shards or be lost in a failover, FLUSHALL would delete unrelated data, and an error would leave a
+partial import.
+
+An *unsupported* key, such as one of a module type, is represented by a placeholder string, so that DEL, RENAME and
+expiry apply to it. The placeholders that remain at the end are reported.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from mmap import mmap
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from respkv.admin.transfer import aof, files
+from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer.files import FileError, Key, Library, Output, Writer
+from respkv.admin.transfer.pieces import restoring
+from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
+from respkv.admin.transfer.scratch import FROZEN_MS, ScratchShard
+from respkv.admin.transfer.unsupported import Unsupported, out_of_range
+from respkv.cluster.timeofday import wall_ms
+from respkv.commands.core.table import COMMANDS, resolve
+from respkv.keyspace import rdb
+from respkv.keyspace.rdb.strings import UNLIMITED
+from respkv.keyspace.system import DATABASES_MAX, LAYOUT
+from respkv.reply import RespError
+from respkv.shard.protocol.operations import can_run
+from respkv.shard.protocol.runs import command_of, sent_by
+from respkv.storage.errors import StorageError
+from respkv.storage.opening import open_engine
+
+_BATCH_COMMANDS: Final = 1000
+_BATCH_BYTES: Final = 1 << 20
+_STRING_CODE: Final = 0
+_PLACEHOLDER_BYTES_MAX: Final = 200
+_GLOBAL: Final = (b"FLUSHALL", b"FUNCTION", b"SWAPDB")  # their effect does not depend on the selected database
+_USING_THE_CLOCK: Final = (b"XCLAIM", b"XAUTOCLAIM", b"XGROUP", b"XREADGROUP")  # for delivery and idle times
+_SCRIPTS: Final = (b"EVAL", b"EVALSHA", b"FCALL", b"SCRIPT")
+_RELATIVE_EXPIRY: Final = (b"EXPIRE", b"PEXPIRE", b"SETEX", b"PSETEX", b"HEXPIRE", b"HPEXPIRE")
+_EXPIRY_OPTIONS_AT: Final = {b"SET": 3, b"GETEX": 2}
+_USE_RDB: Final = "load the file in the server that wrote it, run SAVE, and import the RDB file"
+
+
+class Part(NamedTuple):
+    """One file of an append-only log."""
+
+    name: str
+    data: bytes | mmap
+
+
+def convert(
+    parts: Sequence[Part],
+    output: Output,
+    on_progress: OnProgress,
+    warn: Callable[[str], None],
+    unsupported: Unsupported,
+) -> None:
+    """Writes the keys and functions that Redis would have after loading `parts`.
+
+    Raises FileError if a part is corrupt or unsupported, and OSError if I/O fails.
+    """
+    total, done = sum(len(part.data) for part in parts), 0
+    try:
+        with (
+            tempfile.TemporaryDirectory(prefix="respkv-import-") as directory,
+            open_engine(Path(directory), **LAYOUT) as engine,
+        ):
+            replay = _Replay(ScratchShard(engine), unsupported, lambda at: on_progress(done + at, total))
+            for part in parts:
+                try:
+                    end = replay.load(part.data)
+                except FileError as error:
+                    raise FileError(f"{part.name}: {error}") from None
+                done += len(part.data)
+                if end < len(part.data):
+                    problem = f"{part.name} ends with an incomplete command or transaction at byte {end}"
+                    if part is not parts[-1]:
+                        raise FileError(f"{problem}, but it is not the last file of the log; writes are missing")
+                    warn(f"{problem}; its last {len(part.data) - end} bytes are ignored, as Redis ignores them")
+            replay.write(output)
+    except StorageError as error:
+        raise FileError(f"cannot replay the log in {tempfile.gettempdir()}: {error}") from None
+
+
+class _Replay:
+    """Applies the files of an AOF to the temporary shard, in batches. `on_offset` gets the byte offset reached."""
+
+    def __init__(self, shard: ScratchShard, unsupported: Unsupported, on_offset: Callable[[int], None]) -> None:
+        self._shard = shard
+        self._unsupported = unsupported
+        self._on_offset = on_offset
+        self._placeholder = os.urandom(16)  # followed by the reason
+        self._stored_in = list(range(DATABASES_MAX))  # by database; SWAPDB changes this instead of rewriting keys
+        self._at = 0  # the offset of the current item
+        self._batch: list[list[bytes]] = []
+        self._batch_offsets: list[int] = []
+        self._batch_bytes = 0
+
+    def load(self, data: bytes | mmap) -> int:
+        """Applies one file, and returns the offset after its last complete command or transaction."""
+        start = files.check_prefix(data) if files.is_rdb(data) else 0
+        end, database = aof.complete_end(data, start), 0
+        for item in files.read(data) if start else ():
+            self._at = item.position.at
+            self._restore(item)
+        for at, words in aof.commands(data, start, end):
+            self._at = at
+            try:
+                if words[0].upper() == b"SELECT":
+                    database = _checked_database(int(words[1]))
+                elif command := for_client(words):
+                    self._replay(database, command)
+            except (IndexError, ValueError):
+                raise _cannot_replay(self._at, words, "it is malformed") from None
+        self._flush()
+        return end
+
+    def write(self, output: Output) -> None:
+        """Writes the result as an RDB file, and records the unsupported keys that still exist."""
+        writer = Writer(output)
+        writer.add_libraries(self._shard.libraries())
+        for stored_in, name, expire_ms, payload in self._shard.live_keys():
+            is_short_string = payload[0] == _STRING_CODE and len(payload) <= _PLACEHOLDER_BYTES_MAX
+            value = rdb.load(payload, UNLIMITED).content if is_short_string else b""
+            if value.startswith(self._placeholder):
+                self._unsupported.add("key", value.removeprefix(self._placeholder).decode(errors="replace"), name)
+            else:
+                writer.add(self._stored_in.index(stored_in), name, expire_ms, payload)
+        writer.close()
+
+    def _restore(self, item: Key | Library) -> None:
+        database = item.position.database
+        if isinstance(item, Library):
+            self._add(0, [b"FUNCTION", b"RESTORE", item.payload, b"REPLACE"])
+        elif database >= DATABASES_MAX:
+            self._unsupported.add("key", out_of_range(database), item.name)
+        elif item.unsupported_type:
+            expiry = [b"PXAT", b"%d" % item.expire_ms] if item.expire_ms else []
+            self._add(
+                database, [b"SET", item.name, self._placeholder + f"of {item.unsupported_type}".encode(), *expiry]
+            )
+        else:
+            for command in restoring(item.name, item.expire_ms, item.payload, replaces=False):
+                self._add(database, list(map(_as_bytes, command)))
+
+    def _replay(self, database: int, command: list[bytes]) -> None:
+        name = command[0]
+        if name in _SCRIPTS:
+            raise _cannot_replay(self._at, command, "the log has scripts instead of their effects")
+        if name in _RELATIVE_EXPIRY or not {b"EX", b"PX"}.isdisjoint(_expiry_options(command)):
+            raise _cannot_replay(self._at, command, "the log does not tell when this relative expiry began")
+        others = list(map(_checked_database, other_databases(command)))
+        if max([0 if name in _GLOBAL else database, *others]) >= DATABASES_MAX:
+            self._replay_out_of_range(database, others, command)
+        elif name not in COMMANDS:
+            self._replay_unknown(database, command)
+        elif not can_run(command) or not _is_write(command):
+            raise _cannot_replay(self._at, command, "it is not a valid write command")
+        elif name == b"SWAPDB":
+            (first, second), stored_in = others, self._stored_in
+            stored_in[first], stored_in[second] = stored_in[second], stored_in[first]
+        elif others:
+            self._add(database, with_other_database(command, self._stored_in[others[0]]))
+        elif name in _USING_THE_CLOCK:
+            self._flush()
+            self._add(database, command)
+            expiries = filter(None, (self._shard.expire_ms(self._stored_in[database], key) for key in keys_of(command)))
+            self._flush(min([wall_ms(), *(at_ms - 1 for at_ms in expiries)]))
+        else:
+            self._add(0 if name in _GLOBAL else database, _with_absolute_ttl(command))
+
+    def _replay_out_of_range(self, database: int, others: list[int], command: list[bytes]) -> None:
+        """Records a command that uses a database above respkv's maximum as unsupported, and skips it.
+
+        A MOVE to such a database deletes the key. Raises FileError if the command brings data into a supported
+        database.
+        """
+        name = command[0]
+        if others and min(others) < DATABASES_MAX:
+            raise _cannot_replay(self._at, command, f"it takes data from a database above {DATABASES_MAX - 1}")
+        self._unsupported.add("command", out_of_range(max([database, *others])), (keys_of(command) or [name])[0])
+        if name == b"MOVE" and database < DATABASES_MAX:
+            self._add(database, [b"DEL", command[1]])
+
+    def _replay_unknown(self, database: int, command: list[bytes]) -> None:
+        """Records a command that respkv lacks as unsupported, and sets its key to a placeholder.
+
+        By the convention of Redis modules, the key is the first argument.
+        """
+        name = command[0][:40].decode(errors="replace")
+        self._unsupported.add("command", f"named {name}, which respkv does not have", command[min(1, len(command) - 1)])
+        if len(command) > 1:
+            self._add(database, [b"SET", command[1], self._placeholder + f"written by {name}".encode(), b"KEEPTTL"])
+
+    def _add(self, database: int, command: list[bytes]) -> None:
+        if len(self._batch) >= _BATCH_COMMANDS or self._batch_bytes >= _BATCH_BYTES:
+            self._flush()
+        self._batch.append(sent_by(self._stored_in[database], b"", command))
+        self._batch_offsets.append(self._at)
+        self._batch_bytes += sum(map(len, command))
+
+    def _flush(self, now_ms: int = FROZEN_MS) -> None:
+        batch, offsets = self._batch, self._batch_offsets
+        self._batch, self._batch_offsets, self._batch_bytes = [], [], 0
+        if failure := self._shard.execute(batch, now_ms):
+            index, error = failure
+            raise _cannot_replay(offsets[index], command_of(batch[index])[1], error.text)
+        self._on_offset(self._at)
+
+
+def _cannot_replay(at: int, command: Sequence[bytes], reason: str) -> FileError:
+    shown = b" ".join(word[:60] for word in command[:2]).decode(errors="replace")
+    return FileError(f"cannot replay `{shown}` at byte {at}: {reason}; {_USE_RDB}")
+
+
+def _checked_database(number: int) -> int:
+    if number < 0:
+        raise ValueError(number)
+    return number
+
+
+def _is_write(command: list[bytes]) -> bool:
+    try:
+        return resolve(command).is_write
+    except RespError:
+        return False
+
+
+def _expiry_options(command: list[bytes]) -> list[bytes]:
+    start = _EXPIRY_OPTIONS_AT.get(command[0])
+    return [word.upper() for word in command[start:]] if start else []
+
+
+def _with_absolute_ttl(command: list[bytes]) -> list[bytes]:
+    """Rewrites a RESTORE with a relative TTL to ABSTTL, counted from now. Other commands are returned unchanged.
+
+    Redis before 7.0 logs RESTORE with a relative TTL, which starts again when the log is loaded.
+    """
+    if command[0] != b"RESTORE" or int(command[2]) <= 0 or b"ABSTTL" in map(bytes.upper, command[4:]):
+        return command
+    return [*command[:2], b"%d" % (wall_ms() + int(command[2])), *command[3:], b"ABSTTL"]
+
+
+def _as_bytes(word: Any) -> bytes:
+    return word if isinstance(word, bytes) else str(word).encode()

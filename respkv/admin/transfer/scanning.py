@@ -1,0 +1,113 @@
+"""Takes a snapshot with SCAN and DUMP from a server that refuses PSYNC, as hosted Redis services do.
+
+The snapshot is not one point in time. Each key is read atomically, but at its own moment, and a key that is created or
+renamed during the scan may be missed. SCAN may return a key twice, so the names are kept in a temporary SQLite database
+on disk.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from typing import Any
+
+import hiredis
+
+from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer.comparing import batches, databases, keys_of
+from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer.files import FileError, Output, Writer
+from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.keyspace import rdb
+from respkv.keyspace.rdb.values import VALKEY_VERSION
+
+
+def write_snapshot(
+    masters: Sequence[Address],
+    output: Output,
+    on_progress: OnProgress,
+    warn: Callable[[str], None],
+    only_database: int | None,
+) -> None:
+    """Writes the keys and functions of one server, or of all masters of a Redis Cluster, as an RDB file.
+
+    Raises ClientError if a request fails or slots move during the scan, FileError if the masters use incompatible RDB
+    versions or the temporary directory is unwritable, and OSError if other I/O fails.
+    """
+    writer = None
+    try:
+        with closing(sqlite3.connect("")) as seen:
+            seen.execute("CREATE TABLE seen (db INTEGER, name BLOB, PRIMARY KEY (db, name)) WITHOUT ROWID")
+            for database, name, expire_ms, payload in _scan(masters, on_progress, only_database):
+                if not seen.execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", (database, name)).rowcount:
+                    continue
+                version = rdb.version_of(payload)
+                writer = writer or Writer(output, version)
+                if (version >= VALKEY_VERSION) != (writer.version >= VALKEY_VERSION):  # their type codes conflict
+                    raise FileError("the masters use incompatible RDB versions; finish upgrading them first")
+                writer.add(database, name, expire_ms, payload)
+    except sqlite3.Error as error:
+        raise FileError(f"cannot write to the temporary directory: {error}") from None
+    writer = writer or Writer(output)
+    with Pipeline(masters[0]) as server:
+        libraries = server.ask([("FUNCTION", "DUMP")])[0]
+    if isinstance(libraries, bytes):
+        writer.add_libraries(libraries)
+    else:
+        warn(f"functions are not copied, if the source has any: {libraries}")
+    writer.close()
+
+
+def _scan(
+    masters: Sequence[Address], on_progress: OnProgress, only_database: int | None
+) -> Iterator[tuple[int, bytes, int, bytes]]:
+    """Yields the database, name, expiry and DUMP payload of each key."""
+    slots, counts, done = _slot_ranges(masters), [], 0
+    for master in masters:
+        with Pipeline(master) as server:
+            counts.append(databases(server, only_database))
+    total = sum(sum(each.values()) for each in counts)
+    for master, numbers in zip(masters, counts, strict=True):
+        with Pipeline(master) as server:
+            has_expiretime = "unknown command" not in (reply := str(server.ask([("PEXPIRETIME", "")])[0]))
+            has_expiretime &= not reply.startswith("NOPERM")
+            for database in sorted(numbers):
+                if database:  # some services refuse SELECT
+                    server.call("SELECT", str(database))
+                for names in keys_of(server):
+                    for batch, _ in batches(server, names):
+                        for key in _dump(server, batch, has_expiretime=has_expiretime):
+                            yield database, *key
+                    done += len(names)
+                    on_progress(done, total)
+    if _slot_ranges(masters) != slots:
+        raise ClientError("slots moved between the masters during the scan, so keys may be missing; run it again")
+
+
+def _dump(server: Pipeline, names: list[bytes], *, has_expiretime: bool) -> Iterator[tuple[bytes, int, bytes]]:
+    """Yields the name, expiry and DUMP payload of each key that still exists, reading one payload at a time."""
+    expiry_command = "PEXPIRETIME" if has_expiretime else "PTTL"
+    server.send_all([command for name in names for command in (("DUMP", name), (expiry_command, name))])
+    for name in names:
+        payload, expiry = map(checked, server.replies(2))
+        if payload is None or expiry == -2:
+            continue
+        if not isinstance(payload, bytes) or len(payload) <= rdb.OVERHEAD_BYTES or not isinstance(expiry, int):
+            raise ClientError(f"the source sent an invalid reply for key {name!r}; import an RDB file instead")
+        base_ms = 0 if has_expiretime else int(time.time() * 1000)
+        yield name, base_ms + expiry if expiry >= 0 else 0, payload
+
+
+def _slot_ranges(masters: Sequence[Address]) -> list[Any]:
+    """The slot ranges with the ID of their master. Raises ClientError while a slot is being migrated."""
+    if len(masters) == 1:
+        return []
+    for master in masters:
+        with Pipeline(master) as server:
+            nodes = server.ask([("CLUSTER", "NODES")])[0]
+        if not isinstance(nodes, hiredis.ReplyError) and b"->-" in nodes:
+            raise ClientError("a slot of the source is being migrated, so keys may be missed; run it again afterwards")
+    with Pipeline(masters[0]) as server:
+        return sorted((first, last, owner[2]) for first, last, owner, *_ in server.call("CLUSTER", "SLOTS"))

@@ -1,0 +1,51 @@
+"""Collects the data in a source that respkv cannot import, so that it is reported before anything is written."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from respkv.admin.transfer.files import FileError
+
+_EXAMPLES_MAX: Final = 3
+_EXAMPLE_BYTES_MAX: Final = 60
+_REASONS_MAX: Final = 50
+
+
+class Unsupported:
+    """Counts unsupported keys and commands by reason, and keeps a few key names for each reason.
+
+    `skips` tells whether the import continues without them. `report` receives one line per reason.
+    """
+
+    def __init__(self, report: Callable[[str], None], *, skips: bool) -> None:
+        self._report = report
+        self._skips = skips
+        self._counts: Counter[tuple[str, str]] = Counter()
+        self._examples: dict[tuple[str, str], list[bytes]] = {}
+
+    def add(self, noun: str, reason: str, key: bytes) -> None:
+        """Records one `noun` ("key" or "command"). `reason` continues the phrase "2 keys ..."."""
+        if (noun, reason) not in self._counts and len(self._counts) >= _REASONS_MAX:
+            reason = "of other unsupported kinds"
+        self._counts[noun, reason] += 1
+        examples, shown = self._examples.setdefault((noun, reason), []), key[:_EXAMPLE_BYTES_MAX]
+        if len(examples) < _EXAMPLES_MAX and shown not in examples:
+            examples.append(shown)
+
+    def report(self) -> None:
+        """Reports and clears the unsupported keys and commands. Raises FileError if there are any, unless `skips`."""
+        counts, examples = self._counts, self._examples
+        self._counts, self._examples = Counter(), {}
+        for (noun, reason), count in counts.items():
+            names = ", ".join(repr(name.decode(errors="replace")) for name in examples[noun, reason])
+            verdict = "warning: skipping" if self._skips else "cannot import"
+            self._report(f"{verdict} {count} {noun}{'s' * (count > 1)} {reason} (for example {names})")
+        if counts and not self._skips:
+            raise FileError("the source has unsupported data; --skip-unsupported imports everything else")
+
+
+def out_of_range(database: int) -> str:
+    """Returns the `reason` for `Unsupported.add` for data in a database that the import's target does not have."""
+    return f"in database {database}, which is out of range at the target"

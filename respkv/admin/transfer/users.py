@@ -1,0 +1,54 @@
+"""Saves ACL users in a backup and restores them.
+
+The users are the lines of ACL LIST, which hold password hashes but no passwords. They are stored in an auxiliary field
+of the RDB file, which Redis and Valkey ignore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from mmap import ACCESS_READ, mmap
+from typing import IO, Final
+
+from respkv.acl.user import DEFAULT
+from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer.files import aux_field
+from respkv.admin.transfer.pipeline import Pipeline, lacks_password
+
+AUX_FIELD: Final = b"respkv-acl"
+_RESET: Final = ("resetpass", "resetkeys", "resetchannels", "clearselectors", "-@all")
+"""The ACL rules that clear a user before it is restored. Unlike `reset`, they do not add `sanitize-payload`."""
+
+
+def fetch_users(address: Address) -> bytes:
+    """Returns the server's users in the format of an ACL file. Raises ClientError."""
+    with Pipeline(address) as server:
+        return b"".join(line + b"\n" for line in server.call("ACL", "LIST"))
+
+
+def stored_users(file: IO[bytes]) -> bytes | None:
+    """Returns the ACL users stored in an RDB file, in the format of an ACL file, or None if it has none."""
+    with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
+        return aux_field(data, AUX_FIELD)
+
+
+def restore_users(text: bytes, address: Address, warn: Callable[[str], None]) -> int:
+    """Creates or replaces each user in the result of `stored_users`, and returns their number. Raises ClientError.
+
+    Other users stay unchanged. The user `default` is skipped if restoring it would remove the server's password.
+    """
+    users = {name: rules for _, name, *rules in (line.split(b" ") for line in text.split(b"\n") if line)}
+    anonymous = replace(address, user="", password="")
+    if {b"on", b"nopass"} <= set(users.get(DEFAULT, ())) and lacks_password(anonymous):
+        warn("the user 'default' was not restored, because that would remove the password of the target")
+        del users[DEFAULT]
+    own_name = address.user.encode() or DEFAULT
+    with Pipeline(address) as server:
+        for name in sorted(users, key=own_name.__eq__):  # the connection's own user may lose the permission
+            try:
+                server.call("ACL", "SETUSER", name, *_RESET, *users[name])
+            except ClientError as error:
+                problem = f"the keys were copied, but user {name.decode(errors='replace')!r} was not restored: {error}"
+                raise ClientError(problem, error.code) from None
+    return len(users)

@@ -1,0 +1,183 @@
+"""`respkv node`, `shard` and `change`: plan a membership change, confirm it, and follow its progress."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from respkv.admin.changes import ChangeClient, describe_progress, describe_step, is_transient
+from respkv.admin.client import ClientError
+from respkv.cli.credentials import with_login_hint
+from respkv.cli.output import ask, console, print_error, say
+from respkv.cli.status import address_of
+from respkv.cluster.planner import Plan
+from respkv.cluster.status import ChangeStatus, ClusterStatus
+from respkv.config import ConfigError
+from respkv.config.load import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET
+from respkv.printable import printable
+
+POLL_S: Final = 0.25
+GIVE_UP_S: Final = 30.0  # how long to retry while no member gives an answer
+LINE_INTERVAL_S: Final = 2.0
+_ADDRESS: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+)):([0-9]{1,5})")
+_FOLLOW: Final = "follow it with `respkv change status`, or stop it with `respkv change cancel`"
+
+Words = Callable[[ClusterStatus], list[str]]
+"""A function that builds the arguments of CLUSTER CHANGE from the cluster's current status."""
+
+
+def address_request(node: str, address: str, cluster_port: int | None, peer_port: int | None) -> Words:
+    """Returns a function that builds the CLUSTER CHANGE arguments of `respkv node address`. Raises ConfigError.
+
+    An omitted cluster or peer port is kept if the client port is unchanged, and otherwise derived from the new one.
+    """
+    match = _ADDRESS.fullmatch(address)
+    if match is None:
+        raise ConfigError("HOST:PORT", "must look like 10.0.0.5:6379 or [fd00::5]:6379")
+    host, port = match[1] or match[2], int(match[3])
+
+    def words(status: ClusterStatus) -> list[str]:
+        kept = [(each.cluster_port, each.peer_port) for each in status.nodes if (each.id, each.port) == (node, port)]
+        defaults = kept[0] if kept else (port + CLUSTER_PORT_OFFSET, port + PEER_PORT_OFFSET)
+        return ["ADDRESS", node, host, *map(str, (port, cluster_port or defaults[0], peer_port or defaults[1]))]
+
+    return words
+
+
+def run(url: str, request: Words | list[str], *, yes: bool, wait: bool) -> int:
+    """Plans and confirms a membership change and, with `wait`, waits until it ends. Returns the exit status."""
+    client = ChangeClient(address_of(url))
+    try:
+        status = client.status()
+        words = request(status) if callable(request) else request
+        plan = _begin(client, words, yes=yes)
+        if plan is None:
+            print("nothing was changed")
+            return 1
+        if plan.state != "new":
+            say(*plan.lines)
+        if plan.state == "done":
+            return 0
+        if plan.change is None:
+            say(f"{plan.title}: done")
+            return 0
+        if not wait:
+            say(f"{plan.title}: running; follow it with `respkv change status`")
+            return 0
+        return _report_end(_wait(client, plan.change), plan, is_cancel=words[0] == "CANCEL")
+    except ClientError as error:
+        print_error(with_login_hint(str(error)))
+        return 1
+
+
+def _begin(client: ChangeClient, words: list[str], *, yes: bool) -> Plan | None:
+    """Shows the plan of a change, asks for confirmation and commits it. Returns None if the operator declines.
+
+    If the cluster changes between planning and committing, the plan is made again, and shown again unless it has the
+    same actions.
+    """
+    accepted: Plan | None = None
+    deadline = time.monotonic() + GIVE_UP_S
+    while True:
+        try:
+            plan = client.plan(words)
+            if plan.state != "new":
+                return plan
+            if accepted is None or (plan.lines, plan.warnings) != (accepted.lines, accepted.warnings):
+                say(f"Plan for `{plan.title}`:", *(f"  {line}" for line in plan.lines))
+                say(*(f"warning: {warning}" for warning in plan.warnings))
+                if not (yes or ask()):
+                    return None
+                accepted, deadline = plan, time.monotonic() + GIVE_UP_S
+            with _on_interrupt("interrupted; the request may have been committed: see `respkv change status`"):
+                return client.confirm(plan, words)
+        except ClientError as error:
+            if not is_transient(error) or time.monotonic() > deadline:
+                raise
+            if error.code != "TRYAGAIN":
+                client.switch()
+            time.sleep(POLL_S)
+
+
+@contextmanager
+def _on_interrupt(message: str) -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        print_error(message)
+        raise
+
+
+def _wait(client: ChangeClient, change: int) -> ClusterStatus:
+    """Shows the progress of the membership change with this id, and returns the cluster status once it ends."""
+    answered_at = time.monotonic()
+    with _on_interrupt(f"interrupted; the change is still running: {_FOLLOW}"), _progress() as show:
+        while True:
+            try:
+                status = client.status()
+            except ClientError as error:
+                if time.monotonic() - answered_at > GIVE_UP_S:
+                    raise ClientError(f"no member answers ({error}); the change is not cancelled: {_FOLLOW}") from None
+                client.switch()
+            else:
+                answered_at = time.monotonic()
+                if status.change is not None and status.change.id == change:
+                    show(status.change)
+                elif status.revision >= change:
+                    return status
+                if status.shards[0].leader is None:  # this member may be cut off from the coordinator
+                    client.switch()
+            time.sleep(POLL_S)
+
+
+def _report_end(status: ClusterStatus, plan: Plan, *, is_cancel: bool) -> int:
+    ended = status.last_change
+    if ended is None or ended.id != plan.change:
+        print_error("the change has ended, and so has a later one; see the result with `respkv change status`")
+        return 1
+    if ended.is_cancelled and not is_cancel:
+        print_error(f"`{ended.title}` was cancelled; see the result with `respkv change status`")
+        return 1
+    say(f"{ended.title}: {'cancelled' if ended.is_cancelled else 'done'}")
+    return 0
+
+
+@contextmanager
+def _progress() -> Iterator[Callable[[ChangeStatus], None]]:
+    """Yields a callback that shows progress on standard error: a bar on a terminal, and otherwise plain lines."""
+    errors = console(stderr=True)
+    if not errors.is_terminal:
+        yield _ProgressLines().show
+        return
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
+    from rich.table import Column
+
+    reason = TextColumn("{task.fields[reason]}", markup=False, table_column=Column(ratio=1))
+    columns = (TextColumn("{task.description}"), BarColumn(20), TaskProgressColumn(), TimeElapsedColumn(), reason)
+    with Progress(*columns, console=errors, transient=True, expand=True) as bar:
+        task = bar.add_task("starting", total=100, reason="")
+        yield lambda change: bar.update(
+            task, description=describe_step(change), completed=change.percent, reason=printable(change.waiting_for)
+        )
+
+
+class _ProgressLines:
+    """Prints a line when a step begins, and another when its progress changes, at most every `LINE_INTERVAL_S`."""
+
+    def __init__(self) -> None:
+        self._step = ""
+        self._line = ""
+        self._printed_at = 0.0
+
+    def show(self, change: ChangeStatus) -> None:
+        step, line, now = describe_step(change), describe_progress(change), time.monotonic()
+        if step != self._step:
+            self._step, line = step, step
+        elif line == self._line or now - self._printed_at < LINE_INTERVAL_S:
+            return
+        self._line, self._printed_at = line, now
+        print(printable(line), file=sys.stderr, flush=True)

@@ -1,0 +1,201 @@
+"""Declares the command groups `respkv node`, `respkv shard` and `respkv change`, with their flags and help texts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import App, Parameter
+
+from respkv.cli.credentials import AUTH_VARIABLE, with_password
+
+if TYPE_CHECKING:
+    from respkv.cli.change import Words
+
+_COMMON = """
+The command prints its plan, asks for confirmation and waits. The cluster carries
+out the change by itself, so Ctrl-C only stops the waiting. Repeating a command
+is safe. It needs a user with the right to run CLUSTER CHANGE (@admin).
+"""
+
+REMOVE = f"""Moves a node's replicas to other nodes, and removes it from the cluster.
+
+For example:
+
+    respkv node remove n2 --url 10.0.0.1:6379
+
+The node may be down. If it is running, it exits. Its id cannot be used again.
+{_COMMON}"""
+
+REPLACE = f"""Moves a node's replicas to a node that has joined, and removes the old node.
+
+For example:
+
+    respkv server --join 10.0.0.1:6379 --node n5 --dir /var/lib/respkv
+    respkv node replace n2 n5 --url 10.0.0.1:6379
+
+The old node may be down. If it is running, it exits.
+{_COMMON}"""
+
+ADDRESS = """Records the new address of a node that keeps its id and its data.
+
+For example:
+
+    respkv node address n2 10.0.0.7:6379 --url 10.0.0.1:6379
+
+If the client port changes, the other two ports default to 1000 and 10000 above
+it. Otherwise they stay as they are.
+"""
+
+REPLICAS = f"""Adds or removes replicas until every shard has COUNT of them.
+
+For example:
+
+    respkv shard replicas 3 --url 10.0.0.1:6379
+
+A shard's replicas go to different zones if there are enough, and to the nodes
+that hold the fewest.
+{_COMMON}"""
+
+MOVE = f"""Moves a shard's replica from one node to another.
+
+For example:
+
+    respkv shard move 0 n2 n5 --url 10.0.0.1:6379
+{_COMMON}"""
+
+STATUS = """Shows the members, their zones and versions, and the running change.
+
+For example:
+
+    respkv change status --url 10.0.0.1:6379 --json
+"""
+
+CANCEL = """Stops the running change after its current step.
+
+Completed steps are kept, and no node is removed. If the current step copies to
+a node that is down, or with --rollback, that step is rolled back.
+"""
+
+UPGRADE = """Raises the cluster version, which enables membership changes and cross-shard transactions.
+
+It also makes commands, transactions and scripts atomic across shards.
+
+Run it after every node has been restarted with this release. It cannot be
+undone: older releases can then neither open the data directories nor connect.
+
+For example:
+
+    respkv change upgrade --url 10.0.0.1:6379
+    respkv change upgrade --dead n3      if n3 is lost and will be replaced
+"""
+
+_DEFAULT_URL = "redis://127.0.0.1:6379"
+_URL = Annotated[str, Parameter(help=f"Any node of the cluster. The password can be given in {AUTH_VARIABLE}.")]
+_NODE = Annotated[str, Parameter(name="ID", help="The node's id.")]
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class Flags:
+    """The flags of every command that changes the cluster."""
+
+    url: _URL = _DEFAULT_URL
+    yes: Annotated[bool, Parameter(alias="-y", negative="", help="Do not ask for confirmation.")] = False
+    no_wait: Annotated[bool, Parameter(negative="", help="Return as soon as the change has begun.")] = False
+
+
+_DEFAULTS = Flags()
+
+node = App(name="node", help="Removes, replaces or readdresses a node of a running cluster.", version_flags=[])
+shard = App(name="shard", help="Changes the number or the placement of replicas.", version_flags=[])
+change = App(name="change", help="Shows or cancels a membership change, or upgrades the cluster.", version_flags=[])
+GROUPS = (node, shard, change)
+
+
+def _run(request: Words | list[str], flags: Flags) -> int:
+    from respkv.cli.change import run
+
+    return run(with_password(flags.url), request, yes=flags.yes, wait=not flags.no_wait)
+
+
+@node.command(name="remove", help=REMOVE)
+def _remove(name: _NODE, /, *, flags: Flags = _DEFAULTS) -> int:
+    return _run(["REMOVE", name], flags)
+
+
+@node.command(name="replace", help=REPLACE)
+def _replace(
+    old: Annotated[str, Parameter(name="OLD", help="The id of the node to remove.")],
+    new: Annotated[str, Parameter(name="NEW", help="The id of the node that takes its replicas.")],
+    /,
+    *,
+    flags: Flags = _DEFAULTS,
+) -> int:
+    return _run(["REPLACE", old, new], flags)
+
+
+@node.command(name="address", help=ADDRESS)
+def _address(
+    name: _NODE,
+    address: Annotated[str, Parameter(name="HOST:PORT", help="Its new host and client port.")],
+    /,
+    *,
+    cluster_port: Annotated[int | None, Parameter(help="Its port of the cluster view.")] = None,
+    peer_port: Annotated[int | None, Parameter(help="Its port for traffic between nodes.")] = None,
+    flags: Flags = _DEFAULTS,
+) -> int:
+    from respkv.cli.change import address_request
+
+    return _run(address_request(name, address, cluster_port, peer_port), flags)
+
+
+@shard.command(name="replicas", help=REPLICAS)
+def _replicas(
+    count: Annotated[int, Parameter(name="COUNT", help="Replicas per shard; 3 tolerate the loss of one node.")],
+    /,
+    *,
+    flags: Flags = _DEFAULTS,
+) -> int:
+    return _run(["REPLICAS", str(count)], flags)
+
+
+@shard.command(name="move", help=MOVE)
+def _move(
+    number: Annotated[int, Parameter(name="SHARD", help="The shard's number, from 0.")],
+    source: Annotated[str, Parameter(name="FROM", help="A node that holds a replica of the shard.")],
+    target: Annotated[str, Parameter(name="TO", help="A node that holds none.")],
+    /,
+    *,
+    flags: Flags = _DEFAULTS,
+) -> int:
+    return _run(["MOVE", str(number), source, target], flags)
+
+
+@change.command(name="status", help=STATUS)
+def _status(
+    *, url: _URL = _DEFAULT_URL, json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False
+) -> int:
+    from respkv.cli import change_status
+
+    return change_status.run(with_password(url), as_json=json)
+
+
+@change.command(name="cancel", help=CANCEL)
+def _cancel(
+    *,
+    rollback: Annotated[
+        bool, Parameter(negative="", help="Roll back the current step instead of completing it.")
+    ] = False,
+    flags: Flags = _DEFAULTS,
+) -> int:
+    return _run(["CANCEL", "ROLLBACK"] if rollback else ["CANCEL"], flags)
+
+
+@change.command(name="upgrade", help=UPGRADE)
+def _upgrade(
+    *,
+    dead: Annotated[list[str] | None, Parameter(negative="", help="A lost node to leave out; may be repeated.")] = None,
+    flags: Flags = _DEFAULTS,
+) -> int:
+    return _run(["UPGRADE", *(dead or ())], flags)

@@ -1,0 +1,199 @@
+"""`respkv recover`: rebuilds a cluster that has lost its majority from the directories of its stopped survivors.
+
+A *summary* describes one survivor's directory, so that survivors on different machines derive the same recovery plan.
+`respkv.node.recovery` makes the plan and rewrites the directories.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from respkv import log
+from respkv.cli.output import ask, print_error, say
+from respkv.cluster.planner import Refused
+from respkv.config import Config, ConfigError, load
+from respkv.config.environment import CONFIG_VARIABLE
+from respkv.fileio.disk import Disk
+from respkv.node import manifest
+from respkv.node.manifest import WrongDirectory
+from respkv.node.recovery import report, rewrite
+from respkv.node.recovery.plan import Plan, make_plan
+from respkv.node.recovery.rewrite import Pending
+from respkv.node.recovery.survey import Contents, Survivor, read_contents, survey
+from respkv.printable import counted
+from respkv.raft.journal_files import JournalInUse
+from respkv.storage.errors import StorageError
+
+_Summaries = Annotated[list[Survivor], msgspec.Meta(min_length=1)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Flags:
+    """The command's flags; `respkv.cli.commands` describes them."""
+
+    save_summary: Path | None
+    summaries: Sequence[Path]
+    recreate_lost_shards: bool
+    yes: bool
+
+
+def run(paths: Sequence[Path], flags: Flags) -> int:
+    """Recovers the nodes with these directories or configuration files, and returns the exit status."""
+    if not paths:
+        raise ConfigError("DIR", "name the data directory of at least one surviving node")
+    if flags.save_summary is not None and flags.summaries:
+        raise ConfigError("--save-summary", "cannot be combined with --summaries")
+    log.setup("error")
+    configs = {config.dir.resolve(): config for config in map(_config_of, paths)}
+    with contextlib.ExitStack() as locks:
+        for directory in configs:
+            with _reading(directory):
+                manifest.refuse_newer_formats(directory)
+                locks.enter_context(rewrite.locked(directory))
+        try:
+            return _resume(configs) if any(map(_pending_in, configs)) else _recover(configs, flags)
+        except Refused as refusal:
+            print_error(f"{refusal}. Nothing was changed.")
+            return 1
+
+
+def _config_of(path: Path) -> Config:
+    """Returns the configuration of the node that a command-line argument names."""
+    if not path.exists():
+        raise ConfigError(str(path), "no such file or directory")
+    if path.is_dir():
+        named = os.environ.get(CONFIG_VARIABLE)
+        file = path / "respkv.toml" if (path / "respkv.toml").exists() else Path(named) if named else None
+        config = load(file, flags={"dir": str(path)})
+    else:
+        config = load(path)
+    if not (config.dir / "journal").is_dir() and not any(config.dir.glob("shard-*/")):
+        nodes = sorted(config.dir.glob("node-*/"))
+        hint = f"; name the surviving nodes in it, such as {nodes[0]}" if nodes else ""
+        raise ConfigError(str(config.dir), f"not a node's directory (no journal, no shard-*){hint}")
+    return config
+
+
+@contextlib.contextmanager
+def _reading(directory: Path) -> Iterator[None]:
+    """Turns the errors of a directory that cannot be used into a ConfigError."""
+    try:
+        yield
+    except JournalInUse:
+        raise ConfigError(str(directory), "in use by another process; stop all surviving nodes first") from None
+    except (WrongDirectory, StorageError) as error:
+        raise ConfigError(str(directory), str(error)) from None
+
+
+def _pending_in(directory: Path) -> Pending | None:
+    with _reading(directory):
+        return rewrite.read_pending(directory)
+
+
+def _survey(directory: Path, config: Config) -> Survivor:
+    with _reading(directory):
+        return survey(directory, config)
+
+
+def _recover(configs: dict[Path, Config], flags: Flags) -> int:
+    local = {directory: _survey(directory, config) for directory, config in configs.items()}
+    if flags.save_summary is not None:
+        say(*report.findings(list(local.values())))
+        flags.save_summary.write_bytes(msgspec.json.encode(list(local.values())) + b"\n")
+        say(f"Saved {flags.save_summary}. Keep the node stopped, and pass every survivor's summary to --summaries.")
+        return 0
+    survivors = [each for file in dict.fromkeys(flags.summaries) for each in _read_summary(file)] or [*local.values()]
+    plan = make_plan(survivors)
+    remaining = {directory: each for directory, each in local.items() if each.cluster != plan.map.cluster}
+    if not remaining or (not flags.summaries and _is_repeated(local, plan)):
+        say("Already recovered; nothing was changed.")
+        return 0
+    outdated = _compare_with_summaries(remaining, survivors)
+    say(*report.findings(survivors), "", "Plan:", *(f"  {line}" for line in report.actions(plan, survivors)))
+    say(*(f"warning: {line}" for line in (*report.warnings(plan, survivors), *outdated)))
+    if plan.recreated and not flags.recreate_lost_shards:
+        raise Refused(
+            f"no survivor has a replica of {counted(len(plan.recreated), 'shard')}; add a directory or a backup that"
+            " has one, or accept the loss with --recreate-lost-shards"
+        )
+    if not (flags.yes or ask()):
+        say("Nothing was changed.")
+        return 1
+    _rewrite(plan, {path: (each.node, each.contents) for path, each in remaining.items()})
+    if flags.summaries:
+        say("Every other survivor must be recovered with the same summaries, and must print the same cluster id.")
+    return 0
+
+
+def _is_repeated(local: dict[Path, Survivor], plan: Plan) -> bool:
+    """Whether an earlier `respkv recover` rebuilt exactly these directories, and no node has run in them since."""
+    return all(
+        each.map.node_ids == plan.map.node_ids and rewrite.is_unused_since_recovery(directory)
+        for directory, each in local.items()
+    )
+
+
+def _read_summary(file: Path) -> list[Survivor]:
+    try:
+        survivors: list[Survivor] = msgspec.json.decode(file.read_bytes(), type=_Summaries)
+    except ValueError:
+        raise ConfigError(str(file), "not a file that `respkv recover --save-summary` has written") from None
+    return survivors
+
+
+def _compare_with_summaries(local: dict[Path, Survivor], survivors: Sequence[Survivor]) -> list[str]:
+    """Returns a warning for each local directory whose node has run since its summary was saved.
+
+    Raises Refused if a local directory has no summary in `survivors`.
+    """
+    summaries, warnings = {each.node: each for each in survivors}, []
+    for directory, found in local.items():
+        summary = summaries.get(found.node)
+        if summary is None or summary.incarnation != found.incarnation or summary.cluster not in {"", found.cluster}:
+            raise Refused(f"none of the summaries describes {directory}; pass the summaries of all survivors")
+        if summary.contents.replicas != found.contents.replicas:
+            warnings.append(f"{found.node} has run since its summary was saved; the plan ignores its newer entries")
+    return warnings
+
+
+def _resume(configs: dict[Path, Config]) -> int:
+    """Completes an interrupted recovery, whose plan the operator has already confirmed."""
+    plan = next(filter(None, map(_pending_in, configs))).plan
+    remaining = {}
+    for directory, config in configs.items():
+        pending = _pending_in(directory)
+        if pending is not None and pending.plan == plan:
+            remaining[directory] = pending.node, read_contents(directory, len(plan.map.placement))
+            continue
+        found = None if pending is not None else _survey(directory, config)
+        if found is not None and found.cluster == plan.map.cluster:
+            continue
+        if found is None or found.node not in plan.map.node_ids or found.cluster not in {"", *plan.map.former_clusters}:
+            raise Refused(f"{directory} is not part of the interrupted recovery; run the same command again")
+        remaining[directory] = found.node, found.contents
+    say("Resuming an interrupted recovery.")
+    _rewrite(plan, remaining)
+    return 0
+
+
+def _rewrite(plan: Plan, directories: dict[Path, tuple[str, Contents]]) -> None:
+    """Applies `plan` to the directories. It is first stored in each of them, so that an interrupted run can resume."""
+    disk = Disk()
+    for directory, (node, contents) in directories.items():
+        with _reading(directory):
+            rewrite.check(Pending(plan, node), contents)
+    for directory, (node, _) in directories.items():
+        rewrite.begin(directory, Pending(plan, node), disk)
+    for directory, (node, contents) in directories.items():
+        rewrite.finish(directory, Pending(plan, node), contents, disk)
+    say(
+        f"Recovered as cluster {plan.map.cluster}. Start {', '.join(plan.map.node_ids)} with the usual configuration.",
+        "Then add nodes with `respkv server --join` and replicas with `respkv shard replicas N`.",
+    )

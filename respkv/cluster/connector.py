@@ -1,0 +1,187 @@
+"""Opens the connections for peer links: the peer listener, and a dialing task for each other node of the cluster map.
+
+A node dials a peer whenever it has no link to it, alternating between the address in the map and the configured one.
+The node with the higher id waits before dialing, so that two nodes rarely dial at once. At cluster version 1 (the
+oldest peer protocol) the wait is long, because a peer of that version cannot choose between two links.
+
+A single node listens too, in case it is a cluster member that has lost its disk (`respkv.node.standalone`). Unless it
+has had a peer before, it starts even if its peer port is taken.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import random
+import socket
+from collections.abc import Callable, Iterable, Sequence
+
+import structlog
+
+from respkv.cluster.link import HANDSHAKE_S, Link
+from respkv.cluster.map import FIRST_VERSION, ClusterMap
+from respkv.cluster.topology import Node, precedes
+from respkv.config import ConfigError
+from respkv.net.listener import cannot_listen, connect, listen, relisten
+from respkv.net.tls import PeerContexts
+
+log = structlog.get_logger()
+
+BACKLOG = 512
+REDIAL_MIN_S = 0.05
+REDIAL_MAX_S = 1.0
+HEAD_START_S = 0.25
+FIRST_VERSION_HEAD_START_S = 2.0
+RELISTEN_S = 5.0
+
+
+class Connector:
+    """Listens for peers and dials them.
+
+    Args:
+        configured: the nodes of the configuration, whose addresses are dialed as well as those in the map.
+        make_link: creates the protocol of a connection, given the id of the dialed node or None for an accepted one.
+        link_to: returns the current link to a node, or None.
+    """
+
+    def __init__(
+        self,
+        cluster_map: ClusterMap,
+        node: str,
+        configured: Iterable[Node],
+        tls: PeerContexts | None,
+        *,
+        make_link: Callable[[str | None], Link],
+        link_to: Callable[[str], Link | None],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._map = cluster_map
+        self._node = node
+        self._configured = {each.id: each for each in configured}
+        self._tls = tls
+        self._make_link = make_link
+        self._link_to = link_to
+        self._bind: tuple[Sequence[str], int] | None = None  # set while the connector runs
+        self._servers: list[asyncio.Server] = []
+        self._opening: asyncio.Task[None] | None = None
+        self._dialers: dict[str, asyncio.Task[None]] = {}
+
+    async def start(self, addresses: Sequence[str], port: int) -> None:
+        """Starts to listen and to dial. Raises ConfigError if it cannot listen on the peer port."""
+        if self._needs_listener():
+            await self._listen(addresses, port)
+        self._bind = (addresses, port)
+        self.use(self._map)
+
+    def use(self, cluster_map: ClusterMap) -> None:
+        """Dials the nodes of `cluster_map` from now on, and opens the listener if it is closed."""
+        self._map = cluster_map
+        if self._bind is None:
+            return
+        if not self._servers and self._opening is None:
+            self._opening = self._loop.create_task(self._listen_when_possible(*self._bind))
+        others = {node.id for node in cluster_map.topology.nodes} - {self._node}
+        for name in self._dialers.keys() - others:
+            self._dialers.pop(name).cancel()
+        for name in others - self._dialers.keys():
+            self._dialers[name] = self._loop.create_task(self._keep_dialing(name))
+
+    async def renew(self, tls: PeerContexts | None) -> None:
+        """Uses these certificates for connections that are established from now on."""
+        self._tls = tls
+        if tls is not None:
+            self._servers = await relisten(self._loop, self._accept, self._servers, BACKLOG, tls.listens)
+
+    async def stop(self) -> None:
+        """Closes the listener and stops dialing. Established connections stay open."""
+        self._bind = None
+        tasks = [*self._dialers.values(), *filter(None, [self._opening])]
+        for task in tasks:
+            task.cancel()
+        for server in self._servers:
+            server.close()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # -- listening
+
+    def check_listener(self) -> None:
+        """Raises ConfigError if the listener is closed and its port could not be opened now."""
+        if self._servers or self._bind is None:
+            return
+        addresses, port = self._bind
+        for address in addresses:
+            host = address.removeprefix("-")
+            try:
+                socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+            except OSError as error:
+                if host == address or error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
+                    raise cannot_listen("peer-port", f"{port} at {host}", error) from None
+
+    def _needs_listener(self) -> bool:
+        """Whether the node cannot start without its listener. Former members dial too, and must be told to stop."""
+        return bool(len(self._map.topology.nodes) > 1 or self._map.removed or self._map.former_clusters)
+
+    def _accept(self) -> Link:
+        return self._make_link(None)
+
+    async def _listen(self, addresses: Sequence[str], port: int) -> None:
+        context = self._tls.listens if self._tls is not None else None
+        self._servers = await listen(self._loop, self._accept, addresses, port, BACKLOG, context, option="peer-port")
+
+    async def _listen_when_possible(self, addresses: Sequence[str], port: int) -> None:
+        """Opens the listener of a running node. Until that succeeds, the node has only the links that it dials."""
+        logged = None
+        while not self._servers:
+            try:
+                await self._listen(addresses, port)
+            except ConfigError as error:
+                if self._needs_listener() or error.reason != logged:
+                    log.warning("peer_listener_failed", option=error.option, reason=error.reason)
+                logged = error.reason
+                await asyncio.sleep(RELISTEN_S)
+
+    # -- dialing
+
+    async def _keep_dialing(self, name: str) -> None:
+        if self._map.version == FIRST_VERSION:
+            await asyncio.sleep(self._head_start_s(name))
+        delay_s = REDIAL_MIN_S
+        while True:
+            for host, port in self._addresses_of(name):
+                if self._link_to(name) is None:
+                    await self._dial(name, host, port)
+            if (link := self._link_to(name)) is not None:
+                await link.closed.wait()
+                delay_s = REDIAL_MIN_S if link.was_unblocked else delay_s
+            await asyncio.sleep(self._head_start_s(name) + delay_s * (0.75 + random.random() / 2))
+            delay_s = min(delay_s * 1.5, REDIAL_MAX_S)
+
+    def _head_start_s(self, name: str) -> float:
+        """Returns how long this node waits for node `name` to dial first."""
+        if precedes(self._node, name):
+            return 0.0
+        return FIRST_VERSION_HEAD_START_S if self._map.version == FIRST_VERSION else HEAD_START_S
+
+    def _addresses_of(self, name: str) -> list[tuple[str, int]]:
+        entries = filter(None, (self._map.topology.node(name), self._configured.get(name)))
+        return list(dict.fromkeys((entry.host, entry.peer_port) for entry in entries))
+
+    async def _dial(self, name: str, host: str, port: int) -> None:
+        """Dials node `name` once, and returns when the link has been accepted or has failed."""
+        with contextlib.suppress(OSError, TimeoutError):
+            async with asyncio.timeout(HANDSHAKE_S):
+                sock = await connect(self._loop, host, port)
+                if self._link_to(name) is not None:  # the peer has dialed in the meantime
+                    sock.close()
+                    return
+                context = self._tls.dials if self._tls is not None else None
+                _, link = await self._loop.create_connection(
+                    lambda: self._make_link(name),
+                    sock=sock,
+                    ssl=context,
+                    server_hostname=host if context is not None else None,
+                )
+            await link.handshake_done.wait()

@@ -1,0 +1,46 @@
+"""The request and response of `CLUSTER JOIN`, with which a new node asks a member to add it to the cluster map.
+
+The command needs no password. Instead each side signs its message with the cluster secret (HMAC-SHA-256), and the
+response's signature also covers the request, which contains a nonce. The secret itself is never sent. Replaying a
+request changes nothing, because joining twice has no effect and the ids of removed nodes are refused.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from typing import Final
+
+import msgspec
+
+from respkv.cluster.topology import Node
+
+REQUEST_BYTES_MAX: Final = 4096
+
+
+class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's request to join.
+
+    Attributes:
+        version: the newest cluster version (of the peer protocol and file formats) that the node supports.
+        election_timeout_ms: must be the same on all nodes.
+    """
+
+    node: Node
+    zone: str
+    version: int
+    election_timeout_ms: int
+    nonce: bytes
+
+
+def sign_request(secret: str, request: bytes) -> bytes:
+    """Returns the signature of an encoded `JoinRequest`."""
+    return hmac.digest(secret.encode(), b"join request" + request, hashlib.sha256)
+
+
+def sign_response(secret: str, request: bytes, cluster_map: bytes) -> bytes:
+    """Returns the signature of the encoded map that answers `request`."""
+    signed = b"join response" + hashlib.sha256(request).digest() + cluster_map
+    return hmac.digest(secret.encode(), signed, hashlib.sha256)

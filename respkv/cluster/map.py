@@ -1,0 +1,148 @@
+"""The cluster map: the topology, the cluster version and the membership change in progress, as one immutable value.
+
+The authoritative copy is an internal record that shard 0 replicates, and every node caches the newest map that it knows
+(`respkv.cluster.map_store`). The map is used for routing and for planning changes. Which replicas vote is decided by
+each shard's own Raft log.
+
+The *topology* lists the nodes and each shard's replicas, and its *epoch* is its version number. Until the first
+membership change, the topology has epoch 1 and each node derives it from its configured options, as nodes of cluster
+version 1 do. From then on those options only supply additional addresses to dial.
+
+The *cluster version* selects the peer messages and file formats that nodes may use.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from respkv.cluster.topology import Topology
+
+FIRST_VERSION: Final = 1  # fixed membership; the peer messages and files of commit bf34db6
+MEMBERSHIP_VERSION: Final = 2  # online membership changes
+NEWEST_VERSION: Final = MEMBERSHIP_VERSION
+
+Placement = tuple[tuple[str, ...], ...]
+"""The node ids of each shard's replicas, starting with the preferred leader."""
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """A membership change. It moves one shard at a time to its goal, and then removes the nodes that are leaving.
+
+    Attributes:
+        id: the revision of the map that began the change.
+        title: the operator's request, such as `node replace n2 n5`.
+        previous: the placement when the change began.
+        goal: the placement to reach. The topology holds the placement of the current step.
+        leaving: the nodes to remove from the map once they hold no replica.
+        shard: the shard of the current step, or None before the first step.
+        is_cancelled: no further step begins, and no node is removed.
+        rolls_back: the current step of a cancelled change is abandoned instead of completed.
+    """
+
+    id: int = 0
+    title: str
+    previous: Placement
+    goal: Placement
+    leaving: tuple[str, ...] = ()
+    shard: int | None = None
+    is_cancelled: bool = False
+    rolls_back: bool = False
+
+
+class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
+    """What all nodes of a cluster agree on.
+
+    Attributes:
+        revision: the version number of the authoritative copy; 0 until it is first written.
+        version: the cluster version, which selects the peer messages and file formats that nodes may use.
+        cluster: the cluster's random id, which every data directory records too; empty while the revision is 0.
+        former_clusters: the cluster's id before each `respkv recover`. Nodes that still have one are refused.
+        founding: the hash of the initial topology (the last one of epoch 1), which nodes present when they connect.
+        zones: the failure domain of each node that has named one.
+        removed: the ids of former nodes, which are never used again.
+        change, last_change: the running change, and the one that ended most recently.
+    """
+
+    revision: int = 0
+    version: int = FIRST_VERSION
+    cluster: str = ""
+    former_clusters: tuple[str, ...] = ()
+    founding: str
+    topology: Topology
+    zones: dict[str, str] = {}
+    removed: tuple[str, ...] = ()
+    change: Change | None = None
+    last_change: Change | None = None
+
+    @classmethod
+    def initial(cls, topology: Topology) -> ClusterMap:
+        """Returns a cluster's first map (revision 0), given the topology in its configuration file."""
+        return cls(founding=topology.fingerprint, topology=topology)
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether nodes, addresses or replicas have been changed online, so that the configuration is outdated."""
+        return self.topology.epoch > 1
+
+    @property
+    def is_standalone(self) -> bool:
+        """Whether the map is that of a single node that no other node has ever joined."""
+        return not self.has_changed and len(self.topology.nodes) == 1
+
+    @property
+    def node_ids(self) -> tuple[str, ...]:
+        return tuple(node.id for node in self.topology.nodes)
+
+    @property
+    def placement(self) -> Placement:
+        return tuple(shard.replicas for shard in self.topology.shards)
+
+    def zone_of(self, node: str) -> str:
+        """Returns the node's zone, which defaults to its host."""
+        return self.zones.get(node) or self.topology.node(node).host
+
+    def established_shards(self, node: str) -> tuple[int, ...]:
+        """Returns the shards that are placed on `node`, except one that a membership change is still copying to it."""
+        change, added = self.change, None
+        if change is not None and change.shard is not None and node not in change.previous[change.shard]:
+            added = change.shard
+        return tuple(shard.id for shard in self.topology.shards_of(node) if shard.id != added)
+
+    def to_bytes(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> ClusterMap:
+        """Decodes the result of `to_bytes`. Raises ValueError, also for a map that is inconsistent."""
+        cluster_map = msgspec.msgpack.decode(data, type=cls)
+        cluster_map.check()
+        return cluster_map
+
+    def check(self) -> None:
+        """Raises ValueError if the map contradicts itself. A node that stored such a map could not start again."""
+        self.topology.check()
+        if self.revision < 0 or not FIRST_VERSION <= self.version <= NEWEST_VERSION:
+            raise ValueError(f"revision {self.revision} or version {self.version} is out of range")
+        if not set(self.removed).isdisjoint(self.node_ids):
+            raise ValueError("a node is both a member and removed")
+        if (change := self.change) is not None:
+            self.topology.check_placement(change.previous)
+            self.topology.check_placement(change.goal)
+            if change.shard is not None and not 0 <= change.shard < len(change.goal):
+                raise ValueError(f"the change is at shard {change.shard}, which does not exist")
+            if not set(change.leaving) <= set(self.node_ids).difference(*change.goal):
+                raise ValueError("a leaving node is no member, or keeps a replica")
+
+    def contradiction(self, later: ClusterMap) -> str | None:
+        """Returns why `later`, a map of this cluster with a higher revision, cannot follow this one, or None."""
+        if not self.has_changed:  # this topology is only the node's configuration, which any stored map overrides
+            return None
+        if later.topology.epoch < self.topology.epoch or later.version < self.version:
+            return "it has an older epoch or cluster version"
+        if len(later.topology.shards) != len(self.topology.shards):
+            return "it has another number of shards"
+        if not set(self.removed) <= set(later.removed):
+            return "it has forgotten a removed node"
+        return None

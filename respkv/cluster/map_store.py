@@ -1,0 +1,155 @@
+"""This node's copy of the cluster map, and the file `journal/map` (`respkv.fileio.checkedfile`) that caches it.
+
+A map is stored before it takes effect, so a node never restarts with an older map than it has acted on. The file lies
+in `journal/` so that every copy of the journal (the node's Raft logs) includes it.
+
+The *cluster version* selects the peer messages and file formats that nodes may use.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from respkv.cluster.map import FIRST_VERSION, ClusterMap
+from respkv.cluster.topology import Topology
+from respkv.fileio import checkedfile
+from respkv.fileio.disk import Disk, is_out_of_space
+
+log = structlog.get_logger()
+
+
+class StoredMap(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file.
+
+    Attributes:
+        is_new: this release created the data directory, and no peer seen so far has an older one. A cluster in which
+            that holds for all nodes raises its cluster version automatically.
+        before_removal: if `map` has removed this node, the last map that it knew as a member. `respkv recover` needs
+            it when the directory is a backup that has been started by mistake.
+    """
+
+    map: ClusterMap
+    is_new: bool = False
+    before_removal: ClusterMap | None = None
+
+
+def path_in(directory: Path) -> Path:
+    """Returns the map file of the data directory `directory`."""
+    return directory / "journal" / "map"
+
+
+def read(directory: Path) -> StoredMap | None:
+    """Returns the content of the file, or None if it is missing or corrupt."""
+    return checkedfile.read(path_in(directory), StoredMap)
+
+
+def write(directory: Path, stored: StoredMap, disk: Disk) -> None:
+    """Stores the file durably. Raises OSError."""
+    checkedfile.write(path_in(directory), stored, disk, mode=0o644)
+
+
+def effective(cluster_map: ClusterMap, configured: Topology) -> ClusterMap:
+    """Returns `cluster_map`, with the topology from the node's configuration if membership has never changed."""
+    if cluster_map.has_changed:
+        return cluster_map
+    return replace(cluster_map, founding=configured.fingerprint, topology=configured)
+
+
+class MapStore:
+    """Holds the newest cluster map that this node knows, and tells the node's components when it changes.
+
+    The directory must be locked. Creating the store writes the file if necessary, and may raise OSError.
+
+    Args:
+        stored: the map to start with.
+        configured: the topology of the node's configuration.
+        mark: makes releases that know only cluster version 1 refuse the directory. Raises OSError.
+        node: this node's id.
+
+    Attributes:
+        current: the map in effect.
+        is_new: this release created the data directory, and no peer seen so far has an older one.
+        is_marked: `mark` has succeeded since the node started.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        stored: StoredMap,
+        configured: Topology,
+        disk: Disk,
+        mark: Callable[[], None],
+        node: str = "",
+    ) -> None:
+        self.current = effective(stored.map, configured)
+        self.is_new = stored.is_new
+        self.is_marked = False
+        self._directory = directory
+        self._configured = configured
+        self._disk = disk
+        self._mark = mark
+        self._node = node
+        self._before_removal = stored.before_removal
+        self._watchers: list[Callable[[ClusterMap], None]] = []
+        if self.current.version > FIRST_VERSION:
+            self.mark()
+        elif self.is_new:
+            self._store(stored)
+
+    def watch(self, changed: Callable[[ClusterMap], None]) -> None:
+        """Calls `changed` with the current map now, and with every later one."""
+        self._watchers.append(changed)
+        changed(self.current)
+
+    def offer(self, cluster_map: ClusterMap) -> bool:
+        """Adopts a committed map of this cluster if it is newer, and returns whether it was adopted.
+
+        On a full disk the map is not adopted, and must be offered again. Raises OSError for other failures.
+        """
+        if cluster_map.revision <= self.current.revision:
+            return False
+        cluster_map = effective(cluster_map, self._configured)
+        if self._node in cluster_map.removed:
+            self._before_removal = self._before_removal or self.current
+        if not (self.mark() and self._store(StoredMap(map=cluster_map, before_removal=self._before_removal))):
+            return False
+        self.current, self.is_new = cluster_map, False
+        log.info("map_adopted", revision=cluster_map.revision, epoch=cluster_map.topology.epoch)
+        for changed in self._watchers:
+            changed(cluster_map)
+        return True
+
+    def store_for_restart(self, cluster_map: ClusterMap) -> bool:
+        """Stores a map that takes effect at the next start. Returns false if the disk is full. Raises OSError."""
+        return self._store(StoredMap(map=cluster_map))
+
+    def mark(self) -> bool:
+        """Makes older releases refuse the directory. Returns false if the disk is full. Raises OSError."""
+        if not self.is_marked and self._attempt(self._mark):
+            self.is_marked = self._store(StoredMap(map=self.current, is_new=self.is_new))
+        return self.is_marked
+
+    def note_older_directory(self) -> None:
+        """Clears `is_new` because a peer has an older directory. The cluster version is then raised manually."""
+        if self.is_new:
+            self.is_new = False
+            self._store(StoredMap(map=self.current))
+
+    def _store(self, stored: StoredMap) -> bool:
+        return read(self._directory) == stored or self._attempt(lambda: write(self._directory, stored, self._disk))
+
+    def _attempt(self, action: Callable[[], None]) -> bool:
+        try:
+            action()
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            return False
+        return True

@@ -1,0 +1,404 @@
+"""Plans membership changes: turns an operator's request into a `Plan` and the new cluster map that begins it.
+
+The functions are pure. They take the current map and a `ClusterView`, which says which nodes are alive.
+
+Every request is idempotent: one that is running or already satisfied yields a plan that changes nothing. A request
+that is invalid or unsafe raises `Refused`. `respkv.cluster.steps` carries out the plans that move replicas.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import zlib
+from collections.abc import Callable, Collection
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from respkv.address import is_loopback
+from respkv.cluster.map import MEMBERSHIP_VERSION, NEWEST_VERSION, Change, ClusterMap, Placement
+from respkv.cluster.placement import Choice, balance_leaders, choose_replicas
+from respkv.cluster.reports import ClusterView
+from respkv.cluster.steps import unsafe_reason
+from respkv.cluster.topology import Node
+from respkv.printable import counted
+
+REPLICAS_MAX: Final = 15
+_JOIN_HINT: Final = "`respkv server --join HOST:PORT`"
+
+
+class Refused(Exception):
+    """The request is invalid or unsafe. The text gives the problem and the remedy."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """What a request will do, as shown to the operator.
+
+    Attributes:
+        title: the request, such as `node replace n2 n5`.
+        state: `new` if the request changes something, `running` or `done` if it repeats an earlier one.
+        lines: one sentence for each action. For a repeated request, one that says so.
+        token: identifies the plan and the state of the cluster that it was made for.
+        change: the id of the change that carries out the request, or None if it takes effect at once.
+    """
+
+    title: str
+    state: Literal["new", "running", "done"] = "new"
+    lines: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    token: str = ""
+    change: int | None = None
+
+
+class Decision(NamedTuple):
+    """A plan and the map that puts it into effect, which is the given map itself unless the plan is `new`."""
+
+    plan: Plan
+    map: ClusterMap
+
+
+Request = Callable[[ClusterMap, ClusterView], Decision]
+"""A planning function such as `remove` or `move`, with the operator's arguments bound."""
+
+
+def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, first_host: str = "") -> Decision:
+    """Adds a node that holds no replica yet. This is allowed during a change.
+
+    A member that is not connected may join again at its address: it has lost its disk, or is retrying. `first_host` is
+    the address at which the new node reached a single node that has none configured, and becomes its host.
+    """
+    title = f"join {node.id}"
+    _require_version(cluster_map)
+    if first_host and cluster_map.is_standalone:
+        first = replace(cluster_map.topology.nodes[0], host=first_host)
+        cluster_map = replace(cluster_map, topology=replace(cluster_map.topology, nodes=(first,)))
+    if node.id in cluster_map.removed:
+        raise Refused(f"node {node.id} was removed from the cluster, and ids are never reused; join with a new id")
+    if node.id in cluster_map.node_ids:
+        member = cluster_map.topology.node(node.id)
+        if view.is_alive(node.id):
+            raise Refused(f"the id {node.id} is in use by the running node at {member.address}; join with a new id")
+        if member != node:
+            raise Refused(
+                f"the id {node.id} is in use by the node at {_describe(member)}; join with a new id, or run"
+                f" `respkv node address {node.id} {node.address}` first if that node has moved"
+            )
+        if cluster_map.has_changed:
+            return _done(cluster_map, title, f"node {node.id} is already a member")
+        # The node has no configured topology, so the stored map must be authoritative from now on.
+        stored = replace(cluster_map, topology=cluster_map.topology.with_nodes(cluster_map.topology.nodes))
+        return _new(cluster_map, stored, title, [f"readmit node {node.id}"])
+    _require_free_address(cluster_map, node)
+    topology = cluster_map.topology.with_nodes((*cluster_map.topology.nodes, node))
+    joined = replace(cluster_map, topology=topology, zones=cluster_map.zones | ({node.id: zone} if zone else {}))
+    return _new(cluster_map, joined, title, [f"add node {node.id} at {node.address}"])
+
+
+def remove(cluster_map: ClusterMap, view: ClusterView, *, node: str) -> Decision:
+    """Moves a node's replicas to other nodes, and then removes it."""
+    title = f"node remove {node}"
+    if node in cluster_map.removed:
+        return _done(cluster_map, title, f"node {node} has already been removed")
+    if running := _admit(cluster_map, title, node):
+        return running
+    if len(cluster_map.node_ids) == 1:
+        raise Refused(f"{node} is the only node, so it cannot be removed")
+    _require_coordinator(cluster_map, view)
+    goal = _choose(cluster_map, view, _vacate(cluster_map, node, successor=None))
+    return _begin(cluster_map, view, title, goal, leaving=(node,))
+
+
+def replace_node(cluster_map: ClusterMap, view: ClusterView, *, old: str, new: str) -> Decision:
+    """Moves the replicas of `old` to `new`, and then removes `old`. Shards that are on both go to other nodes."""
+    title = f"node replace {old} {new}"
+    if old in cluster_map.removed and new in cluster_map.node_ids:
+        return _done(cluster_map, title, f"node {old} has already been removed, and {new} is a member")
+    if running := _admit(cluster_map, title, old):
+        return running
+    if old == new:
+        raise Refused(f"node {old} cannot replace itself; to refill a lost disk, start it with an empty directory")
+    _require_coordinator(cluster_map, view)
+    if new not in cluster_map.node_ids + cluster_map.removed:
+        raise Refused(f"node {new} is not a member; start it with {_JOIN_HINT} first")
+    _require_member(cluster_map, new)
+    if not view.is_alive(new):
+        raise Refused(f"node {new} is down; start it first")
+    goal = _choose(cluster_map, view, _vacate(cluster_map, old, successor=new))
+    return _begin(cluster_map, view, title, goal, leaving=(old,))
+
+
+def set_replicas(cluster_map: ClusterMap, view: ClusterView, *, count: int) -> Decision:
+    """Adds or removes replicas until every shard has `count`."""
+    title = f"shard replicas {count}"
+    if not 1 <= count <= REPLICAS_MAX:
+        raise Refused(f"the number of replicas must be between 1 and {REPLICAS_MAX}, not {count}")
+    if running := _admit(cluster_map, title):
+        return running
+    if all(len(replicas) == count for replicas in cluster_map.placement):
+        return _done(cluster_map, title, f"every shard already has {counted(count, 'replica')}")
+    _require_coordinator(cluster_map, view)
+    if count > len(cluster_map.node_ids):
+        raise Refused(
+            f"{count} replicas need {count} nodes, but the cluster has {len(cluster_map.node_ids)};"
+            f" add nodes with {_JOIN_HINT}"
+        )
+    choices = [
+        Choice((), replicas, count)
+        if len(replicas) > count
+        else Choice(replicas, _nodes_outside(cluster_map, replicas), count - len(replicas))
+        for replicas in cluster_map.placement
+    ]
+    return _begin(cluster_map, view, title, _choose(cluster_map, view, choices))
+
+
+def move(cluster_map: ClusterMap, view: ClusterView, *, shard: int, source: str, target: str) -> Decision:
+    """Moves one replica. If the source is the shard's preferred leader, the target takes over that role."""
+    title = f"shard move {shard} {source} {target}"
+    placement = cluster_map.placement
+    if not 0 <= shard < len(placement):
+        raise Refused(f"there is no shard {shard}; the cluster has {counted(len(placement), 'shard')}, from 0")
+    if running := _admit(cluster_map, title, source, target):
+        return running
+    replicas = placement[shard]
+    if source not in replicas:
+        if target in replicas:
+            return _done(cluster_map, title, f"shard {shard} already has a replica on {target} and none on {source}")
+        raise Refused(f"shard {shard} has no replica on {source}; its replicas are on {', '.join(replicas)}")
+    if target in replicas:
+        raise Refused(f"shard {shard} already has a replica on {target}; choose a node that has none")
+    goal = (*placement[:shard], _substitute(replicas, source, target), *placement[shard + 1 :])
+    _require_coordinator(cluster_map, view)
+    return _begin(cluster_map, view, title, goal)
+
+
+def set_address(cluster_map: ClusterMap, view: ClusterView, *, node: Node) -> Decision:
+    """Changes a node's address. Raft identifies nodes by id, so only the map changes."""
+    title = f"node address {node.id} {node.address}"
+    _require_member(cluster_map, node.id)
+    if _is_wildcard(node.host):
+        raise Refused(f"{node.host} is a wildcard; give the address at which clients and peers reach {node.id}")
+    topology = cluster_map.topology
+    if topology.node(node.id) == node:
+        return _done(cluster_map, title, f"node {node.id} already has the address {_describe(node)}")
+    _admit(cluster_map, title)
+    _require_coordinator(cluster_map, view)
+    _require_free_address(cluster_map, node)
+    nodes = (node if each.id == node.id else each for each in topology.nodes)
+    line = f"change the address of {node.id} from {_describe(topology.node(node.id))} to {_describe(node)}"
+    warnings = []
+    if view.is_alive(node.id):
+        warnings.append(
+            f"node {node.id} is running, and this does not change where it listens: unless it already has the client"
+            f" address {node.address}, clients that follow the map cannot reach it until it restarts there"
+        )
+    if is_loopback(node.host) and not all(is_loopback(each.host) for each in topology.nodes if each.id != node.id):
+        warnings.append(f"{node.host} is a loopback address, which nodes on other machines cannot reach")
+    return _new(cluster_map, replace(cluster_map, topology=topology.with_nodes(nodes)), title, [line], warnings)
+
+
+def cancel(cluster_map: ClusterMap, _view: ClusterView, *, rolls_back: bool) -> Decision:
+    """Stops the running change after its current step. With `rolls_back`, that step is abandoned too."""
+    title, change = "change cancel", cluster_map.change
+    if change is None:
+        return _done(cluster_map, title, "no change is running")
+    if change.is_cancelled and (change.rolls_back or not rolls_back):
+        line = f"`{change.title}` is already being cancelled"
+        return Decision(Plan(title=title, state="running", lines=(line,), change=change.id), cluster_map)
+    step = "roll back its current step" if rolls_back else "complete its current step, unless a new replica is down"
+    lines = (f"cancel `{change.title}`", step, "keep the results of its completed steps, and remove no node")
+    # The token omits the revision, which advances with every step while the operator reads the plan.
+    plan = Plan(title=title, lines=lines, token=f"cancel-{change.id}", change=change.id)
+    return Decision(plan, replace(cluster_map, change=replace(change, is_cancelled=True, rolls_back=rolls_back)))
+
+
+def upgrade(cluster_map: ClusterMap, view: ClusterView, *, dead: Collection[str] = ()) -> Decision:
+    """Raises the cluster version, which selects the peer messages and file formats that nodes may use.
+
+    Before that is committed, all nodes except the `dead` must *mark* their directories, which locks out older releases.
+    """
+    title = "change upgrade"
+    if cluster_map.version >= NEWEST_VERSION:
+        return _done(cluster_map, title, f"the cluster already has version {cluster_map.version}")
+    for node in dead:
+        _require_member(cluster_map, node)
+        if view.is_alive(node):
+            raise Refused(f"node {node} is running, so it cannot be declared dead")
+    nodes = [node for node in cluster_map.node_ids if node not in dead]
+    if older := [node for node in nodes if view.versions.get(node, NEWEST_VERSION) < NEWEST_VERSION]:
+        raise Refused(f"an older release of respkv runs on {', '.join(older)}; restart every node with this release")
+    if down := [node for node in nodes if not view.is_alive(node)]:
+        flags = " ".join(f"--dead {node}" for node in down)
+        raise Refused(f"cannot reach {', '.join(down)}; start every node, or declare those that are lost with {flags}")
+    _require_coordinator(cluster_map, view)
+    lines = [
+        f"mark the data directories of {', '.join(nodes)}",
+        f"raise the cluster version from {cluster_map.version} to {NEWEST_VERSION}",
+    ]
+    warnings = ["this cannot be undone: older releases can then neither open these directories nor join the cluster"]
+    return _new(cluster_map, replace(cluster_map, version=NEWEST_VERSION), title, lines, warnings)
+
+
+def zone_warnings(cluster_map: ClusterMap, placement: Placement) -> list[str]:
+    """Returns a warning if a shard has several replicas in one zone (failure domain)."""
+    shards = [str(shard) for shard, on in enumerate(placement) if len(set(map(cluster_map.zone_of, on))) < len(on)]
+    if not shards:
+        return []
+    subject = f"shard {shards[0]}" if len(shards) == 1 else f"shards {', '.join(shards)}"
+    zones = counted(len({cluster_map.zone_of(node) for on in placement for node in on}), "zone")
+    return [f"replicas of {subject} share a zone and can fail together (the cluster's replicas are in {zones})"]
+
+
+# -- checks
+
+
+def _require_version(cluster_map: ClusterMap) -> None:
+    if cluster_map.version < MEMBERSHIP_VERSION:
+        raise Refused(
+            f"the cluster has version {cluster_map.version}, whose membership is fixed; run `respkv change upgrade`"
+            " once every node runs this release"
+        )
+
+
+def _require_coordinator(cluster_map: ClusterMap, view: ClusterView) -> None:
+    """Checks that shard 0, which stores the map, has a quorum. Call it before any check whose remedy needs one."""
+    replicas = cluster_map.placement[0]
+    if reason := unsafe_reason(0, replicas, replicas, view):
+        raise Refused(f"{reason}; {_remedy(replicas, view)}")
+
+
+def _require_member(cluster_map: ClusterMap, node: str) -> None:
+    if node not in cluster_map.node_ids:
+        problem = f"node {node} has been removed" if node in cluster_map.removed else f"there is no node {node}"
+        raise Refused(f"{problem}; the nodes are {', '.join(cluster_map.node_ids)}")
+
+
+def _is_wildcard(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        return False
+
+
+def _require_free_address(cluster_map: ClusterMap, node: Node) -> None:
+    ports = {node.port, node.cluster_port, node.peer_port}
+    if len(ports) != 3:
+        raise Refused(f"the three ports of a node must differ: {_describe(node)}")
+    for other in cluster_map.topology.nodes:
+        shared = ports & {other.port, other.cluster_port, other.peer_port}
+        if other.id != node.id and other.host == node.host and shared:
+            address = replace(node, port=min(shared)).address
+            raise Refused(f"the address {address} is in use by node {other.id}; choose another address")
+
+
+def _admit(cluster_map: ClusterMap, title: str, *nodes: str) -> Decision | None:
+    """Raises `Refused` unless the change `title` of `nodes` may begin. Returns a decision if it is already running."""
+    _require_version(cluster_map)
+    change = cluster_map.change
+    if change is None:
+        for node in nodes:
+            _require_member(cluster_map, node)
+        return None
+    if change.is_cancelled:
+        raise Refused(f"`{change.title}` is being cancelled; try again when `respkv change status` shows no change")
+    if change.title != title:
+        raise Refused(f"another change is running: `{change.title}`; wait for it, or run `respkv change cancel`")
+    plan = Plan(title=title, state="running", lines=(f"`{title}` is already running",), change=change.id)
+    return Decision(plan, cluster_map)
+
+
+# -- goals
+
+
+def _vacate(cluster_map: ClusterMap, node: str, successor: str | None) -> list[Choice]:
+    """Returns each shard's candidate nodes for moving its replica off `node`: to `successor` where that is possible."""
+    choices = []
+    for shard, replicas in enumerate(cluster_map.placement):
+        if node not in replicas:
+            choices.append(Choice(replicas))
+        elif successor is not None and successor not in replicas:
+            choices.append(Choice(_substitute(replicas, node, successor)))
+        elif candidates := _nodes_outside(cluster_map, replicas):
+            choices.append(Choice(tuple(each for each in replicas if each != node), candidates, 1))
+        else:
+            raise Refused(
+                f"too few nodes: shard {shard} has {len(replicas)} replicas, and {len(replicas) - 1} nodes would"
+                f" remain; add a node with {_JOIN_HINT}, or run `respkv shard replicas N` with a lower number first"
+            )
+    return choices
+
+
+def _choose(cluster_map: ClusterMap, view: ClusterView, choices: list[Choice]) -> Placement:
+    goal = choose_replicas(choices, cluster_map.zone_of, view.is_alive)
+    return balance_leaders(goal, [shard for shard, choice in enumerate(choices) if choice.count], view.is_alive)
+
+
+def _nodes_outside(cluster_map: ClusterMap, replicas: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(node for node in cluster_map.node_ids if node not in replicas)
+
+
+def _substitute(replicas: tuple[str, ...], old: str, new: str) -> tuple[str, ...]:
+    return tuple(new if node == old else node for node in replicas)
+
+
+# -- decisions
+
+
+def _begin(
+    cluster_map: ClusterMap, view: ClusterView, title: str, goal: Placement, leaving: tuple[str, ...] = ()
+) -> Decision:
+    previous, lines = cluster_map.placement, []
+    for shard, (before, after) in enumerate(zip(previous, goal, strict=True)):
+        if before != after:
+            if reason := unsafe_reason(shard, before, after, view):
+                raise Refused(f"{reason}; {_remedy(before, view)}")
+            lines.append(_describe_step(shard, before, after))
+    lines += [f"remove node {node} from the cluster; it exits, and its id cannot be used again" for node in leaving]
+    warnings = zone_warnings(cluster_map, goal)
+    if (fewest := min(map(len, goal))) < 3:
+        warnings.append(f"a shard with {counted(fewest, 'replica')} is unavailable while any of its nodes is down")
+    if fewest == 1:
+        warnings.append("a shard with 1 replica has no redundancy: losing that node's disk loses its keys")
+    if down := [node for node in cluster_map.node_ids if not view.is_alive(node) and any(node in on for on in goal)]:
+        warnings.append(f"replicas remain on nodes that are down: {', '.join(down)}")
+    change = Change(title=title, previous=previous, goal=goal, leaving=leaving)
+    return _new(cluster_map, replace(cluster_map, change=change), title, lines, warnings)
+
+
+def _remedy(replicas: tuple[str, ...], view: ClusterView) -> str:
+    if 2 * sum(map(view.is_alive, replicas)) > len(replicas):
+        return "start the nodes that are down, or replace or remove them first"
+    return "start the nodes that are down; if they are lost, see `respkv recover --help`"
+
+
+def _describe_step(shard: int, before: tuple[str, ...], after: tuple[str, ...]) -> str:
+    actions = []
+    if added := [node for node in after if node not in before]:
+        actions.append(f"copy to {', '.join(added)}")
+    if dropped := [node for node in before if node not in after]:
+        actions.append(f"remove from {', '.join(dropped)}")
+    if after[0] != before[0]:
+        actions.append(f"make {after[0]} the preferred leader")
+    return f"shard {shard}: {'; '.join(actions)}"
+
+
+def _new(
+    before: ClusterMap, after: ClusterMap, title: str, lines: Collection[str], warnings: Collection[str] = ()
+) -> Decision:
+    try:
+        after.check()  # every node would refuse to adopt it
+    except ValueError as error:
+        raise Refused(f"the request would make the cluster map invalid: {error}") from None
+    # The same revision can give another plan if a node has failed or returned, so the token covers the actions too.
+    token = f"{before.revision}-{zlib.crc32(repr(lines).encode()):08x}"
+    return Decision(Plan(title=title, lines=tuple(lines), warnings=tuple(warnings), token=token), after)
+
+
+def _done(cluster_map: ClusterMap, title: str, line: str) -> Decision:
+    return Decision(Plan(title=title, state="done", lines=(line,)), cluster_map)
+
+
+def _describe(node: Node) -> str:
+    return f"{node.address} (cluster port {node.cluster_port}, peer port {node.peer_port})"

@@ -1,0 +1,82 @@
+"""What nodes report about themselves and the shards that they lead, and one node's view of all reports.
+
+The *cluster version* selects the peer messages and file formats that nodes may use.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+import msgspec
+
+
+class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A shard's Raft membership, as reported by its leader.
+
+    Attributes:
+        voters, non_voters: the committed configuration.
+        is_at_target: the committed configuration equals the *target*, the replicas that the leader's map assigns.
+        copied_percent: how much of the data the new replica that is furthest behind has received.
+        waiting_for: what keeps the shard from reaching the target, as a sentence.
+    """
+
+    shard: int
+    term: int
+    voters: tuple[str, ...]
+    non_voters: tuple[str, ...] = ()
+    is_at_target: bool = msgspec.field(default=True, name="is_settled")
+    copied_percent: int = 0
+    waiting_for: str = ""
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's membership state, as sent to its peers. Unknown fields are ignored, so later versions can add some.
+
+    Attributes:
+        is_marked: its data directory is marked so that releases that know only cluster version 1 refuse it.
+        is_new: this release created its data directory, and none of its peers so far has had an older one.
+        zone: the node's `zone` option, which may be empty.
+        tls_port: its TLS port for clients that do not use the Redis Cluster protocol, or 0.
+        revision, epoch: the version numbers of the node's cluster map and of the topology in it.
+        synced_revision: the latest map revision that its replica of shard 0, which stores the map, has applied and
+            synced to disk.
+        shards: the shards that it leads.
+        refilling: the shards that its map places on it, but in which it does not vote yet.
+    """
+
+    is_marked: bool = False
+    is_new: bool = False
+    has_cluster_id: bool = False
+    zone: str = ""
+    tls_port: int = 0
+    revision: int = 0
+    epoch: int = 1
+    synced_revision: int = 0
+    shards: tuple[ShardReport, ...] = ()
+    refilling: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True)
+class ClusterView:
+    """What one node knows about itself and the nodes that it is connected to.
+
+    Attributes:
+        versions: the highest cluster version that each of these nodes supports.
+        reports: their latest reports. Nodes that support only version 1 send none.
+    """
+
+    versions: Mapping[str, int]
+    reports: Mapping[str, Report]
+
+    def is_alive(self, node: str) -> bool:
+        return node in self.versions
+
+    @cached_property
+    def leaders(self) -> dict[int, tuple[str, ShardReport]]:
+        """The leader of each shard that has one, with its report. Of two reported leaders, the later term wins."""
+        claims = [(node, shard) for node, report in self.reports.items() for shard in report.shards]
+        return {shard.shard: (node, shard) for node, shard in sorted(claims, key=lambda claim: claim[1].term)}

@@ -1,0 +1,110 @@
+"""The syntax of `redis.conf`: one directive per line, with Redis's quoting and `include`."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from respkv.config.textfile import to_utf8
+from respkv.quoting import UnbalancedQuotesError, split_words
+
+_TOML_LINE: Final = re.compile(rb"\[|[\w.\"'-]+\s*=")
+_PLAIN_WORD: Final = re.compile(rb"[\w./:%-]+")
+
+
+class Directive(NamedTuple):
+    """One line of a `redis.conf`."""
+
+    name: str  # in lower case
+    args: list[str]
+    location: str  # FILE:LINE
+
+
+class RedisConfError(ValueError):
+    """A line that cannot be read. `location` is FILE:LINE."""
+
+    def __init__(self, location: str, reason: str) -> None:
+        super().__init__(reason)
+        self.location = location
+
+
+def is_redis_conf(file: Path, data: bytes) -> bool:
+    """Whether `data`, the content of `file`, is in Redis's format and not TOML.
+
+    Unless the name ends in `.toml`, the syntax of the first setting decides.
+    """
+    if file.suffix.lower() == ".toml":
+        return False
+    first = next((line for _, line in _settings(data)), None)
+    return file.suffix.lower() == ".conf" if first is None else not _TOML_LINE.match(first)
+
+
+def _settings(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yields the lines that are neither blank nor comments, with their numbers."""
+    for number, line in enumerate(to_utf8(data).splitlines(), 1):
+        if line.strip() and not line.lstrip().startswith(b"#"):
+            yield number, line.strip()
+
+
+def read_directives(file: Path, data: bytes) -> list[Directive]:
+    """Returns the directives in `data`, the content of `file`, with `include` expanded.
+
+    Raises RedisConfError if a line cannot be parsed.
+    """
+    reader = _Reader()
+    reader.read(file, data, ())
+    return reader.directives
+
+
+class _Reader:
+    """Collects the directives of a file and its includes.
+
+    Redis changes its working directory at each `dir`, so a later `include` or `dir` is relative to it.
+    """
+
+    def __init__(self) -> None:
+        self.directives: list[Directive] = []
+        self._directory = Path()
+
+    def read(self, file: Path, data: bytes, parents: tuple[Path, ...]) -> None:
+        for number, line in _settings(data):
+            location = f"{file}:{number}"
+            try:
+                name, *args = map(os.fsdecode, split_words(line))
+            except UnbalancedQuotesError:
+                raise RedisConfError(location, "unbalanced quotes") from None
+            name = name.lower()
+            if name in ("include", "dir") and (len(args) != 1 or not args[0] or "\0" in args[0]):
+                raise RedisConfError(location, f"{name}: takes one path")
+            if name == "include":
+                self._include(args[0], location, (*parents, file.resolve()))
+                continue
+            if name == "dir":
+                self._directory /= args[0]
+                args = [str(self._directory)]
+            self.directives.append(Directive(name, args, location))
+
+    def _include(self, pattern: str, location: str, parents: tuple[Path, ...]) -> None:
+        is_pattern = any(character in pattern for character in "*?[")
+        names = sorted(glob.glob(pattern, root_dir=self._directory)) if is_pattern else [pattern]  # noqa: PTH207
+        for name in names:
+            file = self._directory / name
+            try:
+                data = file.read_bytes()
+            except OSError as error:
+                raise RedisConfError(location, f"include: {file}: {error.strerror}") from None
+            if file.resolve() in parents:
+                raise RedisConfError(location, f"include: {file} includes itself")
+            self.read(file, data, parents)
+
+
+def quoted(word: str) -> bytes:
+    """Formats `word` as one argument of a directive."""
+    data = os.fsencode(word)
+    if _PLAIN_WORD.fullmatch(data):
+        return data
+    return b'"%b"' % re.sub(rb'[^ -~]|["\\]', lambda match: b"\\x%02x" % match[0][0], data)

@@ -1,0 +1,58 @@
+"""SCAN cursors. A cursor is a position in an order of keys that is the same on all nodes and shards.
+
+Keys are ordered by slot (by group of 16 slots in databases other than 0), and then by their *rank*, which is the top 24
+bits of the hash of the key, including its database prefix. A cursor at the start of a slot is just the slot number.
+
+| bits  | field    |
+| ----- | -------- |
+| 0-13  | slot     |
+| 14-17 | database |
+| 18-41 | rank     |
+
+Cursors have at most 13 digits, so they survive Lua's `tostring` and JavaScript's numbers.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from respkv.cluster.slots import SLOTS
+from respkv.keyspace.system import DATABASES_MAX, bucket_of, buckets_of, prefix_of
+from respkv.storage.engine import hash_of
+
+RANKS: Final = 1 << 24
+RANK_SHIFT: Final = 40
+"""A key's rank is its 64-bit hash shifted right by this many bits."""
+
+
+class Cursor(NamedTuple):
+    """The position at which a scan continues. Cursors of one database compare in scan order.
+
+    `database` is stored only with a rank other than 0. The node that merges the replies of several shards then needs it
+    to compute the ranks of keys.
+    """
+
+    slot: int
+    rank: int = 0
+    database: int = 0
+
+    @classmethod
+    def decode(cls, number: int) -> Cursor:
+        """Decodes the cursor `number` that a client sent. Returns `END`, the end of the scan, for a number that SCAN
+        cannot have produced."""
+        rest, slot = divmod(number, SLOTS)
+        rank, database = divmod(rest, DATABASES_MAX)
+        return cls(slot, rank, database) if 0 < rank < RANKS or not rest else END
+
+    def encode(self) -> int:
+        """Returns the number for the client, which is 0 at the end of the scan."""
+        return (self.rank * DATABASES_MAX + self.database) * SLOTS + self.slot % SLOTS
+
+    def has_passed(self, key: bytes) -> bool:
+        """Whether `key`, given without its database prefix, comes before this cursor in scan order."""
+        stored, buckets = prefix_of(self.database) + key, buckets_of(self.database)
+        slot = (bucket_of(stored) - buckets.start) * (SLOTS // len(buckets))
+        return slot < self.slot or (slot == self.slot and hash_of(stored) >> RANK_SHIFT < self.rank)
+
+
+END: Final = Cursor(SLOTS)

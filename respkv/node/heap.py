@@ -1,0 +1,56 @@
+"""Frees the memory of storage engines that were dropped with their replica or replaced by a snapshot.
+
+An engine and the caches above it are reachable from the reference cycles of their state machine. The node makes full
+garbage collections rare and excludes the objects created at startup from them, so that memory would otherwise never be
+freed.
+
+Everything that grows with the data is freed explicitly and incrementally. The rest takes a full collection, whose pause
+grows with the other replicas' caches of large collections. It is postponed while they exceed `COLLECT_PAGES_BYTES_MAX`.
+
+That collection must include the objects frozen at startup, because the first engines are among them. They are not
+frozen again afterwards: that would also freeze the connections and requests of that moment, whose cycles would leak.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Collection
+from itertools import chain
+from typing import Final
+
+from respkv.keyspace.db import Db
+from respkv.shard.replica.replica import Replica
+from respkv.system import platform
+from respkv.system.threads import Worker
+
+POLL_S: Final = 0.5
+COLLECT_PAGES_BYTES_MAX: Final = 16 << 20
+
+
+async def free_closed_engines(replicas: Collection[Replica], worker: Worker) -> None:
+    """Watches the engines of `replicas`, a live view, and frees each one after it is closed. Runs until cancelled."""
+    watched: list[Db] = []
+    has_garbage = False
+    while True:
+        closed = [db for db in watched if db.engine.closed and len(db.engine)]
+        watched = [replica.machine.db for replica in replicas if not replica.engine.closed]
+        await asyncio.sleep(POLL_S)  # meanwhile, other components release the closed engines
+        if closed:
+            await _free(closed, worker)
+            has_garbage = True
+        if has_garbage and sum(db.pages.used_bytes for db in watched) <= COLLECT_PAGES_BYTES_MAX:
+            has_garbage = False
+            gc.unfreeze()
+            gc.collect()
+            await worker.run(platform.trim_heap)
+
+
+async def _free(closed: list[Db], worker: Worker) -> None:
+    """Frees the key index and collection cache of each keyspace in `closed`, in small steps. Empties the list."""
+    while closed:
+        db = closed.pop()
+        db.usage = None
+        for _ in chain(db.engine.free_index(), db.pages.free_all()):
+            await worker.pause()
+    await worker.run(platform.trim_heap)

@@ -1,0 +1,48 @@
+"""Shrinks the journal of an idle node, and lets it grow again when writes resume.
+
+The journal is the write-ahead log that holds the Raft logs of all the node's shards, in files called *segments*. A busy
+journal keeps a tail of each log and recycles large preallocated segments. An idle one needs neither: its replicas trim
+the entries that all members have (`respkv.shard.replica.maintenance`), and it moves to one small segment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from respkv.raft.journal import Journal
+from respkv.raft.journal_resizer import Submit
+
+IDLE_S = 15.0
+IDLE_BYTES = 256 << 10
+"""A journal is idle if at most this much was written to it in `IDLE_S`, so that occasional writes do not count."""
+
+
+class IdleJournal:
+    """Sets `Journal.is_idle` and resizes the journal accordingly.
+
+    Args:
+        submit: runs file operations in the worker thread.
+        persist: requests that buffered records are written and the journal is synced, whatever `appendfsync` is.
+    """
+
+    def __init__(self, journal: Journal, submit: Submit, persist: Callable[[], None], now: Callable[[], float]) -> None:
+        self._journal = journal
+        self._submit = submit
+        self._persist = persist
+        self._now = now
+        self._period_began_at = now()
+        self._written_before = journal.written_bytes
+
+    def poll(self) -> None:
+        """Updates `is_idle` and resizes the journal. Call it about twice a second, after old segments were freed."""
+        journal, now = self._journal, self._now()
+        is_busy = journal.written_bytes - self._written_before > IDLE_BYTES
+        if is_busy or now - self._period_began_at >= IDLE_S:
+            journal.is_idle = not is_busy
+            self._period_began_at, self._written_before = now, journal.written_bytes
+        if not journal.is_idle:
+            journal.resizer.grow(self._submit)
+            return
+        journal.resizer.shrink(self._submit)
+        if journal.has_old_segments:  # they are freed only after the records that trim the logs are synced
+            self._persist()

@@ -1,0 +1,126 @@
+"""The joining node's side of `respkv server --join`: it asks a member to add it, and receives the cluster map.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hmac
+import os
+import time
+from typing import Final
+
+import msgspec
+import structlog
+
+from respkv.address import is_loopback
+from respkv.admin.changes import is_transient
+from respkv.admin.client import Address, Client, ClientError
+from respkv.cluster.join import JoinRequest, sign_request, sign_response
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap
+from respkv.cluster.topology import Node
+from respkv.config import Config, ConfigError
+from respkv.net import tls
+from respkv.net.listener import listen
+from respkv.shard.replica.repair import StartError
+
+log = structlog.get_logger()
+
+GIVE_UP_S: Final = 30.0  # the members may be starting at the same time, or electing a leader
+RETRY_S: Final = 0.5
+REPLY_S: Final = 15.0
+
+
+async def join(config: Config) -> ClusterMap:
+    """Adds this node to the cluster of the members in `config.join` and returns the map that includes it.
+
+    Raises:
+        ConfigError: the node could not start with its configuration; the cluster has not been asked.
+        StartError: the cluster has refused the node, or no member has answered.
+    """
+    members = _members(config)
+    await _check_ports(config)
+    deadline = time.monotonic() + GIVE_UP_S
+    failures: dict[str, str] = {}
+    while time.monotonic() < deadline:
+        for member in members:
+            try:
+                return _ask(config, member)
+            except ClientError as error:
+                if not is_transient(error):
+                    raise StartError(f"cannot join through {member}: {_explain(error)}") from None
+                if failures.get(str(member)) != str(error):
+                    log.warning("join_waiting", member=str(member), reason=str(error))
+                failures[str(member)] = str(error)
+        await asyncio.sleep(RETRY_S)
+    reasons = "; ".join(f"{member}: {reason}" for member, reason in failures.items())
+    raise StartError(f"no member has accepted the node within {GIVE_UP_S:.0f} s ({reasons}). It is safe to try again.")
+
+
+def _members(config: Config) -> list[Address]:
+    try:
+        members = [Address.parse(part.strip()) for part in config.join.split(",")]
+    except ValueError:
+        raise ConfigError("join", "must be HOST:PORT or rediss://HOST:PORT, several separated by commas") from None
+    if config.tls_cert_file is None or (config.tls_ca_cert_file is None and config.tls_ca_cert_dir is None):
+        return members
+    context = tls.for_peers(config, dials=True)
+    return [dataclasses.replace(member, tls=context) if member.tls else member for member in members]
+
+
+async def _check_ports(config: Config) -> None:
+    """Raises ConfigError if a port is taken, so that the cluster does not get a node that cannot start."""
+    loop = asyncio.get_running_loop()
+    for option, port in (("port", config.port), ("cluster-port", config.cluster_port), ("peer-port", config.peer_port)):
+        for server in await listen(loop, asyncio.Protocol, config.bind_addresses, port, 1, None, option=option):
+            server.close()
+            await server.wait_closed()
+
+
+def _ask(config: Config, member: Address) -> ClusterMap:
+    """Sends `CLUSTER JOIN` to `member` and returns the cluster map.
+
+    Raises ClientError if the request fails, and StartError if the response is invalid.
+
+    It blocks, because the node has nothing else to do yet.
+    """
+    secret = config.cluster.secret
+    with Client(member, REPLY_S) as client:
+        request = msgspec.msgpack.encode(
+            JoinRequest(
+                node=_own_node(config, client.local_host),
+                zone=config.zone,
+                version=NEWEST_VERSION,
+                election_timeout_ms=config.election_timeout_ms,
+                nonce=os.urandom(16),
+            )
+        )
+        reply = client.call("CLUSTER", "JOIN", request, sign_request(secret, request))
+    match reply:
+        case [bytes(data), bytes(signature)] if hmac.compare_digest(signature, sign_response(secret, request, data)):
+            try:
+                cluster_map = ClusterMap.from_bytes(data)
+            except ValueError as error:
+                raise StartError(f"cannot join through {member}: its cluster map is invalid ({error})") from None
+            log.info("node_joined", node=config.node, member=str(member))
+            return cluster_map
+    raise StartError(f"cannot join through {member}: its response is not signed with the cluster secret")
+
+
+def _own_node(config: Config, local_host: str) -> Node:
+    """Returns this node's entry for the map. `local_host` is its address on the connection to the member."""
+    own = config.self_node
+    host = local_host if config.has_no_host else own.host
+    if is_loopback(host) and not is_loopback(local_host):
+        raise StartError(
+            f"the cluster cannot reach this node at {host}: set --bind or --host to an address such as {local_host}"
+        )
+    return Node(own.id, host, own.port, own.cluster_port, own.peer_port)
+
+
+def _explain(error: ClientError) -> str:
+    if error.code == "NOAUTH" or "unknown" in str(error).partition("'")[0]:
+        return "it is not a respkv node, or its version cannot add nodes: upgrade the cluster first"
+    return str(error).removeprefix("ERR ")

@@ -1,0 +1,46 @@
+"""Logs the shards that have had no reachable majority for a while, and points the operator to `respkv recover`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+import structlog
+
+from respkv.cluster.topology import Topology
+from respkv.raft.group import Group
+
+log = structlog.get_logger()
+
+FIRST_S: Final = 15.0  # longer than an ordinary restart
+REPEAT_S: Final = 300.0
+_REMEDY: Final = (
+    "start or reconnect the unreachable nodes; if they are lost for good, stop the surviving nodes and run"
+    " `respkv recover`, which may lose acknowledged writes"
+)
+
+
+class MajorityLog:
+    """Logs `no_majority` for any shard, including those without a replica on `node`."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._due_at: float | None = None
+
+    def poll(self, topology: Topology, groups: Mapping[int, Group], peers: Collection[str], now: float) -> None:
+        """Checks each shard's voters against the connected `peers`. Call it about once a second."""
+        shards, unreachable = [], set()
+        for shard in topology.shards:
+            group = groups.get(shard.id)
+            voters = (group.configuration.voters if group is not None else None) or shard.replicas
+            missing = [node for node in voters if node != self._node and node not in peers]
+            if 2 * len(missing) >= len(voters):
+                shards.append(shard.id)
+                unreachable.update(missing)
+        if not shards:
+            self._due_at = None
+        elif self._due_at is None:
+            self._due_at = now + FIRST_S
+        elif now >= self._due_at:
+            self._due_at = now + REPEAT_S
+            log.error("no_majority", shards=shards, unreachable=sorted(unreachable), remedy=_REMEDY)

@@ -1,0 +1,5 @@
+"""Offline recovery of a cluster that has lost its majority, as `respkv recover` performs it.
+
+`survey` summarizes each surviving directory, `plan` derives the new cluster from the summaries, and `rewrite` applies
+that plan to one directory. `start` uses the same steps to run a copy of a member's directory as a single node.
+"""

@@ -1,0 +1,73 @@
+"""Describes the surviving data directories and the plan of `respkv recover`, above all what may be lost."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from respkv.node.recovery.plan import Plan, newest_map
+from respkv.node.recovery.survey import ReplicaSummary, Survivor
+
+
+def findings(survivors: Sequence[Survivor]) -> list[str]:
+    """Returns lines that say what each surviving data directory holds."""
+    lines = []
+    for survivor in survivors:
+        lines.append(f"node {survivor.node} of the cluster {', '.join(survivor.map.node_ids)}")
+        for shard, replica in survivor.contents.replicas.items():
+            applied = f", applied up to {_time(replica)}" if replica.clock_ms else ""
+            state = "" if replica.is_intact else " (incomplete)"
+            lines.append(f"  shard {shard}: log ends at term {replica.term}, index {replica.index}{applied}{state}")
+        lines += [f"  {problem}" for problem in survivor.contents.problems]
+        if not survivor.contents.replicas:
+            lines.append("  no replicas")
+    return lines
+
+
+def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
+    """Returns one line for each thing that the plan does."""
+    before = newest_map(survivors)
+    lines = [f"keep node {node.id} at {node.address}" for node in plan.map.topology.nodes]
+    for shard, (voter, *others) in enumerate(plan.map.placement):
+        action = "recreate it empty on" if shard in plan.recreated else "keep the replica on"
+        lines.append(f"shard {shard}: {action} {voter}" + (f"; refill {', '.join(others)} from it" if others else ""))
+    if lost := [node for node in before.node_ids if node not in plan.map.node_ids]:
+        lines.append(f"remove and fence off {', '.join(lost)}; removed ids cannot be used again")
+    if before.change is not None:
+        lines.append(f"abandon the change `{before.change.title}`")
+    if before.version < plan.map.version:
+        lines.append(f"raise the cluster version to {plan.map.version}, which older releases cannot open")
+    return lines
+
+
+def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
+    """Returns what may be lost, and the reasons not to carry out the plan."""
+    lines, has_majorities = [], not plan.recreated
+    for shard in range(len(plan.map.placement)):
+        if shard in plan.recreated:
+            lines.append(f"shard {shard} has no surviving replica: all of its keys are lost")
+            continue
+        replicas = {each.node: each.contents.replicas[shard] for each in survivors if shard in each.contents.replicas}
+        kept = replicas[plan.map.placement[shard][0]]
+        voters = kept.voters or newest_map(survivors).placement[shard]
+        intact = sum(node in replicas and replicas[node].is_intact for node in voters)
+        has_majorities = has_majorities and 2 * intact > len(voters)
+        missing = max(each.committed.get(shard, 0) for each in survivors) - kept.index
+        if missing > 0:
+            lines.append(f"shard {shard}: committed log entries are lost, at least {missing}")
+        if 2 * intact < len(voters):  # a majority can have committed entries without any of them
+            after = f"after {_time(kept)}" if kept.clock_ms else "by the other voters"
+            lines.append(f"shard {shard} has {intact} of {len(voters)} voters: writes acknowledged {after} may be lost")
+    if 0 in plan.recreated and not any(each.has_users_file for each in survivors):
+        lines.append("no survivor has a copy of the ACL users: only those in the configuration remain")
+    lines += [f"the cluster was already recovered without {each.node}" for each in survivors if each.is_fenced]
+    if has_majorities:
+        lines.append(
+            "the survivors are a majority of every shard, so they need no recovery: start them, and use"
+            " `respkv node replace` or `respkv node remove` for the lost nodes"
+        )
+    return lines
+
+
+def _time(replica: ReplicaSummary) -> str:
+    return f"{datetime.fromtimestamp(replica.clock_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

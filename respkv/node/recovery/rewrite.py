@@ -1,0 +1,190 @@
+"""Applies a recovery plan to a data directory, in a way that can be interrupted at any point.
+
+The plan describes the cluster that `respkv recover` builds from the surviving data directories. The *journal* holds a
+node's Raft logs, and the *manifest* is the file that names a directory's cluster, node and peers.
+
+`begin` stores the plan in the file `journal/recovery` (`respkv.fileio.checkedfile`). No node starts while that file
+exists. Every step of `finish` can be repeated, and its last step deletes the file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from respkv.cluster import map_store
+from respkv.cluster.map_store import StoredMap
+from respkv.fileio import checkedfile
+from respkv.fileio.disk import Disk, make_directory
+from respkv.node import manifest, stamps
+from respkv.node.manifest import Manifest, WrongDirectory
+from respkv.node.recovery.plan import Plan
+from respkv.node.recovery.survey import Contents, ReplicaSummary
+from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
+from respkv.raft.forcing import force_configuration
+from respkv.raft.identity import Identity
+from respkv.raft.journal import Journal
+from respkv.raft.journal_files import JournalInUse
+from respkv.raft.segment import JournalCorrupt, list_segments
+from respkv.shard.replica import shard_count
+from respkv.shard.replica.repair import QUARANTINE_SUFFIX, quarantine_directory
+
+_SEGMENT_BYTES: Final = 1 << 20  # the node replaces this segment when it starts
+_HEADROOM_BYTES: Final = 256 << 20  # the default of `disk-headroom-bytes`
+
+
+class Pending(msgspec.Struct, frozen=True):
+    """The content of the file: the plan, and the node that the directory becomes."""
+
+    plan: Plan
+    node: str
+
+
+def _path_in(directory: Path) -> Path:
+    return directory / "journal" / "recovery"
+
+
+@contextlib.contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Holds the lock that a running node holds, until the block or `finish` ends.
+
+    Raises JournalInUse if another process holds it, and OSError if I/O fails.
+    """
+    make_directory(directory / "journal", Disk())
+    descriptor = os.open(directory / "journal" / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        try:
+            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            raise JournalInUse(f"{directory}: in use by another process") from None
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def read_pending(directory: Path) -> Pending | None:
+    """Returns the recovery that has begun in `directory` and is not finished, if any.
+
+    Raises WrongDirectory if the stored plan is corrupt.
+    """
+    path = _path_in(directory)
+    pending = checkedfile.read(path, Pending)
+    if pending is None and path.exists():
+        raise WrongDirectory(f"{path} is corrupt; replace the directory with a copy and run `respkv recover` again")
+    return pending
+
+
+def is_unused_since_recovery(directory: Path) -> bool:
+    """Returns whether no node has started in the directory since `finish` rewrote it."""
+    stored, cached = manifest.read(directory), map_store.read(directory)
+    return stored is not None and cached is not None and bool(cached.map.former_clusters) and not stored.runs
+
+
+def begin(directory: Path, pending: Pending, disk: Disk) -> None:
+    """Stores the plan in a locked directory, in which no node can then start until `finish`. Raises OSError."""
+    shard_count.mark(directory, len(pending.plan.map.topology.shards), disk)  # earlier versions would ignore the plan
+    checkedfile.write(_path_in(directory), pending, disk, mode=0o644)
+
+
+def check(pending: Pending, contents: Contents) -> None:
+    """Raises WrongDirectory if a replica that the plan keeps is missing from a directory with these contents."""
+    plan = pending.plan
+    for shard, replicas in enumerate(plan.map.placement):
+        if replicas[0] == pending.node and shard not in plan.recreated and shard not in contents.replicas:
+            raise WrongDirectory(f"the plan keeps the replica of shard {shard} on {pending.node}, but it is unusable")
+
+
+def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) -> None:
+    """Rewrites a locked directory, whose current state is `contents`.
+
+    Raises WrongDirectory if a replica that the plan keeps is unusable, and OSError if I/O fails.
+    """
+    check(pending, contents)
+    plan, node = pending.plan, pending.node
+    term = max(plan.term, contents.term + 1)
+    with contextlib.closing(_open_journal(directory, disk)) as journal:
+        identity = Identity(directory / "journal", disk)
+        for shard, replicas in enumerate(plan.map.placement):
+            is_voter = replicas[0] == node
+            if not is_voter or shard in plan.recreated:
+                _discard(directory / f"shard-{shard}", shard, journal, identity, disk)
+            if is_voter:
+                configuration = Configuration(voters={node: identity.incarnation}, epoch=plan.map.topology.epoch)
+                replica = None if shard in plan.recreated else contents.replicas[shard]
+                _make_only_voter(shard, replica, configuration, term, journal, identity)
+        for peer in (*plan.map.node_ids, *plan.map.removed):
+            identity.forget(peer)
+        _write_membership(directory, pending, disk)
+        disk.unlink(_path_in(directory))
+        disk.sync_dir(directory / "journal")
+
+
+def _open_journal(directory: Path, disk: Disk) -> Journal:
+    """Opens the journal. If it is corrupt, its segment files are quarantined; the rest of `journal/` has to stay."""
+    path = directory / "journal"
+    try:
+        return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk)
+    except JournalCorrupt:
+        quarantine = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(time.time())}")
+    make_directory(quarantine, disk)
+    for _, segment in reversed(list_segments(path)):
+        disk.rename(segment, quarantine / segment.name)
+    disk.sync_dir(path)
+    return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk)
+
+
+def _discard(path: Path, shard: int, journal: Journal, identity: Identity, disk: Disk) -> None:
+    """Quarantines a replica's data, and drops its log in a way that lets any leader add the replica again.
+
+    The log indexes that the directory remembers may lie beyond the end of the recovered log, so they are forgotten.
+    """
+    if path.exists():
+        quarantine_directory(path, _HEADROOM_BYTES, disk)
+    if shard in journal.tombstones:
+        journal.add(shard)
+    if shard in journal.logs:
+        journal.drop(shard, removed_at=0)
+        journal.flush_and_wait()
+    identity.keep_configuration(shard, UNKNOWN)
+
+
+def _make_only_voter(
+    shard: int,
+    replica: ReplicaSummary | None,
+    configuration: Configuration,
+    term: int,
+    journal: Journal,
+    identity: Identity,
+) -> None:
+    """Appends `configuration` to the log of `replica`, or to an empty log for None."""
+    if shard not in journal.logs:
+        journal.add(shard)
+    shard_log = journal.logs[shard]
+    if replica is not None and shard_log[-1][1:] != (replica.index, replica.term):  # the data is ahead of the log
+        shard_log.reset(replica.index, replica.term)
+    index = force_configuration(shard_log, identity, configuration, term)
+    journal.flush_and_wait()
+    identity.keep_configuration(shard, Indexed(index, configuration))
+
+
+def _write_membership(directory: Path, pending: Pending, disk: Disk) -> None:
+    """Stores the new map, and a new manifest for the directory that records no earlier start and no peer."""
+    cluster_map, node = pending.plan.map, pending.node
+    blank = Manifest(
+        node=node,
+        members=(),
+        placement=(),
+        directory=manifest.new_id(),
+        location=manifest.location_of(directory),
+        replaces=True,
+    )
+    stamps.remove_others(directory, cluster_map.cluster, node, disk)
+    map_store.write(directory, StoredMap(map=cluster_map), disk)
+    manifest.write(directory, manifest.following(blank, cluster_map), disk)

@@ -1,0 +1,188 @@
+"""Summarizes the data directory of a stopped node. A summary is small enough to be passed between machines."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from respkv.cluster import map_store
+from respkv.cluster.map import FIRST_VERSION, ClusterMap
+from respkv.cluster.topology import Topology
+from respkv.config import Config
+from respkv.keyspace.system import LAYOUT
+from respkv.node import manifest
+from respkv.node.manifest import Manifest, WrongDirectory
+from respkv.raft import identity, journal_reader
+from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
+from respkv.raft.log import ShardLog, VoterStatus
+from respkv.raft.segment import JournalCorrupt
+from respkv.shard.replica import shard_count
+from respkv.shard.replica.store import read_configuration
+from respkv.storage.errors import Damaged
+from respkv.storage.opening import open_engine
+
+_SEGMENT_BYTES: Final = 64 << 10  # opening extends the active data file to this size; no configured size is smaller
+
+
+class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A replica whose data is usable.
+
+    Attributes:
+        term, index: of its last entry, in the log or in the data.
+        clock_ms: the Unix time in the last entry that is applied to the data.
+        voters: those of its latest Raft configuration; empty if the shard's members have never changed.
+        is_intact: it holds every entry that it has acknowledged.
+    """
+
+    term: int
+    index: int
+    clock_ms: int
+    voters: tuple[str, ...]
+    is_intact: bool
+
+
+class Contents(msgspec.Struct, frozen=True, kw_only=True):
+    """The Raft state of a directory.
+
+    Attributes:
+        term: the highest term that it has recorded for any shard.
+        problems: a description of each part that is unusable.
+    """
+
+    replicas: dict[int, ReplicaSummary]
+    term: int
+    problems: tuple[str, ...] = ()
+
+
+class Survivor(msgspec.Struct, frozen=True, kw_only=True):
+    """The summary of one directory.
+
+    Attributes:
+        cluster: the id of its cluster; empty if it has none, as with earlier versions.
+        nonce: a random value, from which the id of the recovered cluster is derived.
+        incarnation: the random id of its journal, which holds its Raft logs.
+        met: the journal ids that it has recorded for its peers, by node.
+        committed: by shard, the highest index that any peer has reported as committed.
+        is_fenced: an earlier `respkv recover` has rebuilt the cluster without this directory.
+    """
+
+    node: str
+    cluster: str
+    nonce: str
+    map: ClusterMap
+    contents: Contents
+    incarnation: str = ""
+    met: dict[str, str] = {}
+    committed: dict[int, int] = {}
+    has_users_file: bool = False
+    is_fenced: bool = False
+
+
+def survey(directory: Path, config: Config) -> Survivor:
+    """Summarizes a locked directory. `config` is needed only for what the directory does not record.
+
+    Raises WrongDirectory if its node or cluster cannot be determined or contradicts `config`, ConfigError if `config`
+    is invalid, and StorageError or OSError if its files cannot be read.
+    """
+    stored = manifest.read(directory)
+    node = config.node if stored is None else stored.node
+    if config.file is not None and config.node != node:
+        raise WrongDirectory(f"it belongs to node {node}, but {config.file} configures node {config.node}")
+    cluster_map = _map_of(directory, config, node, stored)
+    if stored is None and cluster_map.version > FIRST_VERSION and config.file is None:
+        raise WrongDirectory("its manifest is missing; pass the node's configuration file instead of the directory")
+    known = identity.read(directory / "journal") or identity.Incarnations("", {})
+    committed: dict[int, int] = {}
+    for run in stored.seen.values() if stored is not None else ():
+        committed |= {shard: max(index, committed.get(shard, 0)) for shard, index in run.acknowledged.items()}
+    return Survivor(
+        node=node,
+        cluster=cluster_map.cluster or (stored.cluster if stored is not None else ""),
+        nonce=manifest.new_id(),
+        map=cluster_map,
+        contents=read_contents(directory, len(cluster_map.topology.shards)),
+        incarnation=known.incarnation,
+        met={key.partition("/")[2]: incarnation for key, incarnation in known.met.items()},
+        committed=committed,
+        has_users_file=(directory / "users").exists(),
+        is_fenced=stored is not None and stored.fenced,
+    )
+
+
+def _map_of(directory: Path, config: Config, node: str, stored: Manifest | None) -> ClusterMap:
+    """Returns the map with which the node would start."""
+    cached = map_store.read(directory)
+    if cached is not None and cached.before_removal is not None:
+        return cached.before_removal
+    has_members = len(config.cluster.nodes) > 1
+    if cached is not None and (cached.map.has_changed or (cached.map.version > FIRST_VERSION and not has_members)):
+        return cached.map
+    if stored is not None and stored.epoch > 1:
+        raise WrongDirectory(f"{map_store.path_in(directory)} is missing or corrupt; copy it from another node")
+    if not has_members:
+        raise WrongDirectory(
+            "it does not record the addresses of its cluster; pass the node's configuration file instead of the"
+            " directory, or set the RESPKV_* variables with which the node runs"
+        )
+    configured = Topology.from_config(shard_count.resolve(config))
+    cluster_map = ClusterMap.initial(configured) if cached is None else map_store.effective(cached.map, configured)
+    if stored is None or not stored.fenced:
+        owner = manifest.inspect(directory, cluster_map, node).node
+        if owner != node:
+            raise WrongDirectory(f"it belongs to node {owner}, not to {node}; use the configuration of {owner}")
+    return cluster_map
+
+
+def read_contents(directory: Path, shards: int) -> Contents:
+    """Reads the journal and opens the data of each replica. Raises StorageError and OSError."""
+    problems = []
+    try:
+        logs = journal_reader.read_logs(directory / "journal")[0]
+        tombstones = journal_reader.read_tombstones(directory / "journal")
+    except JournalCorrupt as error:
+        logs, tombstones = {}, {}
+        problems.append(f"the journal is corrupt, so only the data files count ({error})")
+    known = identity.read(directory / "journal") or identity.Incarnations("", {})
+    replicas = {}
+    for shard in range(shards):
+        path, shard_log = directory / f"shard-{shard}", logs.get(shard)
+        if shard in tombstones or (shard_log is None and not path.exists()):
+            continue
+        try:
+            replica = _read_replica(path, shard_log, known.configurations.get(shard, UNKNOWN))
+        except Damaged as error:
+            problems.append(f"its replica of shard {shard} is unusable ({error})")
+            continue
+        if replica.is_intact or replica.index > 1:
+            replicas[shard] = replica
+    terms = [each.term for each in logs.values()] + [each.term for each in tombstones.values()]
+    terms += [each.term for each in replicas.values()]
+    return Contents(replicas=replicas, term=max(terms, default=0), problems=tuple(problems))
+
+
+def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed) -> ReplicaSummary:
+    """Reconciles a replica's log with its data, as a starting node would. Raises Damaged on corruption.
+
+    `known` is the committed Raft configuration that the node has stored outside both.
+    """
+    applied, applied_term, clock_ms = 1, 0, 0
+    if path.exists():
+        with contextlib.closing(open_engine(path, **LAYOUT, segment_bytes=_SEGMENT_BYTES)) as engine:
+            applied, applied_term, clock_ms = max(1, engine.applied), engine.applied_term, engine.clock_ms
+            known = max(known, read_configuration(engine), key=lambda each: each.at)
+    history, index, term = ConfigurationHistory(known), applied, applied_term
+    if shard_log is not None and applied < shard_log.base_index:
+        raise Damaged(path, 0, f"it holds entries up to {applied}, but the journal starts after {shard_log.base_index}")
+    if shard_log is not None and (applied == 1 or shard_log.term_at(applied) == applied_term):
+        history.append(shard_log)
+        _, index, term = shard_log[-1]
+    return ReplicaSummary(
+        term=term,
+        index=index,
+        clock_ms=clock_ms,
+        voters=tuple(history.latest.configuration.voters) if history.latest.at else (),
+        is_intact=shard_log is not None and shard_log.voter_status is VoterStatus.VOTER,
+    )

@@ -1,0 +1,277 @@
+"""The replicas of one node: opens those that its journal holds, creates them when invited, and drops them when removed.
+
+A shard's leader sends an *invitation* to make a node create a replica, and a *dismissal* to make it drop one. Both
+changes take two steps. The journal, which holds the Raft logs, is always ahead of the data files, so the node can start
+after a crash at any point:
+
+| change | first                               | once that is synced                    | a restart in between      |
+| ------ | ----------------------------------- | -------------------------------------- | ------------------------- |
+| create | an empty log is added               | the replica and its directory are made | drops the empty log again |
+| drop   | the log is replaced by a tombstone  | the directory is deleted               | deletes the directory     |
+
+A *tombstone* keeps a dropped replica's term and vote. The cluster map counts as *changed* from the first online
+membership change on. No replica is created or dropped before that, so until then the journal keeps the format that
+older releases can read (cluster version 1).
+
+A replica that is empty and does not vote when the node first sees a changed map is dropped as well. The node may have
+created it from an outdated configuration after losing its disk, and will be invited if it is still a member. A
+shard that was founded with one replica is recreated as its own only voter, so such an empty replica is dropped too,
+unless the map still places the shard on this node alone. It would otherwise elect itself as a second leader.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+import structlog
+
+from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
+from respkv.cluster.peers import Peers
+from respkv.cluster.topology import Shard
+from respkv.config import Config
+from respkv.fileio.disk import Disk
+from respkv.node.scheduler import Scheduler
+from respkv.raft.group import Group
+from respkv.raft.journal import Journal
+from respkv.raft.messages import DISMISSAL, INVITATION, Dismissal, Invitation
+from respkv.raft.validation import check
+from respkv.shard.handle import ShardHandle
+from respkv.shard.replica.repair import delete_directory, quarantine_directory
+from respkv.shard.replica.replica import Replica
+from respkv.system.threads import Worker
+
+log = structlog.get_logger()
+
+DELETE_PAUSE_S = 0.01  # between the steps in which a dropped replica's files are freed
+
+
+class MakeReplica(Protocol):
+    """Creates a `Replica` and attaches it to `handle`, the node's entry point for the shard's commands."""
+
+    def __call__(self, shard: Shard, *, handle: ShardHandle, epoch: int, invitation: Invitation | None) -> Replica: ...
+
+
+class ReplicaSet:
+    """Owns one node's replicas and shard handles. Creating it opens the storage of every replica, which can take long.
+
+    Attributes:
+        handles: the entry point for each shard's commands, local or not, in shard order. They never change.
+        replicas, groups: this node's replicas and their Raft groups by shard number. Both are updated in place.
+        on_change: called with a shard's number after its replica was created, or before it is closed for good.
+        may_drop: returns false while the node needs more time to copy something out of a shard's replica.
+        sync_journal: starts a sync of the journal.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        cluster_map: ClusterMap,
+        journal: Journal,
+        *,
+        peers: Peers,
+        scheduler: Scheduler,
+        make_replica: MakeReplica,
+        disk: Disk,
+        worker: Worker,
+        now: Callable[[], float],
+        fatal: Callable[[BaseException], None],
+    ) -> None:
+        self.replicas: dict[int, Replica] = {}
+        self.groups: dict[int, Group] = {}
+        self.on_change: Callable[[int], None] = lambda _shard: None
+        self.may_drop: Callable[[int], bool] = lambda _shard: True
+        self.sync_journal: Callable[[], None] = lambda: None
+        self._config = config
+        self._map = cluster_map
+        self._journal = journal
+        self._peers = peers
+        self._scheduler = scheduler
+        self._make_replica = make_replica
+        self._disk = disk
+        self._worker = worker
+        self._fatal = fatal
+        self._after_sync: dict[int, tuple[int, Callable[[], None]]] = {}  # by shard: journal sequence, second step
+        self._deleting: set[int] = set()
+        self._is_short_of_space = False
+        self._dismissed_at: dict[int, int] = {}  # by shard: the highest index in a `Dismissal`
+        self._uninvited: set[int] = set()  # shards whose replica is dropped if it is empty
+        self.handles = [
+            ShardHandle(shard, config.node, send=peers.send, wake=scheduler.schedule, now=now)
+            for shard in cluster_map.topology.shards
+        ]
+        for handle in self.handles:
+            handle.hooks.step_down_recipients = self._step_down_recipients
+        for number in journal.tombstones:
+            delete_directory(self._path(number), disk)
+        for number in journal.logs:
+            self._open(number, None)
+        self._update_remote_handles()
+        if cluster_map.has_changed:
+            self._uninvited = set(self.replicas)
+
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Passes a new cluster map to every shard. It creates and drops no replica, so it may be called at any time."""
+        if cluster_map.has_changed and not self._map.has_changed:
+            self._uninvited = set(self.replicas)
+        self._map, topology = cluster_map, cluster_map.topology
+        if cluster_map.has_changed:
+            for handle, shard in zip(self.handles, topology.shards, strict=True):
+                handle.leadership.follow(shard, [node.id for node in topology.nodes])
+        for number, replica in self.replicas.items():
+            replica.follow(topology.shards[number], topology.epoch)
+
+    def _step_down_recipients(self) -> list[str]:
+        peers = self._peers
+        if not self._map.has_changed:
+            return []
+        return [name for name in peers.links if peers.version_of(name) >= MEMBERSHIP_VERSION]
+
+    # -- events
+
+    def receive(self, peer: str, fields: list[Any]) -> None:
+        """Handles a Raft message. Without a replica of its shard, everything except an invitation is ignored.
+
+        Raises BadMessage if it is invalid, and LogDivergence if it contradicts an applied entry.
+        """
+        replica = self.replicas.get(fields[1])
+        if fields[0] in (INVITATION, DISMISSAL):
+            message = check(fields)
+            if replica is None and isinstance(message, Invitation):
+                self._on_invitation(peer, message)
+            elif replica is not None and isinstance(message, Dismissal):
+                self._dismissed_at[message.shard] = max(self._dismissed_at.get(message.shard, 0), message.index)
+        if replica is not None:
+            replica.receive(peer, fields)
+
+    def link_up(self, peer: str) -> None:
+        for replica in self.replicas.values():
+            replica.link_up(peer)
+
+    def link_down(self, peer: str) -> None:
+        for replica in self.replicas.values():
+            replica.link_down(peer)
+        for handle in self._scheduler.remote:
+            handle.link_lost(peer)
+
+    def tick(self) -> None:
+        """Drops removed replicas, and completes the creations and drops whose journal records are now synced.
+
+        Call it every few tens of milliseconds.
+        """
+        if not self._map.has_changed:
+            return
+        uninvited, self._uninvited = self._uninvited, set()
+        for number, replica in list(self.replicas.items()):
+            if replica.group.log.last_index == 1 and self._is_obsolete(replica.group, number in uninvited):
+                self._drop(number)
+            elif replica.is_removed:
+                replica.handle.leadership.retire()
+                if not replica.handle.needs_replica and self.may_drop(number):
+                    self._drop(number)
+        for number, (sequence, step) in list(self._after_sync.items()):
+            if self._journal.synced >= sequence:
+                del self._after_sync[number]
+                step()
+
+    def use_config(self, config: Config) -> None:
+        """Adopts the options that CONFIG SET has changed, such as `disk-headroom-bytes`."""
+        self._config = config
+
+    # -- creating
+
+    def _on_invitation(self, peer: str, invitation: Invitation) -> None:
+        """Adds a log for the shard. An invitation that cannot be accepted yet is ignored; the leader repeats it."""
+        number, configuration = invitation.shard, invitation.configuration
+        if not self._map.has_changed or number in self._after_sync or number in self._deleting:
+            return
+        if self._config.node not in configuration.voters | configuration.non_voters:
+            return
+        tombstone = self._journal.tombstones.get(number)
+        if tombstone is not None and invitation.index <= tombstone.removed_at:
+            return
+        if not self._has_disk_space(number):
+            return
+        if self._path(number).exists() and any(self._path(number).iterdir()):  # it belongs to a journal that was lost
+            quarantine_directory(self._path(number), self._config.disk_headroom_bytes, self._disk)
+        self._after_sync[number] = self._journal.add(number), partial(self._create, peer, invitation)
+        self.sync_journal()
+
+    def _has_disk_space(self, number: int) -> bool:
+        """Whether `disk-headroom-bytes` are free. A new replica could otherwise fill the disk and stop other shards."""
+        try:
+            has_space = self._disk.free_bytes(self._config.dir) >= self._config.disk_headroom_bytes
+        except OSError:  # the file system does not report its free space
+            return True
+        if not has_space and not self._is_short_of_space:
+            reason = "less than disk-headroom-bytes are free: free disk space, or cancel the change"
+            log.warning("invitation_postponed", shard=number, reason=reason)
+        self._is_short_of_space = not has_space
+        return has_space
+
+    def _create(self, peer: str, invitation: Invitation) -> None:
+        number, topology = invitation.shard, self._map.topology
+        replica = self._open(number, invitation)
+        self._disk.sync_dir(self._config.dir)
+        log.info("replica_created", shard=number, invited_by=peer, index=invitation.index)
+        self._changed(number)
+        replica.follow(topology.shards[number], topology.epoch)
+        for name in list(self._peers.links):
+            replica.link_up(name)
+
+    def _open(self, number: int, invitation: Invitation | None) -> Replica:
+        topology = self._map.topology
+        replica = self._make_replica(
+            topology.shards[number], handle=self.handles[number], epoch=topology.epoch, invitation=invitation
+        )
+        self.replicas[number], self.groups[number] = replica, replica.group
+        return replica
+
+    # -- dropping
+
+    def _is_obsolete(self, empty: Group, is_uninvited: bool) -> bool:
+        """Whether an empty replica was created from configured options that the changed map has superseded."""
+        if not empty.is_replicated:
+            return self._map.topology.shards[empty.shard].replicas != (self._config.node,)
+        return is_uninvited and not empty.votes
+
+    def _drop(self, number: int) -> None:
+        replica, group = self.replicas.pop(number), self.groups.pop(number)
+        removed_at = max(self._dismissed_at.pop(number, 0), min(group.configuration_index, group.commit))
+        self._changed(number)
+        self._scheduler.forget(replica)
+        replica.close()
+        replica.handle.detach()
+        self._after_sync[number] = self._journal.drop(number, removed_at), partial(self._delete_files, number)
+        self.sync_journal()
+        log.info("replica_dropped", shard=number, index=removed_at)
+
+    def _delete_files(self, number: int) -> None:
+        def done(error: BaseException | None) -> None:
+            self._deleting.discard(number)
+            if error is not None:
+                self._fatal(error)
+
+        def pause() -> None:
+            self._worker.sleep(DELETE_PAUSE_S)
+
+        self._deleting.add(number)
+        self._worker.submit_slow(partial(delete_directory, self._path(number), self._disk, pause), done)
+
+    # -- shared by both
+
+    def _path(self, number: int) -> Path:
+        return self._config.dir / f"shard-{number}"
+
+    def _changed(self, number: int) -> None:
+        self._update_remote_handles()
+        for replica in self.replicas.values():
+            replica.engine.cache.limit_bytes = self._config.read_cache_bytes // len(self.replicas)
+        self.on_change(number)
+
+    def _update_remote_handles(self) -> None:
+        self._scheduler.remote = [handle for handle in self.handles if handle.shard not in self.replicas]

@@ -1,0 +1,176 @@
+"""Determines the cluster map with which a node starts: the stored one, the one received by joining, or the initial one.
+
+| the data directory holds            | the node starts with                                        |
+| ----------------------------------- | ----------------------------------------------------------- |
+| a map that has been changed online  | that map; the configuration only adds addresses to dial     |
+| data, and no such map               | the topology of its configuration                           |
+| nothing, and `join` applies         | the map that a member returns (`respkv.node.join`)          |
+| nothing, and a member dials it      | that member's map (`respkv.node.standalone`)                |
+| nothing                             | the topology of its configuration, as a new directory       |
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import structlog
+from msgspec.structs import replace
+
+from respkv.address import is_loopback
+from respkv.cluster import map_store
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap
+from respkv.cluster.map_store import MapStore, StoredMap
+from respkv.cluster.topology import Node, Topology
+from respkv.config import Config
+from respkv.node import manifest, standalone
+from respkv.node.manifest import WrongDirectory
+from respkv.raft.identity import journal_existed
+from respkv.shard.replica import shard_count
+
+log = structlog.get_logger()
+
+
+def must_join(config: Config) -> bool:
+    """Returns whether the node must join a cluster (`--join`) to get its map. Raises WrongDirectory if it has data."""
+    if not config.join or config.is_listed or changed_map(config.dir) is not None:
+        return False
+    if _has_shards(config.dir):
+        raise WrongDirectory(
+            f"{config.dir} holds data, and only an empty directory can join a cluster. Its data is unchanged. To"
+            " join, move the directory aside and start with an empty one. If this node is the first of a new cluster,"
+            " leave out --join and let empty nodes join it."
+        )
+    return True
+
+
+def must_wait_for_members(config: Config) -> bool:
+    """Returns whether this is a single node without data, which could be a cluster member that has lost its disk."""
+    return standalone.may_be_dialed(config) and not _has_data(config.dir) and map_store.read(config.dir) is None
+
+
+def changed_map(directory: Path) -> ClusterMap | None:
+    """Returns the stored map if it has been changed online, so that it overrides the configuration."""
+    stored = map_store.read(directory)
+    return stored.map if stored is not None and stored.map.has_changed else None
+
+
+def resolve(config: Config, joined: ClusterMap | None = None) -> Config:
+    """Returns `config` with its number of shards set to that of the node's cluster map or data. Writes no files.
+
+    `joined` is the map that the node has just received by joining, if any.
+
+    Raises:
+        ConfigError, WrongDirectory: the configuration contradicts the directory.
+    """
+    cluster_map = joined or changed_map(config.dir)
+    if cluster_map is None:
+        standalone.refuse_if_forked(config)
+        return shard_count.resolve(config)
+    _check_member(config, cluster_map)
+    _warn_about_addresses(config, cluster_map)
+    return shard_count.with_shards(config, len(cluster_map.topology.shards), is_guess=False)
+
+
+def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = None) -> StoredMap:
+    """Returns the cluster map to start with. Call it before the Raft log files are created. Writes no files."""
+    if joined is not None:
+        return StoredMap(map=joined)
+    stored = map_store.read(directory)
+    if stored is not None:
+        return replace(stored, map=map_store.effective(stored.map, configured))
+    initial = ClusterMap.initial(configured)
+    if _has_data(directory):
+        return StoredMap(map=initial)
+    if len(configured.nodes) == 1:
+        return StoredMap(map=replace(initial, version=NEWEST_VERSION))
+    return StoredMap(map=initial, is_new=True)
+
+
+def watch_address(config: Config, maps: MapStore) -> None:
+    """Logs a warning whenever a new cluster map gives this node an address that differs from the configured one."""
+    checked = maps.current.topology.node(config.node)
+
+    def check(cluster_map: ClusterMap) -> None:
+        nonlocal checked
+        if config.node in cluster_map.node_ids and (recorded := cluster_map.topology.node(config.node)) != checked:
+            checked = recorded
+            _warn_if_address_differs(config, recorded)
+
+    maps.watch(check)
+
+
+def _has_data(directory: Path) -> bool:
+    return journal_existed(directory / "journal") or _has_shards(directory)
+
+
+def _has_shards(directory: Path) -> bool:
+    return any(directory.glob("shard-*/"))
+
+
+def _check_member(config: Config, cluster_map: ClusterMap) -> None:
+    """Raises WrongDirectory unless the configuration lets the node take part in the cluster of `cluster_map`."""
+    nodes = {node.id: node for node in cluster_map.topology.nodes}
+    names = ", ".join(nodes)
+    stored = manifest.read(config.dir)
+    if stored is not None and stored.node != config.node and config.node not in nodes:
+        raise WrongDirectory(f"{manifest.wrong_owner(config.dir, stored.node, config.node)}. Its data is unchanged.")
+    if len(nodes) > 1 and not config.cluster.secret:
+        raise WrongDirectory(
+            f"{config.dir} belongs to the cluster {names}, but the configuration has no cluster secret. Its data is"
+            " unchanged. Start the node with its usual configuration. To inspect the data, copy the directory and run"
+            " the copy."
+        )
+    if len(nodes) == 1 and not cluster_map.removed and len(config.cluster.nodes) > 1:
+        raise WrongDirectory(
+            f"{config.dir} holds the data of a single node, not of the configured cluster. Its data is unchanged. Start"
+            " this node with its own directory, or start this directory without cluster.nodes."
+        )
+    if config.node in cluster_map.removed:
+        raise WrongDirectory(
+            f"node {config.node} was removed from the cluster, and its id cannot be used again. To add this"
+            " machine, start it with --join, a new --node id and an empty directory."
+        )
+    if config.node not in nodes:
+        raise WrongDirectory(
+            f"{config.dir} belongs to the cluster {names}, which has no node {config.node}. Its data is unchanged."
+            " Start it with its own --node id."
+        )
+
+
+def _warn_about_addresses(config: Config, cluster_map: ClusterMap) -> None:
+    """Warns of settings that may prevent this member and the rest of its cluster from reaching each other."""
+    nodes = cluster_map.topology.nodes
+    if len(nodes) > 1 and not config.join and len(config.cluster.nodes) == 1:
+        log.warning(
+            "unsafe_configuration",
+            option="join",
+            reason="the configuration names no other node, so after losing its disk this node rejoins only if a member"
+            " dials it at startup, and otherwise serves an empty database until one does: set join to the address of"
+            " another member",
+        )
+    recorded = cluster_map.topology.node(config.node)
+    _warn_if_address_differs(config, recorded)
+    if is_loopback(recorded.host) and not all(is_loopback(node.host) for node in nodes):
+        log.warning(
+            "unsafe_configuration",
+            option="host",
+            reason=f"the map lists this node at {recorded.address}, which other machines cannot reach: set host, and"
+            " record that address with `respkv node address`",
+        )
+
+
+def _warn_if_address_differs(config: Config, recorded: Node) -> None:
+    own = config.self_node
+    hosts = {own.host, *(address.removeprefix("-") for address in config.bind_addresses)}
+    ports = (own.port, own.cluster_port, own.peer_port)
+    has_host = config.has_no_host or recorded.host in hosts
+    if not has_host or ports != (recorded.port, recorded.cluster_port, recorded.peer_port):
+        log.warning(
+            "address_differs",
+            map=recorded.address,
+            configured=f"{own.host}:{own.port}",
+            remedy="clients and peers use the address in the map: start the node with that host and those ports, or"
+            " record its new address with `respkv node address`",
+        )

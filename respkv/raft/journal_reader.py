@@ -1,0 +1,89 @@
+"""Reads the Raft logs and tombstones from a journal's frames, for startup and for offline tools.
+
+The journal is a node's write-ahead log, and a *frame* is one write to it. A *tombstone* keeps the term and vote of a
+shard that the node has dropped. Nothing here changes a file. `respkv.raft.journal` describes the journal, and
+`respkv.raft.segment` its format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from respkv.fileio.finding import Finding
+from respkv.raft.log import ShardLog, Tombstone
+from respkv.raft.segment import (
+    TOMBSTONE,
+    Frame,
+    JournalCorrupt,
+    list_segments,
+    scan,
+)
+
+
+class ForeignJournal(JournalCorrupt):
+    """The journal is intact but belongs to another node or another topology."""
+
+
+def replay(
+    frames: list[Frame], new_log: Callable[[int], ShardLog], shards: list[int] | None = None
+) -> tuple[dict[int, ShardLog], dict[int, Tombstone]]:
+    """Returns the logs and the tombstones in `frames`. `shards`, if given, are the only shards that may occur.
+
+    Raises ForeignJournal if another shard occurs, and JournalCorrupt if a record is invalid.
+    """
+    logs: dict[int, ShardLog] = {}
+    tombstones: dict[int, Tombstone] = {}
+    for frame in frames:
+        for kind, shard, index, term, payload in frame.records():
+            if shards is not None and shard not in shards:
+                raise ForeignJournal(frame.file, frame.offset, f"records of shard {shard}, which is not held here")
+            try:
+                if kind == TOMBSTONE:
+                    logs.pop(shard, None)
+                    tombstones[shard] = Tombstone.from_record(index, term, payload)
+                    continue
+                if shard not in logs:
+                    logs[shard] = new_log(shard)
+                    tombstones.pop(shard, None)
+                logs[shard].replay(kind, index, term, payload)
+            except ValueError as error:
+                raise JournalCorrupt(frame.file, frame.offset, f"shard {shard}: {error}") from None
+    return logs, tombstones
+
+
+def _read_only_log(shard: int) -> ShardLog:
+    return ShardLog(shard, [], lambda _: None)
+
+
+def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | None]:
+    """Returns a journal's logs by shard, and the file and offset of a torn tail. Read-only. Raises JournalCorrupt."""
+    frames, torn = scan(directory)
+    return replay(frames, _read_only_log)[0], torn
+
+
+def read_tombstones(directory: Path) -> dict[int, Tombstone]:
+    """Returns a journal's tombstones by shard. Read-only. Raises JournalCorrupt."""
+    return replay(scan(directory)[0], _read_only_log)[1]
+
+
+def check(directory: Path) -> tuple[list[Finding], dict[int, int]]:
+    """Checks the journal of a stopped node without changing it.
+
+    Returns the corruption and torn writes found, and for each shard the index that its data files must reach to leave
+    no gap before the log.
+    """
+    if not list_segments(directory):
+        return [Finding(directory, 0, "damage", "the journal's segments are missing")], {}
+    try:
+        logs, torn = read_logs(directory)
+    except JournalCorrupt as error:
+        return [Finding(error.file, error.offset, "damage", error.detail)], {}
+    findings = [
+        Finding(directory, 0, "damage", f"shard {shard_log.shard}: entries up to {shard_log.base_index} are missing")
+        for shard_log in logs.values()
+        if shard_log.has_gap
+    ]
+    if torn is not None:
+        findings.append(Finding(*torn, "torn", "an unfinished write at the end"))
+    return findings, {shard: shard_log.base_index for shard, shard_log in logs.items()}

@@ -1,0 +1,95 @@
+"""CLUSTER JOIN: adds the sender's node to the cluster map, the replicated record of nodes and shards.
+
+The request and the response are signed with the cluster secret; see `respkv.cluster.join`.
+"""
+
+from __future__ import annotations
+
+import hmac
+
+import msgspec
+import structlog
+
+from respkv import errors
+from respkv.address import is_loopback
+from respkv.cluster.join import REQUEST_BYTES_MAX, JoinRequest, sign_request, sign_response
+from respkv.cluster.map import ClusterMap
+from respkv.cluster.map_store import MapStore
+from respkv.cluster.peers import Peers
+from respkv.commands.core.table import command
+from respkv.config import Config, ConfigError
+from respkv.config.example import is_example_secret
+from respkv.config.live import Live
+from respkv.reply import Reply, RespError
+from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.membership.changes import Changes
+
+log = structlog.get_logger()
+
+
+@command(
+    "CLUSTER|JOIN",
+    kind="server",
+    arity=4,
+    flags="noscript no_multi no_auth skip_monitor skip_slowlog",
+    group="cluster",
+    since="7.4.0",
+    summary="Add a node that knows the cluster secret; sent by respkv server --join",
+    syntax="request signature",
+)
+def cluster_join(call: Call, live: Live, changes: Changes, maps: MapStore, peers: Peers) -> Reply | Later:
+    data, signature = call.args[2:]
+    config = live.config
+    secret = _secret_that_signed(call, live, data, signature)
+    request = _parse(data, config, maps.current)
+    try:
+        peers.check_listener()
+    except ConfigError as error:
+        raise errors.generic(f"that member cannot accept peers: {error}") from None
+    answer = call.later_exclusive()
+
+    def done(result: ClusterMap | RespError) -> None:
+        if isinstance(result, RespError):
+            answer(result)
+        else:
+            encoded = result.to_bytes()
+            answer([encoded, sign_response(secret, data, encoded)])
+
+    log.info("join_requested", node=request.node.id, address=call.session.address)
+    has_seen_host = config.has_no_host and not call.session.is_unix
+    changes.join(request.node, request.zone, done, call.session.local_ip if has_seen_host else "")
+    return LATER
+
+
+def _secret_that_signed(call: Call, live: Live, data: bytes, signature: bytes) -> str:
+    """Returns the cluster secret with which the request is signed. Raises RespError."""
+    cluster = live.config.cluster
+    if not cluster.secret:
+        raise errors.generic("that member has no cluster secret; restart it with the new node's cluster.secret")
+    secrets = filter(None, (cluster.secret, cluster.alternate_secret)) if len(data) <= REQUEST_BYTES_MAX else ()
+    secret = next((each for each in secrets if hmac.compare_digest(signature, sign_request(each, data))), None)
+    if secret is None:
+        raise errors.generic("wrong cluster secret")
+    if is_example_secret(secret) and not is_loopback(call.session.local_ip):
+        raise errors.generic("the example cluster secret is public and admits no node; rotate the secret first")
+    return secret
+
+
+def _parse(data: bytes, config: Config, cluster_map: ClusterMap) -> JoinRequest:
+    """Decodes a join request. Raises RespError if it is malformed or the new node is incompatible.
+
+    The node must support the cluster version (of the peer protocol and disk formats) and have the same election
+    timeout.
+    """
+    try:
+        request = msgspec.msgpack.decode(data, type=JoinRequest)
+    except (ValueError, RecursionError) as error:
+        raise errors.generic(f"invalid join request: {error}") from None
+    if request.version < cluster_map.version:
+        raise errors.generic(f"the cluster has version {cluster_map.version}; upgrade respkv on the new node")
+    if request.election_timeout_ms != config.election_timeout_ms:
+        raise errors.generic(
+            f"election-timeout-ms must be the same on all nodes: the cluster has {config.election_timeout_ms}, the"
+            f" new node {request.election_timeout_ms}"
+        )
+    return request

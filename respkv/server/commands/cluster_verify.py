@@ -1,0 +1,37 @@
+"""CLUSTER VERIFY: compares the replicas of every shard. `respkv verify` sends it.
+
+START requests the comparisons and returns immediately. STATUS returns a JSON array with the state of each shard's
+checksum comparison (`ComparisonStatus`).
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from respkv import errors
+from respkv.commands.core.table import command
+from respkv.reply import OK, Reply
+from respkv.server.dispatch.call import Call
+from respkv.server.verification.verifier import Verifier
+
+
+@command(
+    "CLUSTER|VERIFY",
+    kind="server",
+    arity=3,
+    flags="admin noscript no_multi stale",
+    group="cluster",
+    since="7.4.0",
+    summary="Start or observe a comparison of the replicas' checksums",
+    tips="nondeterministic_output",
+    complexity="O(N) for N shards; the comparison reads all data in the background",
+    syntax="(action: START | STATUS)",
+)
+def cluster_verify(call: Call, verifier: Verifier) -> Reply:
+    action = call.args[2].upper()
+    if action == b"START":
+        verifier.start()
+        return OK
+    if action == b"STATUS":
+        return msgspec.json.encode(verifier.status())
+    raise errors.bad_subcommand_syntax(*call.args[:2])

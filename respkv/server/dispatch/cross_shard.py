@@ -1,0 +1,217 @@
+"""Submits the commands and transactions that may use several shards, on the client's node.
+
+They go to shard 0, whose leader makes them atomic (`respkv.shard.cross_shard`). There are two shortcuts:
+
+- A script whose declared keys share a shard is tried on that shard, which refuses it if it needs another.
+- A read such as MGET is first tried without locks: it reads from each shard, and then checks with each that nothing has
+  changed meanwhile.
+
+A client's earlier commands must have completed before one of these is submitted, and its later ones must wait for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Final
+
+from respkv import errors
+from respkv.commands.core.table import Spec, resolve
+from respkv.commands.keys.sort import indirect_key_option
+from respkv.keyspace.system import client_key
+from respkv.raft.clock import Clock
+from respkv.reply import Reply, RespError
+from respkv.server.clients.connection import Connection
+from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.dispatch.cross_shard_read import OptimisticRead, SplitRead
+from respkv.server.dispatch.hooks import for_shard, noloop_mark
+from respkv.server.dispatch.shards import check_admission
+from respkv.server.dispatch.spanning_scripts import SpanningScripts
+from respkv.server.events.flushes import FLUSHES, flush_logger
+from respkv.server.routing import SlotRouter
+from respkv.server.session.request import Request
+from respkv.server.session.session import Session
+from respkv.shard.cross_shard.messages import BYTES_PER_TICK, TICK_S
+from respkv.shard.cross_shard.ownership import changes_data
+from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import SingleCaller, finish
+from respkv.shard.protocol.cross_shard import (
+    COORDINATOR_SHARD,
+    CROSS_OP,
+    needs_coordinator,
+    shard_unavailable,
+)
+from respkv.shard.protocol.operations import can_read
+from respkv.shard.protocol.runs import command_of, sent_by
+from respkv.shard.protocol.transaction import Watched, exec_args
+from respkv.shard.state.scripts import runs_scripts
+
+RETRY_S: Final = 0.05  # the pause before a transaction is resubmitted because one of its shards is unavailable
+
+Done = Callable[[Any], None]
+"""Receives the list of a transaction's replies, a null array if a watched key has changed, or one error for all."""
+
+
+class CrossShardRoute:
+    """Decides which commands need cross-shard execution, and submits them.
+
+    `is_upgraded` returns whether the cluster version (of the peer protocol and disk formats) allows cross-shard
+    operations.
+    """
+
+    def __init__(self, router: SlotRouter, stats: CrossShardStats, is_upgraded: Callable[[], bool]) -> None:
+        self.router = router
+        self.stats = stats
+        self.is_upgraded = is_upgraded
+        self.spanning_scripts = SpanningScripts()
+
+    def takes_command(self, session: Session, request: Request) -> bool:
+        """Whether a command outside MULTI needs cross-shard execution. KEYS, SCAN, DBSIZE and the like do not."""
+        spec = request.spec
+        is_keyless_read = spec.fan_out is not None and not spec.key_specs and not changes_data(spec)
+        return not is_keyless_read and self.takes_transaction(session, [request], ())
+
+    def takes_transaction(self, session: Session, requests: Iterable[Request], watched: Iterable[Watched]) -> bool:
+        """Whether a transaction needs cross-shard execution, because it may use more than one shard."""
+        router = self.router
+        if not router.may_span(session):
+            return False
+        shards = {router.shard_of(client_key(each.key)[1]) for each in watched}
+        for request in requests:
+            spec, args = request.spec, request.args
+            if spec.kind == "data":
+                if runs_scripts(args) or indirect_key_option(spec.name, args) is not None:
+                    return True
+                shards |= router.ownership.shards_of(spec, args)
+                if len(shards) > 1:
+                    return True
+        return len(shards) > 1
+
+    def check_admission(self, spec: Spec, args: list[bytes]) -> None:
+        """Raises an admission error, such as OOM, if one of the shards that a command is known to use refuses it."""
+        for shard in self.router.ownership.shards_of(spec, args):
+            check_admission(self.router.handles[shard], spec, args)
+
+    def execute(self, call: Call) -> Later:
+        """Executes a single command that does not block. Raises RespError."""
+        spec, session = call.spec, call.session
+        if spec.is_write:
+            self.check_admission(spec, call.args)
+        log_flush = flush_logger(session, spec.name, session.database) if spec.name in FLUSHES else None
+        answer = call.later_exclusive()
+
+        def done(reply: Reply) -> None:
+            if log_flush is not None:
+                log_flush(reply)
+            answer(reply)
+
+        self.submit_one(call.connection, call.args, done)
+        return LATER
+
+    def submit_one(self, connection: Connection, args: list[bytes], done: Callable[[Reply], None]) -> None:
+        """Executes one command atomically in the client's database. `done` gets its reply, possibly at once."""
+        command = sent_by(connection.session.database, b"", args)
+        self.submit(connection, [command], (), lambda result: done(result[0] if type(result) is list else result))
+
+    def submit(
+        self, connection: Connection, commands: list[list[bytes]], watched: Collection[Watched], done: Done
+    ) -> None:
+        """Executes `commands` atomically unless a `watched` key has changed. `done` may be called at once.
+
+        A command for a database other than 0 must be prefixed with the database's number, by `sent_by`.
+        """
+        if mark := noloop_mark(connection.session):
+            commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
+        submission = _Submission(self, connection, commands, watched, done)
+        split = None if watched else SplitRead.of(self.router, commands)
+        if split is not None and self.is_upgraded():
+            OptimisticRead(
+                self.router.handles, self.stats, connection, split, done, fall_back=submission.start
+            ).attempt()
+        else:
+            submission.start()
+
+
+class _Submission:
+    """One transaction, which is resubmitted for as long as it has certainly not been applied and has time left."""
+
+    def __init__(
+        self,
+        route: CrossShardRoute,
+        connection: Connection,
+        commands: list[list[bytes]],
+        watched: Collection[Watched],
+        done: Done,
+    ) -> None:
+        self._route = route
+        self._connection = connection
+        self._commands = commands
+        self._watched = watched
+        self._done = done
+        self._coordinator = route.router.handles[COORDINATOR_SHARD]
+        self._deadline = Clock.now() + self._coordinator.timeout_s
+        self._operation: list[bytes] = []
+        self._scripts: list[int] = []  # their hashes
+        self._declared: set[int] = set()  # the shards that a transaction with scripts is known to use
+
+    def start(self) -> None:
+        unwrapped = [command_of(command)[1] for command in self._commands]
+        self._scripts = [hash(args[1]) for args in unwrapped if runs_scripts(args)]
+        operation = exec_args(list(self._watched), self._commands, CROSS_OP)
+        self._operation = for_shard(self._connection.session, operation, 0)
+        self._deadline += len(operation[1]) / BYTES_PER_TICK * TICK_S
+        self._send(self._only_shard(unwrapped) if self._scripts else None)
+
+    def _only_shard(self, commands: list[list[bytes]]) -> ShardHandle | None:
+        """Returns the shard that is likely to own all keys of a transaction with scripts, if there is one."""
+        router = self._route.router
+        shards = {router.shard_of(client_key(each.key)[1]) for each in self._watched}
+        for args in commands:
+            shards |= router.ownership.shards_of(resolve(args), args)
+        self._declared = shards or {COORDINATOR_SHARD}
+        if len(shards) > 1 or self._route.spanning_scripts.has_any(self._scripts):
+            return None
+        return router.handles[min(self._declared)]
+
+    def _send(self, only_shard: ShardHandle | None = None) -> None:
+        if not self._route.is_upgraded():
+            self._retry_later("the new cluster has not finished starting")
+            return
+        caller, handle = SingleCaller(self._connection, self._on_reply, self._done), only_shard or self._coordinator
+        caller.size = sum(map(len, self._operation))
+        handle.command_counts[0] += len(self._commands)
+        if only_shard is not None and can_read(self._operation):
+            caller.pending += 1
+            handle.read(caller, 0, self._operation)
+            finish(caller)
+        else:
+            handle.write(caller, 0, self._operation)
+
+    def _on_reply(self, reply: Any) -> None:
+        if not isinstance(reply, RespError):
+            used, result = reply
+            self._note_shards(used)
+            self._done(result)
+        elif reply == needs_coordinator():
+            self._route.spanning_scripts.note_spanning(self._scripts)
+            self._send()
+        elif reply == shard_unavailable():
+            self._retry_later("a shard of this transaction is unavailable")
+        else:
+            self._done(reply)
+
+    def _note_shards(self, used: list[int]) -> None:
+        """Updates the statistics and the remembered scripts, given the shards that the transaction has used."""
+        route = self._route
+        if len(used) > 1:
+            route.stats.commands += len(self._commands)
+        if len(self._declared) == 1:
+            is_local = self._declared.issuperset(used)
+            (route.spanning_scripts.note_local if is_local else route.spanning_scripts.note_spanning)(self._scripts)
+
+    def _retry_later(self, reason: str) -> None:
+        if Clock.now() + RETRY_S >= self._deadline:
+            self._done(errors.cluster_down(reason))
+        else:
+            asyncio.get_running_loop().call_later(RETRY_S, self._send)

@@ -1,0 +1,187 @@
+"""Executes reads that span shards, such as MGET, without locks.
+
+Each shard returns its values with the log index and time at which it read them. When all have replied, each is asked
+whether its keys are still unchanged (`respkv.shard.state.recent_writes`). If so, the values were current together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from respkv import reply_limit
+from respkv.cluster.slots import slot_of
+from respkv.commands.core.fanout import Part
+from respkv.commands.core.table import Spec, resolve, spec_keys
+from respkv.reply import Reply, RespError
+from respkv.server.clients.connection import Connection
+from respkv.server.routing import SlotRouter
+from respkv.shard.cross_shard.commands import join_stream_reads, split_stream_read
+from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.protocol.cross_shard import (
+    STAMPED_OP,
+    STEP_OP,
+    VALIDATE_OP,
+)
+from respkv.shard.protocol.operations import can_read, keys_of, uses_only_named_keys
+from respkv.shard.protocol.runs import command_of, wrap_like
+from respkv.shard.protocol.transaction import exec_args
+
+READ_ATTEMPTS: Final = 2  # how often a read is tried without locks
+
+
+class SplitRead:
+    """Read-only commands, split into independent parts.
+
+    Attributes:
+        parts: the commands for each shard.
+    """
+
+    def __init__(self) -> None:
+        self.parts: dict[int, list[list[bytes]]] = {}
+        self._commands: list[tuple[Spec, list[bytes], list[Part], list[int]]] = []  # with each part's index
+
+    @classmethod
+    def of(cls, router: SlotRouter, commands: list[list[bytes]]) -> SplitRead | None:
+        """Splits `commands`. Returns None unless each is a read that uses only the keys in its arguments.
+
+        The keys of each command must also be on one shard, unless it can be split by key, as MGET and XREAD can.
+        """
+        split = cls()
+        for command in commands:
+            args = command_of(command)[1]
+            if args[0] == STEP_OP or not (can_read(args) and uses_only_named_keys(args)):
+                return None
+            spec = resolve(args)
+            if spec.fan_out is not None:
+                parts = router.split(spec.fan_out, args, router.handles)
+            elif len(shards := set(map(router.shard_of, spec_keys(spec, args)))) == 1:
+                parts = [(shards.pop(), args)]
+            elif spec.name == "xread" and (reads := _by_stream(args)):
+                parts = [(router.shard_of(key), read) for key, read in reads]
+            else:
+                return None
+            split._commands.append((spec, args, parts, [split._add(*part, command) for part in parts]))
+        return split
+
+    def _add(self, shard: int, args: list[bytes], command: list[bytes]) -> int:
+        own = self.parts.setdefault(shard, [])
+        own.append(wrap_like(command, args))
+        return len(own) - 1
+
+    def join(self, replies: dict[int, list[Reply]]) -> list[Reply]:
+        """Returns the reply to each command, given the replies of each shard."""
+        joined = []
+        for spec, args, parts, indexes in self._commands:
+            own = [replies[shard][index] for (shard, _), index in zip(parts, indexes, strict=True)]
+            if spec.fan_out is not None:
+                joined.append(spec.fan_out.merge(args, parts, own, slot_of))
+            else:
+                joined.append(own[0] if len(own) == 1 else join_stream_reads(own))
+        return joined
+
+
+def _by_stream(args: list[bytes]) -> list[tuple[bytes, list[bytes]]]:
+    """Splits an XREAD by stream. Returns an empty list if it is invalid; a transaction then reports the error."""
+    try:
+        return split_stream_read(args)
+    except RespError:
+        return []
+
+
+class _Gather(Caller):
+    """Sends one read to each of several shards, and calls `on_results` with their replies by shard."""
+
+    def __init__(self, connection: Connection, on_results: Callable[[dict[int, Any]], None]) -> None:
+        super().__init__()
+        self.is_submitting = False
+        self._connection = connection
+        self._on_results = on_results
+        self._results: dict[int, Any] = {}
+
+    @property
+    def client(self) -> Connection:
+        return self._connection
+
+    def read(self, handles: Sequence[ShardHandle], reads: dict[int, list[bytes]]) -> None:
+        self.pending, self.is_submitting = 1, True
+        for shard, args in reads.items():
+            handles[shard].command_counts[0] += 1
+            handles[shard].read(self, shard, args)
+        finish(self)
+        self.is_submitting = False
+
+    def put(self, token: int, value: Reply) -> None:
+        self._results[token] = value
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Does nothing. Shards call this to retract the provisional OK of a failed SET; other errors go to `put`."""
+
+    def done(self) -> None:
+        self._on_results(self._results)
+
+
+class OptimisticRead:
+    """Reads from several shards without locks. `fall_back` is called if the keys keep changing."""
+
+    def __init__(
+        self,
+        handles: Sequence[ShardHandle],
+        stats: CrossShardStats,
+        connection: Connection,
+        split: SplitRead,
+        done: Callable[[Reply], None],
+        fall_back: Callable[[], None],
+    ) -> None:
+        self._handles = handles
+        self._stats = stats
+        self._connection = connection
+        self._split = split
+        self._done = done
+        self._fall_back = fall_back
+        self._attempts = 0
+        self._replies: dict[int, list[Reply]] = {}
+        self._gather: _Gather
+
+    def attempt(self) -> None:
+        self._attempts += 1
+        self._gather = _Gather(self._connection, self._on_read)
+        reads = {shard: exec_args([], own, STAMPED_OP) for shard, own in self._split.parts.items()}
+        self._gather.read(self._handles, reads)
+
+    def _on_read(self, results: dict[int, Any]) -> None:
+        for result in results.values():
+            failure = result if isinstance(result, RespError) else result[2]
+            if isinstance(failure, RespError):
+                self._done(failure)
+                return
+        self._replies = {shard: replies for shard, (_, _, replies) in results.items()}
+        if self._gather.is_submitting:  # this node leads all the shards, and has read them at the same instant
+            self._succeed()
+            return
+        checks = {
+            shard: [VALIDATE_OP, b"%d" % index, b"%d" % read_at_ms, *self._keys_on(shard)]
+            for shard, (index, read_at_ms, _) in results.items()
+        }
+        _Gather(self._connection, self._on_validated).read(self._handles, checks)
+
+    def _keys_on(self, shard: int) -> list[bytes]:
+        return [key for args in self._split.parts[shard] for key in keys_of(args)]
+
+    def _on_validated(self, results: dict[int, Any]) -> None:
+        failure = next((result for result in results.values() if isinstance(result, RespError)), None)
+        if failure is not None:
+            self._done(failure)
+        elif all(results.values()):
+            self._succeed()
+        elif self._attempts < READ_ATTEMPTS:
+            self.attempt()
+        else:
+            self._fall_back()
+
+    def _succeed(self) -> None:
+        replies = self._split.join(self._replies)
+        self._stats.commands += len(replies)
+        self._done(reply_limit.too_large() if reply_limit.size_of(replies) > reply_limit.REPLY_BYTES_MAX else replies)

@@ -1,0 +1,185 @@
+"""Waits for a blocking command whose keys are on several shards, such as BLMOVE or BRPOP on several queues.
+
+The command is *attempted* as a cross-shard transaction, in which it does not block. If it returns nothing, a *peek* is
+registered with each of its shards: a waiter that only reports that a key has data. The next attempt follows then. A
+peek takes nothing, so no element can be lost or delivered twice, but another client may be quicker.
+
+A pop from the first non-empty key needs no transaction for its *leading keys*: those at the start of its list that
+share a shard. It waits for them as an ordinary blocked client, in arrival order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import takewhile
+from typing import Any, Final
+
+from respkv.cluster.timeofday import wall_ms
+from respkv.commands.streams.streams import reading_of
+from respkv.commands.waiting import Wait, undo_pop_command, with_keys, with_streams
+from respkv.reply import NULL_ARRAY, Reply, RespError
+from respkv.server.dispatch.blocking import ShardWait
+from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.hooks import for_shard
+from respkv.shard.cross_shard.steps import StreamStart, step_args
+from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.protocol.blocking import PEEK_OP
+from respkv.shard.protocol.operations import can_run
+from respkv.shard.protocol.runs import sent_by
+
+_MOVES: Final = ("blmove", "brpoplpush")
+
+
+class CrossShardWait:
+    """One blocked command. `answer` is called once with its reply, unless the client leaves first."""
+
+    def __init__(self, call: Call, wait: Wait, route: CrossShardRoute, answer: Callable[[Reply], None]) -> None:
+        self._connection, self._session = call.connection, call.session
+        self._database = call.session.database
+        self._args = call.args
+        self._name = call.spec.name
+        self._keys = list(wait.keys)
+        self._route = route
+        self._router = router = route.router
+        self._answer = answer
+        self._arrived_ms = wall_ms()
+        self._is_stream_read = call.spec.group == "stream"
+        self._leading: list[bytes] = []
+        is_pop = not self._is_stream_read and self._name not in _MOVES
+        if is_pop and can_run(with_keys(self._args, self._keys[:1])):  # BLMPOP or BZMPOP may lack its direction
+            first = router.shard_of(self._keys[0])
+            self._leading = list(takewhile(lambda key: router.shard_of(key) == first, self._keys))
+        self._pop: ShardWait | None = None  # the waiter for the leading keys
+        self._peeks: list[ShardWait] = []
+        self._has_attempted = False
+        self._final_reply: Reply = None  # set once the wait must end
+        self._has_left = False
+        self._start()
+
+    def _start(self) -> None:
+        if self._leading:
+            caller = SingleCaller(self._connection, self._on_first_pop, self._on_first_pop)
+            self._router.handle_of(self._leading[0]).write(caller, 0, self._pop_command())
+        elif self._name == "xread" and not {b"$", b"+"}.isdisjoint(reading_of(self._args).ids):
+            steps = [step_args(StreamStart(*stream)) for stream in self._streams()]
+            commands = [sent_by(self._database, b"", step) for step in steps]
+            self._route.submit(self._connection, commands, (), self._on_stream_starts)
+        else:
+            self._attempt()
+
+    def _pop_command(self) -> list[bytes]:
+        return for_shard(self._session, with_keys(self._args, self._leading))
+
+    def _streams(self) -> list[tuple[bytes, bytes]]:
+        return list(zip(self._keys, reading_of(self._args).ids, strict=True))
+
+    def _on_stream_starts(self, ids: Any) -> None:
+        """Replaces `$` and `+` with the IDs that they denote now, so that every attempt reads from the same place."""
+        failure = next((each for each in ids if isinstance(each, RespError)), None) if type(ids) is list else ids
+        if failure is not None:
+            self._end(failure)
+        else:
+            self._args = with_streams(self._args, list(zip(self._keys, ids, strict=True)))
+            self._continue()
+
+    # -- attempts
+
+    def _on_first_pop(self, reply: Reply) -> None:
+        if reply is not NULL_ARRAY:
+            self._end(reply)
+        elif self._has_left or self._final_reply is not None:
+            self._continue()
+        else:
+            self._register()
+
+    def _continue(self) -> None:
+        """Attempts the command, unless the wait is over.
+
+        A command that has timed out before its first attempt is still attempted once, in case a key has data.
+        """
+        if (
+            self._has_left
+            or isinstance(self._final_reply, RespError)
+            or (self._final_reply is not None and self._has_attempted)
+        ):
+            self._end(self._final_reply)
+        else:
+            self._attempt()
+
+    def _attempt(self) -> None:
+        self._has_attempted = True
+        self._route.submit_one(self._connection, self._args, self._on_attempt)
+
+    def _on_attempt(self, reply: Reply) -> None:
+        if reply is not None and reply is not NULL_ARRAY:
+            self._end(reply)
+        elif self._has_left or self._final_reply is not None:
+            self._end(self._final_reply)
+        else:
+            self._register()
+
+    def _end(self, reply: Reply) -> None:
+        if not self._has_left:
+            self._answer(reply)
+        elif (back := undo_pop_command(self._args, reply)) is not None:
+            self._router.handle_of(back[1]).blocked.restore(sent_by(self._database, b"", back))
+
+    # -- waiting between attempts
+
+    def _register(self) -> None:
+        wait = partial(ShardWait, self._connection, self._arrived_ms)
+        if self._leading:
+            self._pop = wait(self._router.handle_of(self._leading[0]), self._pop_command(), self._on_pop)
+        by_shard: dict[int, list[int]] = {}
+        for index in range(len(self._leading), len(self._keys)):
+            by_shard.setdefault(self._router.shard_of(self._keys[index]), []).append(index)
+        for shard, indexes in by_shard.items():
+            peek = sent_by(self._database, b"", [PEEK_OP, *self._waiting_for(indexes)])
+            self._peeks.append(wait(self._router.handles[shard], peek, lambda _reply: self._wake()))
+
+    def _waiting_for(self, indexes: list[int]) -> list[bytes]:
+        """Returns a blocking command that waits for the same as this one, but only on the keys at `indexes`."""
+        if self._is_stream_read:
+            streams = self._streams()
+            return with_streams(self._args, [streams[index] for index in indexes])
+        keys = [self._keys[index] for index in indexes]
+        return [b"BLPOP", *keys, b"0"] if self._name in _MOVES else with_keys(self._args, keys)
+
+    def _wake(self) -> None:
+        """Stops waiting, because a key may have data or the wait must end."""
+        self._drop_peeks()
+        if self._pop is not None:
+            self._pop.give_up(NULL_ARRAY)
+        else:
+            self._continue()
+
+    def _drop_peeks(self) -> None:
+        peeks, self._peeks = self._peeks, []
+        for peek in peeks:
+            peek.leave()
+
+    def _on_pop(self, reply: Reply) -> None:
+        self._pop = None
+        self._drop_peeks()
+        if reply is NULL_ARRAY:
+            self._continue()
+        else:
+            self._end(reply)
+
+    # -- called for the client
+
+    def give_up(self, reply: Reply) -> None:
+        """Ends the wait with `reply`, unless an attempt in flight returns data."""
+        if self._final_reply is None:
+            self._final_reply = reply
+            if self._peeks:
+                self._wake()
+
+    def leave(self) -> None:
+        """Ends the wait of a client that has disconnected. An element that was popped for it is pushed back."""
+        self._has_left = True
+        self._drop_peeks()
+        if self._pop is not None:
+            self._pop.leave()

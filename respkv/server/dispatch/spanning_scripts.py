@@ -1,0 +1,33 @@
+"""Predicts which scripts will use undeclared keys on other shards, from their earlier executions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SCRIPTS_REMEMBERED: Final = 1000
+LOCAL_RUNS_TO_FORGET: Final = 20
+
+
+class SpanningScripts:
+    """Remembers the scripts that have used undeclared keys on other shards, by the hash of their text, SHA-1 or name.
+
+    They are sent to shard 0 at once, because a refusal makes the first shard execute its whole batch again. A script is
+    forgotten after `LOCAL_RUNS_TO_FORGET` consecutive runs that stayed on the shard of its declared keys.
+    """
+
+    def __init__(self) -> None:
+        self._runs_left: dict[int, int] = {}  # oldest first
+
+    def has_any(self, scripts: list[int]) -> bool:
+        return not self._runs_left.keys().isdisjoint(scripts)
+
+    def note_spanning(self, scripts: list[int]) -> None:
+        self._runs_left.update(dict.fromkeys(scripts, LOCAL_RUNS_TO_FORGET))
+        while len(self._runs_left) > SCRIPTS_REMEMBERED:
+            del self._runs_left[next(iter(self._runs_left))]
+
+    def note_local(self, scripts: list[int]) -> None:
+        for script in self._runs_left.keys() & scripts:
+            self._runs_left[script] -= 1
+            if not self._runs_left[script]:
+                del self._runs_left[script]

@@ -1,0 +1,32 @@
+"""The node's process as commands see it: how it started, and what they may ask it to do."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from respkv.server.host.memory import process_memory
+
+
+class ProcessInfo:
+    """The run ID, start time and initial memory usage of this process, for INFO and MEMORY STATS."""
+
+    def __init__(self) -> None:
+        self.run_id = secrets.token_hex(20)
+        self.started_at = time.time()
+        self.startup_bytes = process_memory().used
+
+
+@dataclass(frozen=True, slots=True)
+class NodeControl:
+    """The actions that SHUTDOWN and SAVE request from the node.
+
+    Attributes:
+        stop: shuts the node down.
+        sync_journal: requests an fdatasync of the Raft journal when writes do not wait for one.
+    """
+
+    stop: Callable[[], None]
+    sync_journal: Callable[[], None]

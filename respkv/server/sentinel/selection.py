@@ -1,0 +1,118 @@
+"""Selects the master, which is the node that Sentinel clients are sent to.
+
+A node is *available* while it is a member of the cluster and passes its readiness check. The master is the node that
+has been available for longest. It therefore changes only when it becomes unavailable, and a node that returns does not
+displace it. Every node can serve every key, so the choice needs no consensus: a brief disagreement costs clients a
+reconnection and cannot harm data.
+
+A node that becomes available takes a timestamp that is later than all those it knows, so that clock skew cannot put it
+ahead of the current master. It sends the timestamp to its peers in a `Status` message. A node that is being removed
+from the cluster ranks after all others, so it is the master only while there is no other candidate.
+
+A status also names the best candidate that the sender is directly connected to. Two nodes without a link between them
+thus agree through a third, such as the shard leader that both must reach. Only direct knowledge is relayed, so a failed
+node is forgotten as soon as its last link closes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from respkv.net.schema import Count, Message
+
+STATUS: Final = 70  # cluster version 2; an earlier version closes the link on it
+
+_Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
+_SINCE_MAX: Final = (1 << 62) - 1  # the largest `Count`
+
+
+class Candidate(NamedTuple):
+    """An available node. Candidates compare field by field, and the smallest is the master.
+
+    Attributes:
+        is_leaving: the node is being removed from the cluster.
+        since_ms: when the node became available, in Unix milliseconds.
+        tls_port: its `tls-port`; 0 if clients use the port in the topology.
+    """
+
+    is_leaving: bool
+    since_ms: Count
+    node: Annotated[str, msgspec.Meta(max_length=64)]
+    tls_port: _Port
+
+
+class Status(Message, tag=STATUS):
+    """The state of a node that has a Sentinel port. It is sent to a peer on a new link and on every change.
+
+    Attributes:
+        tls_port, is_leaving, since_ms: as in `Candidate`. `since_ms` is 0 while the sender is unavailable.
+        best: the best candidate among the sender and the peers that it is connected to.
+    """
+
+    sentinel_port: _Port
+    tls_port: _Port
+    is_leaving: bool
+    since_ms: Count
+    best: Candidate | None
+
+
+SHAPES: Final[dict[int, type[Status]]] = {STATUS: Status}
+
+
+class MasterSelection:
+    """One node's view of the candidates. It performs no I/O.
+
+    Attributes:
+        status: this node's status as of the last `update`.
+        peers: the last status of each peer that has sent one, including peers that have disconnected since.
+        master: the best candidate as of the last `update`, or None if there is none.
+    """
+
+    def __init__(self, node: str, sentinel_port: int, tls_port: int) -> None:
+        self.status = Status(0, sentinel_port, tls_port, False, 0, None)
+        self.peers: dict[str, Status] = {}
+        self.master: Candidate | None = None
+        self._node = node
+        self._connected: set[str] = set()
+
+    def receive(self, peer: str, status: Status) -> None:
+        """Records a peer's status. It takes effect at the next `update`."""
+        self.peers[peer] = status
+        self._connected.add(peer)
+
+    def link_down(self, peer: str) -> None:
+        """Stops counting a peer's status, from the next `update` until the peer sends a new one."""
+        self._connected.discard(peer)
+
+    def is_available(self, peer: str) -> bool:
+        """Returns whether a peer is connected and reports that it is available."""
+        return peer in self._connected and self.peers[peer].since_ms > 0
+
+    def update(self, members: Container[str], now_ms: int, *, is_ready: bool, is_leaving: bool) -> None:
+        """Recomputes `status` and `master`. `members` are the ids of the nodes in the current topology."""
+        direct = [each for each in self._direct_candidates() if each.node in members]
+        relayed = [each for each in self._relayed_candidates() if each.node in members]
+        own, since_ms = self.status, 0
+        if is_ready and self._node in members:
+            latest_ms = max((each.since_ms for each in direct + relayed), default=0)
+            since_ms = own.since_ms
+            if not since_ms or is_leaving != own.is_leaving:  # a cancelled removal must not cause a second switch
+                since_ms = min(max(now_ms, latest_ms + 1), _SINCE_MAX)
+            direct.append(Candidate(is_leaving, since_ms, self._node, own.tls_port))
+        self.status = Status(0, own.sentinel_port, own.tls_port, is_leaving, since_ms, min(direct, default=None))
+        self.master = min(direct + relayed, default=None)
+
+    def _direct_candidates(self) -> Iterator[Candidate]:
+        for peer in filter(self.is_available, self._connected):
+            status = self.peers[peer]
+            yield Candidate(status.is_leaving, status.since_ms, peer, status.tls_port)
+
+    def _relayed_candidates(self) -> Iterator[Candidate]:
+        """Yields the `best` candidate of each connected peer, unless it is this node or another connected peer."""
+        for peer in self._connected:
+            best = self.peers[peer].best
+            if best is not None and best.node != self._node and best.node not in self._connected:
+                yield best

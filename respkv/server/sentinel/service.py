@@ -1,0 +1,176 @@
+"""Runs the Sentinel port of one node: exchanges statuses with peers, notifies subscribers and admits clients.
+
+A node is available if it is a member of the cluster and is ready, which requires contact with every shard's leader
+(`respkv.server.metrics.readiness`). The *master* is the available node that clients are sent to. Only nodes with a
+Sentinel port take part. On any other node this component sends nothing and closes nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import structlog
+
+from respkv import errors
+from respkv.acl.user import User
+from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv.cluster.map_store import MapStore
+from respkv.cluster.peers import Peers
+from respkv.cluster.timeofday import wall_ms
+from respkv.config.live import Live
+from respkv.net.schema import parse_message
+from respkv.reply import RespError
+from respkv.server.auth.access import Access
+from respkv.server.clients.registry import ClientRegistry
+from respkv.server.clients.sockets import is_loopback_client, keep_alive
+from respkv.server.host.endpoints import Endpoints
+from respkv.server.metrics.readiness import Readiness
+from respkv.server.routing import SlotRouter
+from respkv.server.sentinel.commands import SentinelClient
+from respkv.server.sentinel.connection import SentinelConnection
+from respkv.server.sentinel.records import Records
+from respkv.server.sentinel.selection import SHAPES, Candidate, MasterSelection, Status
+from respkv.server.session.session import Session
+
+log = structlog.get_logger()
+
+
+class Sentinel:
+    """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports."""
+
+    def __init__(
+        self,
+        config: Live,
+        *,
+        maps: MapStore,
+        router: SlotRouter,
+        endpoints: Endpoints,
+        peers: Peers,
+        readiness: Readiness,
+        access: Access,
+        data_clients: ClientRegistry,
+    ) -> None:
+        settings = config.config
+        self._config = config
+        self._maps = maps
+        self._router = router
+        self._peers = peers
+        self._readiness = readiness
+        self._access = access
+        self._data_clients = data_clients
+        user = User(settings.sentinel_username.encode()).changed([b"on"])
+        self._user = user.with_password(settings.sentinel_password)
+        tls_port = 0 if settings.tls_port == settings.port else settings.tls_port
+        self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
+        self._records = Records(settings.sentinel_master_name, router, endpoints, self._selection)
+        self._connections: set[SentinelConnection] = set()
+        self._sent: dict[str, Status] = {}  # by peer: the last status sent on the current link
+        self._published: object = None  # the master and the topology when subscribers were last notified
+        self._is_running = settings.sentinel_port > 0
+        self._has_been_ready = self._has_closed_clients = False
+
+    # -- Sentinel clients
+
+    def connect(self) -> SentinelConnection:
+        """Returns the protocol object for a client that the Sentinel listener has accepted."""
+        session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
+        return SentinelConnection(self, SentinelClient(session, self._records))
+
+    def admit(self, connection: SentinelConnection) -> RespError | None:
+        """Registers a client, or returns the error to reject it with. `maxclients` and `protected-mode` apply."""
+        config = self._config.config
+        if len(self._connections) >= config.maxclients:
+            return errors.max_clients()
+        if self._access.is_protected and not is_loopback_client(connection.client.session.address):
+            return errors.protected_mode()
+        keep_alive(connection.transport.get_extra_info("socket"), config.tcp_keepalive_s)
+        self._connections.add(connection)
+        return None
+
+    def remove(self, connection: SentinelConnection) -> None:
+        """Forgets a client that has disconnected."""
+        self._connections.discard(connection)
+
+    # -- peers
+
+    def receive(self, peer: str, wire: Any) -> None:
+        """Handles a peer's status. Raises BadMessage, on which the caller must close the link."""
+        self._selection.receive(peer, parse_message(wire, SHAPES))
+        self.refresh()
+
+    def link_down(self, peer: str) -> None:
+        """Handles the loss of the link to a peer."""
+        self._sent.pop(peer, None)
+        self._selection.link_down(peer)
+        self.refresh()
+
+    # -- master selection
+
+    def refresh(self) -> None:
+        """Selects the master again, and tells peers and subscribers what has changed. Call it on every new link."""
+        if self._is_running:
+            is_ready = self._readiness.problem() is None
+            self._update_status(is_ready=is_ready)
+            self._set_master(self._selection.master if is_ready else None)
+
+    def _update_status(self, *, is_ready: bool) -> None:
+        members, change = {node.id for node in self._router.topology.nodes}, self._maps.current.change
+        is_leaving = change is not None and self._router.node in change.leaving
+        self._selection.update(members, wall_ms(), is_ready=is_ready, is_leaving=is_leaving)
+        status, peers = self._selection.status, self._peers
+        for peer in peers.links:
+            if self._sent.get(peer) != status and peers.version_of(peer) >= MEMBERSHIP_VERSION:
+                self._sent[peer] = status
+                peers.send(peer, status.wire())
+
+    def _set_master(self, master: Candidate | None) -> None:
+        if master != self._records.master:
+            log.info("sentinel_master_changed", master=master.node if master is not None else None)
+            self._records.master = master
+        state = (master, self._router.topology.epoch)  # a new topology may give the master another address
+        if state != self._published:
+            self._published = state
+            for connection in list(self._connections):
+                connection.publish_switch()
+
+    def tick(self) -> None:
+        """Selects the master again, and disconnects clients of `port` if the node is no longer ready.
+
+        The node calls this about ten times per second.
+        """
+        if not self._is_running:
+            return
+        self.refresh()
+        problem = self._readiness.problem()
+        if problem is None:
+            self._has_been_ready, self._has_closed_clients = True, False
+        elif self._has_been_ready:  # before that no client was sent here, and commands may wait for the first leader
+            self._close_data_clients(problem)
+
+    def _close_data_clients(self, problem: str) -> None:
+        """Disconnects the clients of `port` and `tls-port`, because only that makes them ask for the master again.
+
+        The first call closes them all. Peers may name this node for a few more seconds, so later calls close the
+        clients that have come back and are waiting for a shard or for messages. INFO and health checks keep working.
+        """
+        closed = 0
+        for connection in list(self._data_clients.values()):
+            session = connection.session
+            is_waiting = connection.reply_queue or connection.blocked is not None or session.subscriptions is not None
+            if not (session.cluster_view or session.is_unix) and (is_waiting or not self._has_closed_clients):
+                connection.abort()
+                closed += 1
+        if not self._has_closed_clients:
+            self._has_closed_clients = True
+            log.warning("clients_closed", count=closed, reason=f"Sentinel clients must use another node: {problem}")
+
+    def stop(self) -> None:
+        """Starts a graceful shutdown: reports this node unavailable, announces the new master, and closes clients."""
+        if not self._is_running:
+            return
+        self._is_running = False
+        self._update_status(is_ready=False)
+        if self._records.master is not None:
+            self._set_master(self._selection.master)
+        for connection in list(self._connections):
+            connection.transport.close()

@@ -1,0 +1,63 @@
+"""The peer messages for comparing the checksums of a shard's replicas.
+
+They may be sent only to peers that support cluster version 2 (of the peer protocol), because older releases do not know
+them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from respkv.net.schema import Count, Message
+
+CHECKSUM_REQUEST: Final = 90
+CHECKSUM_RESPONSE: Final = 91
+REPORT: Final = 92
+START: Final = 93
+
+RESEND_S: Final = 1.0
+"""Requests are idempotent and are repeated at this interval, so a lost message needs no other handling."""
+
+
+class ChecksumRequest(Message, tag=CHECKSUM_REQUEST):
+    """Asks a replica for the checksum of a range of storage buckets (mostly hash slots) as of log `index`.
+
+    `number` counts the leader's requests in its `term`. A request with a higher `(term, number)` supersedes it.
+    """
+
+    term: Count
+    number: Count
+    index: Count
+    first_bucket: Count
+    end_bucket: Count
+    is_background: bool
+
+
+class ChecksumResponse(Message, tag=CHECKSUM_RESPONSE):
+    """The checksum and key count of the requested range or, if `problem` is not empty, why there are none."""
+
+    term: Count
+    number: Count
+    checksum: bytes
+    keys: Count
+    problem: str
+
+
+class Report(Message, tag=REPORT):
+    """The progress and results of a shard's replica comparisons, as MessagePack."""
+
+    report: bytes
+
+
+class Start(Message, tag=START):
+    """Asks the shard's leader to start a comparison with the id `request`. Other nodes ignore it."""
+
+    request: Count
+
+
+SHAPES: Final[dict[int, type[Message]]] = {
+    CHECKSUM_REQUEST: ChecksumRequest,
+    CHECKSUM_RESPONSE: ChecksumResponse,
+    REPORT: Report,
+    START: Start,
+}

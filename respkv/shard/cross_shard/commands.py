@@ -1,0 +1,269 @@
+"""Implements the commands whose keys are on several shards, in terms of commands on single shards.
+
+A command that moves or pops elements becomes a few single-key commands, so its collections are not copied. Any other
+command runs unchanged on the shard of its destination key, with temporary copies of its other keys.
+
+Errors must be those of a single shard. Arguments are therefore validated by executing the command, or a part of it, on
+a shard on which it can have no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Protocol
+
+from respkv import errors
+from respkv.commands.access import keys_and_access
+from respkv.commands.containers.lists import is_left
+from respkv.commands.core.args import database
+from respkv.commands.core.table import Spec
+from respkv.commands.keys.sort import indirect_key_option
+from respkv.commands.keys.transfer import check_swappable
+from respkv.commands.streams.streams import read_reply, reading_of
+from respkv.commands.waiting import with_streams
+from respkv.keyspace.values import LIST, SET
+from respkv.reply import OK, PairMap, Reply, RespError
+from respkv.scripting import Ended
+from respkv.shard.cross_shard.round import Deferred
+from respkv.shard.cross_shard.steps import (
+    CheckGroupRead,
+    CopyOut,
+    Drop,
+    IndirectKeys,
+    Types,
+    WithCopies,
+    check_copied,
+    step_args,
+)
+
+
+class Shards(Protocol):
+    """Executes the parts of one command, in the client's database."""
+
+    def shard_of(self, key: bytes) -> int: ...
+
+    def submit(self, shard: int, args: list[bytes]) -> Deferred:
+        """Executes `args` on `shard`, now or later, after the commands submitted to that shard before."""
+
+    def fan_out(self, spec: Spec, args: list[bytes]) -> Deferred:
+        """Executes a command that has a fan-out strategy, such as MSET or DBSIZE."""
+
+    def in_database(self, number: int) -> Shards:
+        """Returns the same interface for another database."""
+
+    @property
+    def count(self) -> int:
+        """The number of shards."""
+
+    def wait(self) -> None:
+        """Waits until every submitted command has its reply."""
+
+
+def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    """Executes a command that may need several shards, and names `keys`. Raises RespError."""
+    if spec.name in _COMMANDS:
+        return _COMMANDS[spec.name](shards, spec, args, keys)
+    if spec.fan_out is not None:
+        return shards.fan_out(spec, args)
+    return _with_copies(shards, spec, args, keys)
+
+
+def _on(shards: Shards, key: bytes, args: list[bytes]) -> Deferred:
+    return shards.submit(shards.shard_of(key), args)
+
+
+def _checked(deferred: Deferred) -> Any:
+    """Returns the reply to a submitted command, after `Shards.wait`. Raises it if it is an error."""
+    reply = deferred()
+    if isinstance(reply, RespError):
+        raise reply
+    return reply
+
+
+def _by_shard(shards: Shards, keys: Iterable[bytes]) -> dict[int, list[bytes]]:
+    found: dict[int, list[bytes]] = {}
+    for key in dict.fromkeys(keys):
+        found.setdefault(shards.shard_of(key), []).append(key)
+    return found
+
+
+def _types(shards: Shards, keys: Iterable[bytes]) -> dict[bytes, int]:
+    """Returns the type of each key, or 0 if it is absent. It also waits for all commands submitted before."""
+    asked = [(own, shards.submit(shard, step_args(Types(own)))) for shard, own in _by_shard(shards, keys).items()]
+    shards.wait()
+    return {key: kind for own, reply in asked for key, kind in zip(own, _checked(reply), strict=True)}
+
+
+# -- commands that run with copies of their source keys
+
+
+def _with_copies(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    """Executes a command on the shard of the key that it writes, or else of its first key."""
+    destinations = [args[at] for at, access in keys_and_access(spec, args) if access[0] != "RO"]
+    home = shards.shard_of(destinations[-1] if destinations else keys[0])
+    sources = _by_shard(shards, keys)
+    copied = [shards.submit(shard, step_args(CopyOut(own))) for shard, own in sources.items() if shard != home]
+    shards.wait()
+    copies = [(key, payload, at_ms) for reply in copied for key, payload, at_ms in _checked(reply)]
+    check_copied(sum(len(payload) for _, payload, _ in copies))
+    return shards.submit(home, step_args(WithCopies(copies), args))
+
+
+def _rename(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    renamed = _with_copies(shards, spec, args, keys)
+    shards.wait()
+    if renamed() in (OK, 1):
+        _on(shards, keys[0], step_args(Drop(keys[0])))
+    return renamed
+
+
+def _sort(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    if indirect_key_option(spec.name, args) is None:
+        return _with_copies(shards, spec, args, keys)
+    derived = _on(shards, keys[0], step_args(IndirectKeys(args)))
+    shards.wait()
+    return _with_copies(shards, spec, args, [*keys, *_checked(derived)])
+
+
+# -- commands that move or pop elements
+
+
+def _pop_first(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    """Executes LMPOP, BLPOP or the like on the shard of its first existing key, where all earlier keys are absent."""
+    types = _types(shards, keys)
+    key = next(filter(types.get, keys), keys[0])
+    return _on(shards, key, args)
+
+
+def _check_move(shards: Shards, args: list[bytes], keys: Sequence[bytes], kind: int) -> Deferred | None:
+    """Validates LMOVE or SMOVE, whose keys must be of type `kind`. Returns the reply if the source is absent."""
+    without_source = _on(shards, keys[1], args)
+    types = _types(shards, keys)
+    _checked(without_source)
+    if not types[keys[0]]:
+        return without_source
+    if not set(types.values()) <= {0, kind}:
+        raise errors.wrong_type()
+    return None
+
+
+def _move_item(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    if (nothing := _check_move(shards, args, keys, LIST)) is not None:
+        return nothing
+    from_left, to_left = (False, True) if spec.name.endswith("rpoplpush") else map(is_left, args[3:5])
+    popped = _on(shards, keys[0], [b"LPOP" if from_left else b"RPOP", keys[0]])
+    shards.wait()
+    pushed = _on(shards, keys[1], [b"LPUSH" if to_left else b"RPUSH", keys[1], _checked(popped)])
+    return lambda: _unless_failed(pushed, popped())
+
+
+def _move_member(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    if (nothing := _check_move(shards, args, keys, SET)) is not None:
+        return nothing
+    removed = _on(shards, keys[0], [b"SREM", keys[0], args[3]])
+    shards.wait()
+    if not _checked(removed):
+        return removed
+    added = _on(shards, keys[1], [b"SADD", keys[1], args[3]])
+    return lambda: _unless_failed(added, 1)
+
+
+def _unless_failed(last_part: Deferred, reply: Reply) -> Reply:
+    """Returns `reply` if the last part of a command has succeeded. Otherwise aborts the whole transaction."""
+    if isinstance(error := last_part(), RespError):
+        raise Ended(error)
+    return reply
+
+
+# -- commands that write all their keys or none
+
+
+def _set_all(
+    shards: Shards, pairs: list[bytes], must_exist: bool | None, command_for: Callable[[list[bytes]], list[bytes]]
+) -> Deferred:
+    """Sets the keys and values `pairs`, unless a key's existence differs from `must_exist`."""
+    rows = list(zip(pairs[::2], pairs[1::2], strict=True))
+    if must_exist is not None:
+        types = _types(shards, pairs[::2])
+        for key, value in rows:
+            if bool(types[key]) != must_exist:
+                return _on(shards, key, command_for([key, value]))
+    own: dict[int, list[bytes]] = {}
+    for key, value in rows:
+        own.setdefault(shards.shard_of(key), []).extend((key, value))
+    parts = [shards.submit(shard, command_for(words)) for shard, words in own.items()]
+    return lambda: all_or_nothing([part() for part in parts])[0]
+
+
+def all_or_nothing(replies: list[Reply]) -> list[Reply]:
+    """Returns the replies to the parts of a write. Aborts the whole transaction if only some of them are errors."""
+    failed = [reply for reply in replies if isinstance(reply, RespError)]
+    if 0 < len(failed) < len(replies):
+        raise Ended(failed[0])
+    return replies
+
+
+def _msetnx(shards: Shards, _spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
+    if len(args) % 2 == 0:
+        raise errors.arity("msetnx")
+    return _set_all(shards, args[1:], False, lambda pairs: [args[0], *pairs])
+
+
+def _msetex(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    end = 2 + 2 * len(keys)
+    options = args[end:]
+    words = {option.upper() for option in options}
+    must_exist = None if words.isdisjoint((b"NX", b"XX")) else b"XX" in words
+    return _set_all(
+        shards, args[2:end], must_exist, lambda pairs: [args[0], b"%d" % (len(pairs) // 2), *pairs, *options]
+    )
+
+
+def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
+    """Swaps two databases on every shard, unless they exceed SWAPDB's limit on keys on any shard."""
+    databases = [shards.in_database(number) for number in dict.fromkeys(map(database, args[1:]))]
+    sizes = [[each.submit(shard, [b"DBSIZE"]) for each in databases] for shard in range(shards.count)]
+    shards.wait()
+    for own in sizes if len(databases) > 1 else ():
+        check_swappable(sum(map(_checked, own)))
+    return shards.fan_out(spec, args)
+
+
+# -- streams
+
+
+def _read_streams(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
+    """Executes XREAD or XREADGROUP on one stream after the other. No group advances unless all streams are valid."""
+    reads = split_stream_read(args)
+    if spec.is_write:
+        checks = [_on(shards, key, step_args(CheckGroupRead(read))) for key, read in reads]
+        shards.wait()
+        for check in checks:
+            _checked(check)
+    parts = [_on(shards, key, read) for key, read in reads]
+    return lambda: join_stream_reads([part() for part in parts])
+
+
+def split_stream_read(args: list[bytes]) -> list[tuple[bytes, list[bytes]]]:
+    """Splits XREAD or XREADGROUP into one command per stream, and returns each with its key. Raises RespError."""
+    reading = reading_of(args)
+    return [(stream[0], with_streams(args, [stream])) for stream in zip(reading.keys, reading.ids, strict=True)]
+
+
+def join_stream_reads(replies: list[Reply]) -> Reply:
+    """Combines the replies to the commands from `split_stream_read`. The first error, if any, replaces them all."""
+    pairs = [pair for reply in replies if isinstance(reply, PairMap) for pair in reply.pairs]
+    return next((reply for reply in replies if isinstance(reply, RespError)), read_reply(pairs))
+
+
+_COMMANDS: Final[dict[str, Callable[[Shards, Spec, list[bytes], Sequence[bytes]], Deferred]]] = {
+    **dict.fromkeys(("rename", "renamenx"), _rename),
+    **dict.fromkeys(("sort", "sort_ro"), _sort),
+    **dict.fromkeys(("lmpop", "blmpop", "blpop", "brpop", "zmpop", "bzmpop", "bzpopmin", "bzpopmax"), _pop_first),
+    **dict.fromkeys(("lmove", "blmove", "rpoplpush", "brpoplpush"), _move_item),
+    **dict.fromkeys(("xread", "xreadgroup"), _read_streams),
+    "smove": _move_member,
+    "msetnx": _msetnx,
+    "msetex": _msetex,
+    "swapdb": _swapdb,
+}

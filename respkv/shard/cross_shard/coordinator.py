@@ -1,0 +1,252 @@
+"""Begins, commits and aborts the rounds of shard 0's leader, and tracks which shards can take part in them.
+
+A *round* is the two-phase commit of the cross-shard transactions in one *run*, which is the execution of the commands
+for one log entry of shard 0. Shard 0's leader is its *coordinator*, and the leaders of the other shards in a round are
+its *participants*. Shard 0's other writes wait until the round ends. So that a failed shard does not delay them again
+and again, it is marked as unavailable until it answers a probe. Transactions that need it are refused without being
+executed, and their nodes resubmit them.
+
+Only the link to another shard's leader may have failed. A coordinator that cannot reach a shard for
+`UNREACHABLE_TICKS` therefore transfers shard 0's leadership, because another replica may still reach that shard.
+
+Raising `Ended` aborts a transaction with an error reply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+import structlog
+
+from respkv.keyspace.db import Db
+from respkv.keyspace.system import TYPE, decision_key
+from respkv.reply import RespError
+from respkv.scripting import Ended
+from respkv.shard.cross_shard.messages import (
+    Available,
+    Executed,
+    Failed,
+    ParticipantAlive,
+    Probe,
+    Send,
+    ToCoordinator,
+    Unavailable,
+)
+from respkv.shard.cross_shard.round import Branch, Deferred, Round
+from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, shard_unavailable
+from respkv.shard.protocol.operations import can_run, growth_of
+
+log = structlog.get_logger()
+
+UNREACHABLE_TICKS: Final = 20  # longer than an ordinary failover
+TRANSFER_BACKOFF_TICKS: Final = 100  # between two such transfers from one node, because the shard may simply be down
+
+
+class Coordinator:
+    """The coordinator's state on one node, which is idle unless that node leads shard 0.
+
+    `is_reachable` returns whether a node is this one or is connected to it.
+    """
+
+    def __init__(
+        self, handles: Sequence[ShardHandle], send: Send, is_reachable: Callable[[str], bool], stats: CrossShardStats
+    ) -> None:
+        self._handles = handles
+        self._home = handles[COORDINATOR_SHARD]
+        self._send = send
+        self._is_reachable = is_reachable
+        self._stats = stats
+        self._round: Round | None = None  # of the current run
+        self._decided: Round | None = None  # its entry may have been proposed, and has not been applied
+        self._decided_in = -1  # the term
+        self._unavailable: set[int] = set()
+        self._unreachable_since: dict[int, int] = {}  # the tick at which a transaction first found no leader
+        self._ticks = 0
+        self._may_transfer_at = 0
+
+    # -- called by the run
+
+    def is_available(self, shard: int) -> bool:
+        """Whether a transaction that needs `shard` should be attempted now."""
+        return self._participant_for(shard) is not None
+
+    def _participant_for(self, shard: int) -> str | None:
+        """Returns the node to which a transaction's commands for `shard` go, or None if the shard is unavailable."""
+        node = self._leader_of(shard)
+        if node is None:
+            self._unreachable_since.setdefault(shard, self._ticks)
+        return None if shard in self._unavailable else node
+
+    def _leader_of(self, shard: int) -> str | None:
+        """Returns the presumed leader of `shard`, or None if there is none or it is not reachable."""
+        leadership = self._handles[shard].leadership
+        leader = leadership.leader()
+        if leader is None:
+            return None
+        if not self._is_reachable(leader[0]):
+            leadership.no_leader_at(leader[0])
+            return None
+        return leader[0]
+
+    def submit(self, db: Db, shard: int, args: list[bytes], position: int) -> Deferred:
+        """Buffers a command for `shard`, on behalf of the transaction at `position` of the run.
+
+        Raises `Ended` if the shard is unavailable.
+        """
+        if not can_run(args):  # a bug; it must fail one transaction, not the participant or the link to it
+            raise ValueError(f"invalid command {args[0]!r} for shard {shard}")
+        if self._round is None:
+            # The handle's `wake` can be reassigned, so it is looked up at each call.
+            self._round = Round(db.suspender, self._send, lambda: self._home.wake())  # noqa: PLW0108
+        branch = self._round.branches.get(shard)
+        if branch is None:
+            node = self._participant_for(shard)
+            if node is None:
+                raise Ended(shard_unavailable())
+            branch = self._round.branches[shard] = Branch(shard, node)
+        return self._round.submit(branch, args, position)
+
+    def check_memory(self, shard: int, args: list[bytes]) -> None:
+        """Raises `Ended` if `args` may add data and `shard` is out of memory while shard 0 is not.
+
+        This covers scripts, which were checked only against shard 0's memory limit when they started.
+        """
+        full = self._handles[shard].restrictions["memory"]
+        if full is not None and self._home.restrictions["memory"] is None and growth_of(args) >= full.least:
+            raise Ended(RespError(full.error.text))
+
+    def wait(self) -> None:
+        """Suspends the run until every submitted command has its reply. Raises `Ended` if the round is aborted."""
+        if self._round is not None:
+            self._round.wait()
+
+    def prepare(self) -> None:
+        """Like `wait`, but returns only when all participants have prepared. No command may be submitted after it."""
+        if self._round is not None:
+            self._round.prepare()
+
+    def decide(self, db: Db) -> None:
+        """Adds the decision to commit the prepared round, if any, to the run's writes.
+
+        A shard's previous decision may be overwritten, because that shard applies it before it prepares again.
+        """
+        decided, self._round = self._round, None
+        if decided is None:
+            return
+        self._decided, self._decided_in = decided, self._home.leadership.term
+        for shard in decided.branches:
+            db.written.put(decision_key(shard), b"%d" % decided.id, TYPE)
+        db.when_applied(partial(self._on_committed, decided))
+
+    def _on_committed(self, decided: Round) -> None:
+        self._decided = None
+        self._stats.rounds += 1
+        decided.announce(is_committed=True)
+
+    def discard(self) -> None:
+        """Aborts the current round, because its run was discarded before its log entry was proposed.
+
+        If `decide` was already called, the participants are not told; they ask shard 0 for the outcome.
+        """
+        aborted, self._round, self._decided = self._round, None, None
+        if aborted is not None and aborted.branches:
+            self._stats.aborts += 1
+            aborted.abort()
+
+    @property
+    def has_large_round(self) -> bool:
+        """Whether a round is in progress whose data may block the event loop."""
+        return any(each is not None and each.is_large for each in (self._round, self._decided))
+
+    # -- events
+
+    def receive(self, peer: str, message: ToCoordinator) -> None:
+        """Handles a participant's message. Raises BadMessage."""
+        shard = message.shard
+        if isinstance(message, Available):
+            self._unavailable.discard(shard)
+            return
+        if isinstance(message, Unavailable) and (message.leader is None or message.leader[0] != peer):
+            self._handles[shard].leadership.refused(peer, message.leader)
+        current = self._round
+        branch = current.branches.get(shard) if current is not None and current.id == message.round else None
+        if current is None or branch is None or current.is_aborted:
+            return
+        match message:
+            case Executed():
+                current.on_replies(branch, message.replies)
+            case Failed():
+                error = RespError(message.error.decode("utf-8", "surrogateescape"))
+                current.fail(branch.position_of(message.index), error)
+            case Unavailable():
+                self._lose(current, branch)
+            case ParticipantAlive():
+                current.on_alive(branch, message.patience)
+
+    def _lose(self, current: Round, branch: Branch) -> None:
+        current.lose(branch)
+        self._unavailable.add(branch.shard)
+        self._probe(branch.shard)
+
+    def _probe(self, shard: int) -> None:
+        node = self._leader_of(shard)
+        if node is not None:
+            self._send(node, Probe(shard))
+
+    def link_down(self, peer: str) -> None:
+        """Aborts the round if it depends on the link to `peer`, on which messages may have been lost."""
+        if (current := self._round) is not None:
+            for branch in current.branches.values():
+                if branch.node == peer and branch.is_open:
+                    self._lose(current, branch)
+
+    def tick(self) -> None:
+        """Sends keepalives and probes, and aborts the round if a participant is silent or no longer leads."""
+        self._ticks += 1
+        role = self._home.leader_role
+        if role is None or not self._home.leads:
+            self._decided = None
+            self._unavailable.clear()
+            self._unreachable_since.clear()
+            return
+        if self._unreachable_since and not role.is_suspended:
+            self._review_unreachable()
+        for shard in sorted(self._unavailable):
+            self._probe(shard)
+        if self._decided is not None and self._decided_in == self._home.leadership.term:
+            self._decided.keep_alive(is_slow=False)
+        if (current := self._round) is None:
+            return
+        current.keep_alive(is_slow=role.is_slow)
+        writer = self._home.state.writer
+        assert writer is not None
+        is_working = not writer.suspender.is_waiting and writer.scripts.running is None
+        for branch in current.tick(self._home.timeout_s, is_working=is_working):
+            self._handles[branch.shard].leadership.no_leader_at(branch.node)
+            self._lose(current, branch)
+        for branch in current.branches.values():
+            if branch.awaited is not None and self._leader_of(branch.shard) != branch.node:
+                self._lose(current, branch)
+
+    def _review_unreachable(self) -> None:
+        """Transfers leadership if a shard that a transaction needed still has no reachable leader."""
+        for shard, since in list(self._unreachable_since.items()):
+            if self._leader_of(shard) is not None:
+                del self._unreachable_since[shard]
+            elif self._ticks >= max(since + UNREACHABLE_TICKS, self._may_transfer_at):
+                del self._unreachable_since[shard]
+                self._transfer_leadership(shard)
+
+    def _transfer_leadership(self, unreachable: int) -> None:
+        group = self._home.group
+        assert group is not None
+        lag = {name: lag for name, lag in group.lag().items() if group.may_lead(name)}
+        if lag and group.transferring is None:
+            self._may_transfer_at = self._ticks + TRANSFER_BACKOFF_TICKS
+            target = min(lag, key=lag.__getitem__)
+            log.info("coordinator_cannot_reach_shard", shard=unreachable, leadership_to=target)
+            group.transfer(target)

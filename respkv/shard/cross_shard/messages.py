@@ -1,0 +1,130 @@
+"""The messages between the coordinator of a cross-shard round (one two-phase commit) and its participants.
+
+`shard` is always the participant's shard. No message is resent: a round whose link breaks is aborted. Timeouts are
+counted in *ticks* of the node's timer, so that a stall of the local process does not count as the peer's silence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from respkv.cluster import codec
+from respkv.net.schema import BadMessage, Count, Message, decode_field
+from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
+from respkv.shard.protocol.messages import Hint, check_replies
+from respkv.shard.protocol.operations import can_run
+from respkv.shard.protocol.validation import check_commands
+
+TICK_S: Final = 0.1
+SILENT_TICKS: Final = 10  # after which the other side of a round is presumed dead
+SLOW_TICKS: Final = round(ELECTION_EXTENSION_S / TICK_S)  # the same, while it executes a slow command
+BYTES_PER_TICK: Final = 100 << 10  # each timeout grows by one tick for this many bytes that the round has transferred
+SLOW_BYTES: Final = 4 << 20  # processing this much at once may block the event loop for longer than a heartbeat
+CHUNK_ARGUMENTS: Final = 4000  # how many arguments of a large MSET or DEL are processed without a suspension
+
+Send = Callable[[str, Message], bool]
+"""Sends a message to the named node, which may be this one. Returns False if there is no link to it."""
+
+_Commands = list[Annotated[list[bytes], msgspec.Meta(min_length=1)]]
+
+
+# -- from the coordinator
+
+
+class Execute(Message, tag=100):
+    """Commands to execute in a round. After the request with `is_last`, the participant prepares.
+
+    `patience` is the number of silent ticks after which the participant may abandon a round that it has not prepared.
+    """
+
+    round: Count
+    is_first: bool
+    is_last: bool
+    patience: Count
+    commands: bytes
+
+
+class Outcome(Message, tag=101):
+    """The round has committed, or will never commit."""
+
+    round: Count
+    is_committed: bool
+
+
+class CoordinatorAlive(Message, tag=102):
+    """The coordinator is still working on the round. `patience` is as in `Execute`."""
+
+    round: Count
+    patience: Count
+
+
+class Probe(Message, tag=103):
+    """Asks whether the shard can take part in rounds again. The response is `Available` or `Unavailable`."""
+
+
+# -- from a participant
+
+
+class Executed(Message, tag=104):
+    """The encoded replies to an `Execute`. After a round's last request, it also means that the shard has prepared."""
+
+    round: Count
+    replies: bytes
+
+
+class Failed(Message, tag=105):
+    """The round's command number `index` on this shard cannot be applied, and the shard has left the round."""
+
+    round: Count
+    index: Count
+    error: bytes
+
+
+class Unavailable(Message, tag=106):
+    """The sender cannot take part in `round`, which is 0 in response to a `Probe`.
+
+    `leader` is the shard's leader as far as the sender knows.
+    """
+
+    round: Count
+    leader: Hint
+
+
+class Available(Message, tag=107):
+    """The sender leads the shard and can take part in rounds."""
+
+
+class ParticipantAlive(Message, tag=108):
+    """The participant is still working on the round. It is presumed dead after `patience` further silent ticks."""
+
+    round: Count
+    patience: Count
+
+
+ToParticipant = Execute | Outcome | CoordinatorAlive | Probe
+ToCoordinator = Executed | Failed | Unavailable | Available | ParticipantAlive
+SHAPES: Final[dict[Any, type[Message]]] = {
+    shape.__struct_config__.tag: shape for shape in (*ToParticipant.__args__, *ToCoordinator.__args__)
+}
+
+
+def decode_commands(encoded: bytes) -> list[list[bytes]]:
+    """Decodes `Execute.commands`. Raises BadMessage unless a shard can execute all of them."""
+    commands: list[list[bytes]] = decode_field(encoded, _Commands)
+    check_commands(commands, can_run)
+    return commands
+
+
+def decode_replies(encoded: bytes, count: int) -> list[Any]:
+    """Decodes `Executed.replies`. Raises BadMessage unless they are `count` valid replies."""
+    try:
+        replies = codec.decode(encoded)
+    except (ValueError, TypeError, RecursionError) as error:
+        raise BadMessage(f"Executed: {error}") from None
+    if type(replies) is not list or len(replies) != count:
+        raise BadMessage(f"Executed: not a list of {count} replies")
+    check_replies(replies)
+    return replies

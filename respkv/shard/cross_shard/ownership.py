@@ -1,0 +1,36 @@
+"""Finds the shards that a command uses, and whether it changes them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from respkv.cluster.slots import slot_of
+from respkv.commands.core.table import Spec, spec_keys
+
+
+def changes_data(spec: Spec) -> bool:
+    """Whether a command may change a shard. Two subcommands of SCRIPT go through the log, but only read."""
+    return spec.is_write and spec.name not in ("script|exists", "script|show")
+
+
+class Ownership(NamedTuple):
+    """Which of the cluster's `shard_count` shards owns each slot."""
+
+    shard_of_slot: Sequence[int]
+    shard_count: int
+
+    def shard_of(self, key: bytes) -> int:
+        return self.shard_of_slot[slot_of(key)]
+
+    def shards_of(self, spec: Spec, args: list[bytes]) -> set[int]:
+        """Returns the shards that a command is known to use. A script, or SORT with BY or GET, may use more."""
+        keys = spec_keys(spec, args)
+        if not keys:
+            return set() if spec.fan_out is None else set(range(self.shard_count))
+        found: set[int] = set()
+        for key in keys:
+            found.add(self.shard_of_slot[slot_of(key)])
+            if len(found) == self.shard_count:
+                break
+        return found

@@ -1,0 +1,459 @@
+"""Executes, prepares and settles the cross-shard rounds of one shard, on its leader.
+
+A *round* is one two-phase commit, which shard 0's leader coordinates. A *run* is this leader's execution of the round's
+commands. To *prepare* is to commit an entry that stores the round's writes as an *intent*. To *settle* is to commit an
+entry that applies or drops the intent and removes it.
+
+From a round's first command until it is settled, the shard proposes no other writes, so nothing that the round has read
+or written can change. Reads go on, except those of keys in the intent (`respkv.shard.state.locks`). Writes that have
+waited get one entry between two rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from respkv import errors
+from respkv.cluster import codec
+from respkv.keyspace.suspension import Abandoned
+from respkv.keyspace.system import INTENT_KEY, PARTS_BUCKET, RECORDS_BUCKET, RESERVED, TYPE, is_name
+from respkv.reply import Reply, RespError
+from respkv.reply_limit import Meter
+from respkv.scripting import Ended
+from respkv.shard.cross_shard.messages import (
+    CHUNK_ARGUMENTS,
+    SILENT_TICKS,
+    SLOW_BYTES,
+    SLOW_TICKS,
+    Available,
+    CoordinatorAlive,
+    Execute,
+    Executed,
+    Failed,
+    Outcome,
+    ParticipantAlive,
+    Probe,
+    Send,
+    ToParticipant,
+    Unavailable,
+    decode_commands,
+)
+from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.cross_shard.steps import metered, note_use
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.pipeline.leader import LeaderRole, served_origins
+from respkv.shard.protocol.cross_shard import OUTCOME_OP, PARTICIPATE_OP, Intent, encode_intent, shard_unavailable
+from respkv.shard.protocol.entry import Written, columns_of, written
+from respkv.shard.protocol.operations import growth_of
+from respkv.shard.protocol.runs import Ops, count_commands
+from respkv.shard.state.cross_shard_hooks import LocalShard
+from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
+from respkv.shard.state.machine import Machine
+from respkv.storage.batch import CLEAR_FIELD, Batch, Columns
+from respkv.storage.engine import Engine
+from respkv.storage.errors import Damaged
+
+ASK_AFTER_TICKS: Final = 3  # a prepared shard asks for the outcome once the coordinator has been silent for this long
+OFFER_TICKS: Final = 3  # for how long a shard holds back its writes for a round that a slow command has turned away
+
+
+class Phase(Enum):
+    """How far a round has got on this shard."""
+
+    QUEUED = auto()
+    EXECUTING = auto()
+    PREPARING = auto()  # the entry with the intent is in flight
+    PREPARED = auto()
+    SETTLING = auto()  # the entry that resolves the intent is in flight
+
+
+class _Request(NamedTuple):
+    commands: list[list[bytes]]
+    is_last: bool
+    size: int
+
+
+@dataclass(slots=True, eq=False)
+class _Part:
+    """This shard's part in the round `round`, whose coordinator is on the node `coordinator` (empty if unknown).
+
+    Attributes:
+        request: the request that has not been executed yet.
+        executed: the number of commands executed so far.
+        unchecked: the number of their arguments since the run could last be suspended.
+        is_large: the round's commands or writes are so large that processing them may block the event loop.
+        last_replies: the encoded replies to the last request, which are held back until the shard is prepared.
+        result: the result of the run; None if an earlier leader executed the round.
+        is_committed: the outcome, or None while it is unknown.
+        silent_ticks, patience: for how long the coordinator has been silent, and may be before the round is abandoned.
+        is_asking: the outcome has been requested from shard 0.
+        new_collections: the key of the first record of each multi-record collection that the intent creates.
+    """
+
+    round: int
+    coordinator: str
+    phase: Phase
+    began_at: float = 0.0
+    request: _Request | None = None
+    executed: int = 0
+    unchecked: int = 0
+    is_large: bool = False
+    last_replies: bytes = b""
+    result: Result | None = None
+    is_committed: bool | None = None
+    silent_ticks: int = 0
+    patience: int = SILENT_TICKS
+    is_asking: bool = False
+    new_collections: tuple[bytes, ...] = ()
+
+
+class Participant:
+    """Takes part in rounds while this node leads the shard of `handle`. `home` is this node's interface to shard 0.
+
+    `announce_stall` is called before a step that may block the event loop for longer than the election timeout.
+    """
+
+    def __init__(
+        self,
+        handle: ShardHandle,
+        home: ShardHandle,
+        send: Send,
+        stats: CrossShardStats,
+        announce_stall: Callable[[], None],
+    ) -> None:
+        self._announce_stall = announce_stall
+        self._handle = handle
+        self._shard = handle.shard
+        self._home = home
+        self._send = send
+        self._stats = stats
+        self._now: Callable[[], float] = handle.batcher.now
+        self._part: _Part | None = None  # the round that holds the shard
+        self._next: _Part | None = None  # the round that waits for it
+        self._proposed_before = -1  # `LeaderRole.proposed` at the end of the last round
+        self._turned_away = ""  # the coordinator that was declined because a slow command was executing
+        self._offer_ticks = 0  # the remaining time for which the shard waits for that coordinator's next round
+
+    @property
+    def _machine(self) -> Machine:
+        assert self._handle.state.writer is not None
+        return self._handle.state.writer
+
+    @property
+    def _role(self) -> LeaderRole:
+        assert self._handle.leader_role is not None
+        return self._handle.leader_role
+
+    # -- called by the leader role
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a round holds the shard or waits for it."""
+        return self._part is not None or self._next is not None or self._machine.locks.are_held
+
+    def advance(self) -> bool:
+        """Takes the next step, if any. Returns whether the shard is reserved, so that no other write is proposed."""
+        group = self._handle.group
+        assert group is not None
+        if not group.readable:  # an earlier leader's intent may not be applied yet
+            return True
+        if self._turned_away:
+            self._offer()
+        if not self.is_active:
+            return self._offer_ticks > 0
+        if self._part is None and self._machine.locks.are_held:
+            self._part = _Part(self._machine.locks.intent.round, "", Phase.PREPARED, self._now())
+            self._ask(self._part)
+        if self._part is not None and self._is_caught_up:
+            self._continue(self._part)
+        if self._part is None and self._is_next_due and self._is_caught_up:
+            self._begin()
+        return self._part is not None or self._is_next_due
+
+    def _offer(self) -> None:
+        """Reserves the shard after a slow command, because consecutive ones would otherwise turn away every round."""
+        coordinator, self._turned_away, self._offer_ticks = self._turned_away, "", OFFER_TICKS
+        self._send(coordinator, Available(self._shard))
+
+    def reset(self) -> None:
+        """Leaves all rounds after this node's role or term has changed. The next leader resolves a stored intent."""
+        parts, self._part, self._next = (self._part, self._next), None, None
+        self._proposed_before, self._turned_away, self._offer_ticks = -1, "", 0
+        for part in filter(None, parts):
+            if part.phase in (Phase.QUEUED, Phase.EXECUTING, Phase.PREPARING):
+                self._decline(part.coordinator, part.round)
+
+    @property
+    def _is_caught_up(self) -> bool:
+        """Whether the whole log is applied, and another entry may be proposed."""
+        group = self._handle.group
+        assert group is not None
+        return group.applied == group.log.last_index and not group.appending and group.transferring is None
+
+    @property
+    def _is_next_due(self) -> bool:
+        """Whether a round waits, and the writes that waited for the previous one have been proposed."""
+        role = self._role
+        return self._next is not None and (role.proposed > self._proposed_before or not role.has_waiting_writes)
+
+    def _continue(self, part: _Part) -> None:
+        if part.phase is Phase.PREPARING:
+            part.phase = Phase.PREPARED
+            self._send(part.coordinator, Executed(self._shard, part.round, part.last_replies))
+            part.last_replies = b""
+        if part.phase is Phase.SETTLING:
+            self._machine.db.pages.new_names.update(part.new_collections)
+            self._end(part)
+        elif part.phase is Phase.PREPARED and part.is_committed is not None:
+            self._settle(part)
+
+    def _end(self, part: _Part) -> None:
+        if self._part is part:
+            self._part, self._proposed_before = None, self._role.proposed
+            self._stats.locked_s += self._now() - part.began_at
+            self._handle.wake()
+
+    # -- executing and preparing
+
+    def _begin(self) -> None:
+        part, self._next = self._next, None
+        assert part is not None
+        self._part, part.phase, part.began_at = part, Phase.EXECUTING, self._now()
+        self._role.begin_run(partial(self._run, part, self._machine.next_timestamp_ms()))
+
+    def _run(self, part: _Part, now_ms: int) -> None:
+        """Executes the round's requests, and proposes the entry that stores their writes as the intent."""
+        machine = self._machine
+        try:
+            part.result = result = machine.run(now_ms, [Ops([[PARTICIPATE_OP]])])
+            if result.changes.value_bytes >= SLOW_BYTES:
+                self._before_large_step(part)
+            intent = Intent(part.round, written(result.changes.batch.columns()), served_origins(result))
+        except CommandAborted as aborted:
+            self._fail(part, aborted.reply)
+        except CommandHitCorruption as hit:
+            self._fail_on_corruption(part, hit.corruption)
+        except Damaged as corruption:  # a patched string had to be read whole
+            machine.discard_run()
+            self._fail_on_corruption(part, corruption)
+        except Abandoned:
+            self._fail(part, shard_unavailable())
+            raise
+        else:
+            batch = Batch(machine.engine)
+            batch.put(INTENT_KEY, encode_intent(intent), TYPE)
+            self._role.propose_records(now_ms, [], batch.columns(), None)
+            part.phase = Phase.PREPARING
+
+    def serve(self, local: LocalShard) -> None:
+        """Executes the requests of the current round up to its last one, and suspends the run between them."""
+        part, suspender, meter = self._part, local.db.suspender, Meter()
+        assert part is not None
+        while True:
+            while part.request is None and part.is_committed is None:
+                suspender.wait()
+            request, part.request = part.request, None
+            if request is None or part.is_committed is not None:
+                raise Ended(shard_unavailable())
+            if request.size >= SLOW_BYTES:
+                self._before_large_step(part)
+            replies = codec.encode([self._execute(part, local, args, meter) for args in request.commands])
+            if request.is_last:
+                part.last_replies = replies
+                return
+            self._send(part.coordinator, Executed(self._shard, part.round, replies))
+
+    def _before_large_step(self, part: _Part) -> None:
+        part.is_large = True
+        self._announce_stall()
+        self._machine.suspender.before_slow_step()
+
+    @property
+    def has_large_round(self) -> bool:
+        return self._part is not None and self._part.is_large
+
+    def _execute(self, part: _Part, local: LocalShard, args: list[bytes], meter: Meter) -> Reply:
+        for resource in ("disk", "files"):  # the client's node has checked `maxmemory`
+            restriction = self._handle.restrictions.get(resource)
+            if restriction is not None and growth_of(args) >= restriction.least:
+                raise Ended(RespError(restriction.error.text))
+        reply = metered(local.run(args), meter)
+        note_use(local.db, args)
+        part.executed += 1
+        part.unchecked += len(args)
+        if part.unchecked >= CHUNK_ARGUMENTS:
+            part.unchecked = 0
+            local.db.suspender.check()
+        return reply
+
+    def _fail_on_corruption(self, part: _Part, corruption: Damaged) -> None:
+        """Fails the command that needs a corrupt record, unless leadership is about to move to an intact replica."""
+        is_replicated = self._handle.leadership.is_replicated
+        self._fail(part, shard_unavailable() if is_replicated else errors.corrupt_value(str(corruption)))
+
+    def _fail(self, part: _Part, error: RespError) -> None:
+        """Leaves a round whose run has been discarded."""
+        self._end(part)
+        if error == shard_unavailable():
+            self._decline(part.coordinator, part.round)
+        else:
+            text = error.text.encode("utf-8", "surrogateescape")
+            self._send(part.coordinator, Failed(self._shard, part.round, part.executed, text))
+
+    def _decline(self, coordinator: str, round_id: int) -> None:
+        if self._handle.leads and self._role.is_delayed:
+            self._turned_away = coordinator
+        self._send(coordinator, Unavailable(self._shard, round_id, self._handle.leader()))
+
+    # -- settling
+
+    def _settle(self, part: _Part) -> None:
+        """Proposes the entry that removes the intent and, if the round has committed, applies its writes."""
+        machine, handle = self._machine, self._handle
+        intent, now_ms = machine.locks.intent, machine.next_timestamp_ms()
+        if part.is_committed:
+            records = zip(intent.writes.slots, intent.writes.keys, strict=True)
+            part.new_collections = tuple(key for bucket, key in records if bucket == PARTS_BUCKET and is_name(key))
+            columns = _committing(machine.engine, intent.writes)
+            self._role.propose_records(now_ms, intent.origins, columns, part.result)
+        else:
+            machine.discard_run()
+            self._role.propose_records(now_ms, [], _removal(machine.engine).columns(), None)
+        part.phase = Phase.SETTLING
+        queued = sum(count_commands(batch.runs) for batch in handle.inflight.queue)
+        self._stats.lock_waits += queued + handle.batched + len(handle.reads.waiting)
+
+    def _ask(self, part: _Part) -> None:
+        """Requests the outcome of a prepared round from shard 0.
+
+        The request is a write: it executes after the round's own entry, if that is ever committed.
+        """
+
+        def on_reply(last_committed: Any) -> None:
+            part.is_asking = False
+            if not isinstance(last_committed, RespError):
+                part.is_committed = last_committed == b"%d" % part.round
+                self._handle.wake()
+
+        if not part.is_asking:
+            part.is_asking = True
+            self._home.write(SingleCaller(None, on_reply, on_reply), 0, [OUTCOME_OP, b"%d" % self._shard])
+
+    # -- events
+
+    def receive(self, peer: str, message: ToParticipant) -> None:
+        """Handles a coordinator's message. Raises BadMessage."""
+        if isinstance(message, Probe):
+            if self._is_available():
+                self._send(peer, Available(self._shard))
+            else:
+                self._decline(peer, 0)
+            return
+        part = next((each for each in (self._part, self._next) if each and each.round == message.round), None)
+        match message:
+            case Execute():
+                self._on_execute(peer, message, part)
+            case Outcome() if part is not None:
+                self._learn(part, message.is_committed)
+            case CoordinatorAlive() if part is not None:
+                part.silent_ticks, part.patience = 0, message.patience
+
+    def _on_execute(self, peer: str, message: Execute, part: _Part | None) -> None:
+        request = _Request(decode_commands(message.commands), message.is_last, len(message.commands))
+        if message.is_first and part is None and self._is_available():
+            for earlier in filter(None, (self._part, self._next)):  # from another coordinator
+                self._abandon_unprepared(earlier)
+            part = self._next = _Part(message.round, peer, Phase.QUEUED)
+            self._offer_ticks = 0
+        elif message.is_first or part is None or part.phase is not Phase.EXECUTING:
+            self._decline(peer, message.round)
+            return
+        part.request, part.silent_ticks, part.patience = request, 0, message.patience
+        self._handle.requests.counts[peer] += len(request.commands)
+        self._handle.wake()
+
+    def _is_available(self) -> bool:
+        """Whether a new round would get the shard without a long wait. Asks for an outcome that is overdue."""
+        part = self._part
+        if not self._handle.leads or self._role.is_delayed:
+            return False
+        if part is None:
+            return not self._machine.locks.are_held
+        if part.phase is Phase.PREPARED and part.is_committed is None:
+            self._ask(part)
+        return part.phase is Phase.EXECUTING or part.is_committed is not None
+
+    def _learn(self, part: _Part, is_committed: bool) -> None:
+        part.is_committed = is_committed
+        if part is self._next:
+            self._next = None
+        self._handle.wake()
+
+    def _abandon_unprepared(self, part: _Part) -> None:
+        """Leaves a round that is queued or waits for its next request.
+
+        That is safe, because the coordinator cannot commit a round that this shard has not prepared.
+        """
+        if part.phase is Phase.QUEUED:
+            self._decline(part.coordinator, part.round)
+        if part.phase is Phase.QUEUED or (part.phase is Phase.EXECUTING and self._machine.suspender.is_waiting):
+            self._learn(part, False)
+
+    def link_down(self, peer: str) -> None:
+        """Resolves the rounds that `peer` coordinates, because its messages may have been lost."""
+        for part in filter(None, (self._part, self._next)):
+            if part.coordinator == peer:
+                part.silent_ticks, part.patience = ASK_AFTER_TICKS, 0
+                self._on_silence(part)
+
+    def _on_silence(self, part: _Part) -> None:
+        if part.phase is Phase.PREPARED and part.is_committed is None and part.silent_ticks >= ASK_AFTER_TICKS:
+            self._ask(part)
+        elif part.silent_ticks > part.patience:
+            self._abandon_unprepared(part)
+
+    def tick(self) -> None:
+        """Sends keepalives, and resolves a round whose coordinator has gone silent."""
+        if self._offer_ticks:
+            self._offer_ticks -= 1
+            self._handle.wake()
+        if self._part is None and self._next is None:
+            return
+        if not self._handle.leads:
+            self.reset()
+            return
+        role = self._role
+        if self._next is not None and not self._is_available():
+            self._abandon_unprepared(self._next)
+        for part in filter(None, (self._part, self._next)):
+            if part.phase in (Phase.QUEUED, Phase.EXECUTING, Phase.PREPARING):
+                patience = SLOW_TICKS if role.is_slow or part.is_large else SILENT_TICKS
+                self._send(part.coordinator, ParticipantAlive(self._shard, part.round, patience))
+            part.silent_ticks += 1
+            self._on_silence(part)
+        held = self._part
+        if held is not None and held.coordinator and held.silent_ticks == 1 and self._now() > held.began_at + 1:
+            role.postpone_waiting()  # a large round is making progress
+
+
+def _removal(engine: Engine) -> Batch:
+    """Returns a batch that removes the intent."""
+    batch = Batch(engine)
+    batch.remove(INTENT_KEY)
+    return batch
+
+
+def _committing(engine: Engine, writes: Written) -> Columns:
+    """Returns the records that apply the intent's `writes` and remove the intent."""
+    batch = _removal(engine)
+    if writes.fields[:1] == [CLEAR_FIELD]:
+        # FLUSHALL wrote the system records again, and the Raft configuration among them may have changed since.
+        for key in engine.keys_in(RECORDS_BUCKET):
+            if not key.startswith(RESERVED) and (record := engine.get(key, RECORDS_BUCKET)) is not None:
+                batch.put_record(key, record)
+    return columns_of([writes, written(batch.columns())])

@@ -1,0 +1,205 @@
+"""One round on the coordinator: the two-phase commit of the cross-shard transactions in one log entry of shard 0.
+
+The *coordinator* is shard 0's leader, and the leaders of the other shards are the *participants*. Commands for another
+shard are buffered, and sent only when a reply is needed. Transactions whose commands do not depend on each other's
+replies therefore share a single request per shard. While it waits for responses, the entry's execution is suspended. A
+*position* identifies a transaction by its index among the commands of that entry.
+
+Timeouts are counted in *ticks* of the node's timer.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from respkv import errors
+from respkv.cluster import codec
+from respkv.keyspace.suspension import Suspender
+from respkv.net.schema import BadMessage
+from respkv.reply import Reply, RespError
+from respkv.shard.cross_shard.messages import (
+    BYTES_PER_TICK,
+    SILENT_TICKS,
+    SLOW_BYTES,
+    SLOW_TICKS,
+    TICK_S,
+    CoordinatorAlive,
+    Execute,
+    Outcome,
+    Send,
+    decode_replies,
+)
+from respkv.shard.protocol.cross_shard import shard_unavailable
+from respkv.shard.state.cross_shard_hooks import EarlierCommandFailed
+
+Deferred = Callable[[], Reply]
+"""Returns a command's reply. It may be called only after the next `Round.wait`."""
+
+HOLD_S_MAX: Final = 60.0
+"""How long a round that makes progress may hold other shards, unless `cluster-timeout-ms` is longer."""
+
+
+@dataclass(slots=True, eq=False)
+class Branch:
+    """The part of a round that `node` executes as the leader of `shard`.
+
+    Attributes:
+        buffered: the commands that have not been sent.
+        positions: the transaction of each command so far, including the buffered ones.
+        replies: the replies received so far.
+        is_open: the participant has been sent a request.
+        awaited: the number of commands in the request in flight, or None if there is none.
+        patience: the number of further silent ticks after which the participant is presumed dead.
+    """
+
+    shard: int
+    node: str
+    buffered: list[list[bytes]] = field(default_factory=list)
+    positions: list[int] = field(default_factory=list)
+    replies: list[Any] = field(default_factory=list)
+    is_open: bool = False
+    awaited: int | None = None
+    patience: int = 0
+
+    def position_of(self, index: int) -> int:
+        """Returns the transaction of command number `index`, or that of the last command if there are fewer."""
+        return self.positions[min(index, len(self.positions) - 1)]
+
+
+class Round:
+    """Exchanges the requests of one round. `wake` schedules the resumption of the execution that `suspender` suspends.
+
+    Attributes:
+        id: random, so that it is unique across coordinators, restarts and restored backups.
+        branches: by shard.
+        is_aborted: the participants have been told that the round will not commit.
+    """
+
+    def __init__(self, suspender: Suspender, send: Send, wake: Callable[[], None]) -> None:
+        self.id = random.getrandbits(61) + 1
+        self.branches: dict[int, Branch] = {}
+        self._suspender = suspender
+        self._send = send
+        self._wake = wake
+        self._failure: tuple[int, RespError] | None = None
+        self.is_aborted = False
+        self._bytes = 0
+        self._ticks = 0  # since the first request
+        self._idle_ticks = 0  # since the last sign of progress
+
+    # -- called by the execution
+
+    def submit(self, branch: Branch, args: list[bytes], position: int) -> Deferred:
+        """Buffers a command of the transaction at `position`."""
+        index = len(branch.positions)
+        branch.buffered.append(args)
+        branch.positions.append(position)
+        return lambda: branch.replies[index]
+
+    def wait(self) -> None:
+        """Sends the buffered commands, and suspends until all have replies.
+
+        If the round is aborted, raises `EarlierCommandFailed` with the position of the failed transaction.
+        """
+        self._exchange([branch for branch in self.branches.values() if branch.buffered], is_last=False)
+
+    def prepare(self) -> None:
+        """Like `wait`, but returns only when every participant has stored its writes durably."""
+        self._exchange(list(self.branches.values()), is_last=True)
+
+    def _exchange(self, branches: list[Branch], *, is_last: bool) -> None:
+        for branch in branches:
+            if self._failure is None:
+                self._request(branch, is_last)
+        while self._failure is None and any(branch.awaited is not None for branch in branches):
+            self._suspender.wait()
+        if self._failure is not None:
+            raise EarlierCommandFailed(*self._failure)
+
+    def _request(self, branch: Branch, is_last: bool) -> None:
+        commands, is_first = codec.encode(branch.buffered), not branch.is_open
+        self._bytes += len(commands)
+        branch.is_open, branch.awaited, branch.buffered = True, len(branch.buffered), []
+        branch.patience = self._patience(SILENT_TICKS)
+        if not self._send(branch.node, Execute(branch.shard, self.id, is_first, is_last, branch.patience, commands)):
+            self.lose(branch)
+
+    def _patience(self, ticks: int) -> int:
+        return ticks + self._bytes // BYTES_PER_TICK
+
+    # -- ending the round
+
+    def announce(self, *, is_committed: bool) -> None:
+        """Tells the participants the outcome."""
+        for branch in self.branches.values():
+            if branch.is_open:
+                self._send(branch.node, Outcome(branch.shard, self.id, is_committed))
+
+    def abort(self) -> None:
+        """Releases the participants. The round's entry must not have been proposed, and must never be."""
+        if not self.is_aborted:
+            self.is_aborted = True
+            self.announce(is_committed=False)
+
+    def fail(self, position: int, error: RespError) -> None:
+        """Aborts the round. Its other transactions are executed again, without the one at `position`."""
+        if self._failure is None:
+            self._failure = position, error
+            self.abort()
+            self._wake()
+
+    def lose(self, branch: Branch) -> None:
+        """Aborts the round because a participant has failed."""
+        self.fail(branch.position_of(len(branch.replies)), shard_unavailable())
+
+    # -- events
+
+    def on_replies(self, branch: Branch, encoded: bytes) -> None:
+        """Accepts the response to the request in flight. Raises BadMessage."""
+        if branch.awaited is None:
+            raise BadMessage("Executed: no request is in flight")
+        branch.replies += decode_replies(encoded, branch.awaited)
+        branch.awaited, self._idle_ticks = None, 0
+        self._bytes += len(encoded)
+        if all(each.awaited is None for each in self.branches.values()):
+            self._wake()
+
+    def on_alive(self, branch: Branch, patience: int) -> None:
+        branch.patience = self._patience(patience)
+        if patience > SILENT_TICKS:  # it is executing a slow command
+            self._idle_ticks = 0
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the round has transferred so much that processing it may block the event loop."""
+        return self._bytes >= SLOW_BYTES
+
+    def keep_alive(self, *, is_slow: bool) -> None:
+        """Tells the participants that the round goes on. `is_slow` means that a command may block the event loop."""
+        patience = self._patience(SLOW_TICKS if is_slow else SILENT_TICKS)
+        for branch in self.branches.values():
+            if branch.is_open and not self.is_aborted:
+                self._send(branch.node, CoordinatorAlive(branch.shard, self.id, patience))
+
+    def tick(self, timeout_s: float, *, is_working: bool) -> list[Branch]:
+        """Returns the branches that have gone silent. Aborts a round that has made no progress for `timeout_s`, or has
+        held a participant for `HOLD_S_MAX`.
+
+        `is_working` means that the coordinator itself is making progress, in a slow command other than a script.
+        """
+        opened = [branch for branch in self.branches.values() if branch.is_open]
+        if not opened or self._failure is not None:
+            return []
+        self._ticks += 1
+        awaited = [branch for branch in opened if branch.awaited is not None]
+        self._idle_ticks = 0 if is_working else self._idle_ticks + 1
+        for ticks, limit_s in ((self._idle_ticks, timeout_s), (self._ticks, max(timeout_s, HOLD_S_MAX))):
+            if ticks > self._patience(max(SILENT_TICKS, round(limit_s / TICK_S))):
+                late = (awaited or opened)[0]
+                self.fail(late.position_of(len(late.replies)), errors.held_too_long(ticks * TICK_S))
+        for branch in awaited:
+            branch.patience -= 1
+        return [branch for branch in awaited if branch.patience <= 0]

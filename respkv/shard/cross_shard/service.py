@@ -1,0 +1,179 @@
+"""Connects the cross-shard components of a node to its shards, its peer links and its timer.
+
+A *run* is a leader's execution of the commands for one log entry, and a *round* is a run of shard 0 that uses other
+shards too. Shard 0's leader is the round's *coordinator*, and the other shards' leaders are its *participants*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import structlog
+
+from respkv import errors
+from respkv.keyspace.db import Db
+from respkv.net.schema import BadMessage, Message, parse_message
+from respkv.reply import Reply, RespError
+from respkv.scripting import Ended
+from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.cuts import Cuts
+from respkv.shard.cross_shard.messages import SHAPES, SLOW_BYTES, ToCoordinator, ToParticipant
+from respkv.shard.cross_shard.ownership import Ownership
+from respkv.shard.cross_shard.participant import Participant
+from respkv.shard.cross_shard.round import Deferred
+from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.cross_shard.steps import note_use, run_step
+from respkv.shard.cross_shard.transaction import CrossShardTransaction
+from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.shard.protocol.messages import Send
+from respkv.shard.protocol.transaction import transaction_of
+from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
+from respkv.shard.state.reply_budget import Admit, bounded
+
+log = structlog.get_logger()
+
+
+class CrossShard:
+    """The coordinator and the participants of the node `node`. They are idle for the shards that it does not lead.
+
+    `is_reachable` returns whether a node is this one or is connected to it.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        handles: Sequence[ShardHandle],
+        ownership: Ownership,
+        send: Send,
+        is_reachable: Callable[[str], bool],
+    ) -> None:
+        self.stats = CrossShardStats()
+        self.cuts = Cuts(node)
+        self.coordinator = Coordinator(handles, self._send, is_reachable, self.stats)
+        self.participants: dict[int, Participant] = {}
+        self._node = node
+        self._handles = handles
+        self._ownership = ownership
+        self._send_to_peer = send
+        for handle in handles:
+            if handle.shard != COORDINATOR_SHARD:
+                participant = Participant(
+                    handle, handles[COORDINATOR_SHARD], self._send, self.stats, self.announce_stall
+                )
+                self.participants[handle.shard] = handle.hooks.participant = participant
+        self._hooks = [_ShardHooks(self, handle.shard, ownership) for handle in handles]
+
+    def hooks_for(self, shard: int) -> CrossShardHooks | None:
+        """Returns what executes the cross-shard operations of `shard`, or None if it is the only shard."""
+        return self._hooks[shard] if self.participants else None
+
+    def _send(self, node: str, message: Message) -> bool:
+        if node != self._node:
+            return self._send_to_peer(node, message.wire())
+        self._deliver(node, message)
+        return True
+
+    def receive(self, peer: str, wire: Any) -> None:
+        """Handles a message from `peer`. Raises BadMessage."""
+        self._deliver(peer, parse_message(wire, SHAPES))
+
+    def _deliver(self, peer: str, message: Message) -> None:
+        if message.shard not in self.participants:
+            raise BadMessage(f"shard {message.shard} cannot be a participant")
+        if isinstance(message, ToParticipant):
+            self.participants[message.shard].receive(peer, message)
+        elif isinstance(message, ToCoordinator):
+            self.coordinator.receive(peer, message)
+
+    def announce_stall(self) -> None:
+        """Extends the election timeout of every shard that this node leads, because its event loop may block.
+
+        A leader change in any participant would abort the round, and a retry would block the loop again.
+        """
+        for handle in self._handles:
+            handle.leadership.extend_election_timeout()
+
+    def link_down(self, peer: str) -> None:
+        self.coordinator.link_down(peer)
+        for participant in self.participants.values():
+            participant.link_down(peer)
+
+    def tick(self) -> None:
+        """Drives keepalives and timeouts. Call it every `respkv.shard.cross_shard.messages.TICK_S`."""
+        if self.participants:
+            self.coordinator.tick()
+            self.cuts.tick()
+        for participant in self.participants.values():
+            participant.tick()
+        if self.coordinator.has_large_round or any(each.has_large_round for each in self.participants.values()):
+            self.announce_stall()
+
+
+class _ShardHooks:
+    """Executes one shard's cross-shard operations when its command executor reaches them (`CrossShardHooks`)."""
+
+    def __init__(self, service: CrossShard, shard: int, ownership: Ownership) -> None:
+        self._service = service
+        self._shard = shard
+        self._ownership = ownership
+        self._coordinator = service.coordinator if shard == COORDINATOR_SHARD else None
+        self._unanswered: list[tuple[int, list[bytes], Deferred]] = []  # the run's transactions that use other shards
+
+    def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
+        if len(args[1]) >= SLOW_BYTES:
+            self._service.announce_stall()
+            local.db.suspender.before_slow_step()
+        if position is not None and local.db.usage is not None and not local.db.usage.lfu:
+            note_use(local.db, args)  # the executor records the commands of a log entry only for LFU
+        coordinator = None if position is None else self._coordinator
+        transaction = CrossShardTransaction(local, self._shard, self._ownership, coordinator, position or 0)
+        try:
+            result = transaction.execute(transaction_of(args))
+        except RespError as unavailable:
+            return unavailable.with_traceback(None)
+
+        def reply() -> Reply:
+            return [sorted(transaction.used), result()]
+
+        if position is None or not transaction.is_remote:
+            return reply()
+        self._unanswered.append((position, args, reply))
+        return None
+
+    def run_step(self, local: LocalShard, args: list[bytes], db: Db) -> Reply:
+        return run_step(local, db, args, lambda: self._take_snapshot(db))
+
+    def _take_snapshot(self, db: Db) -> Reply:
+        cuts = self._service.cuts
+        try:
+            return [cuts.node.encode(), cuts.take(self._shard, db.engine)]
+        except OSError as error:
+            raise Ended(
+                errors.generic(f"the files of shard {self._shard} cannot be opened: {error.strerror}")
+            ) from None
+
+    def participate(self, local: LocalShard) -> Reply:
+        self._service.participants[self._shard].serve(local)
+        return None
+
+    def finish_run(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
+        if self._coordinator is None or not self._unanswered:
+            return
+        unanswered, self._unanswered = self._unanswered, []
+        self._coordinator.prepare()
+        for position, args, deferred in unanswered:
+            try:
+                replies[position] = bounded(args, deferred(), admit, position)
+            except Ended as ended:
+                raise EarlierCommandFailed(position, ended.reply) from None
+            except Exception as fault:
+                log.exception("command_failed", command="exec")
+                raise EarlierCommandFailed(position, errors.generic("internal error")) from fault
+        self._coordinator.decide(local.db)
+
+    def discard_run(self) -> None:
+        if self._coordinator is not None:
+            self._unanswered = []
+            self._coordinator.discard()

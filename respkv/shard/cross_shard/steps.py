@@ -1,0 +1,204 @@
+"""The steps that cross-shard commands execute on a single shard, in addition to ordinary commands.
+
+Keys are clients' keys, in the database in which the step executes. A *copy* is a key of another shard that exists on
+this one only while one command runs, so that the command needs no cross-shard implementation of its own.
+
+A step that *counts no lookups* leaves `keyspace_hits` and `keyspace_misses` unchanged. Raising `Ended` aborts the
+transaction with an error reply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from respkv import errors
+from respkv.commands.core.context import VALUE_BYTES_MAX
+from respkv.commands.keys.sort import indirect_keys
+from respkv.commands.keys.transfer import payload_of, store_value
+from respkv.commands.streams.stream_groups import group_read_starts
+from respkv.commands.streams.stream_ids import format_id
+from respkv.commands.streams.streams import read_from, reading_of
+from respkv.keyspace import rdb
+from respkv.keyspace.db import NO_EXPIRY, Db
+from respkv.keyspace.values import STRING
+from respkv.reply import Reply, RespError
+from respkv.reply_limit import SCALARS, Meter
+from respkv.scripting import Ended
+from respkv.shard.protocol.cross_shard import STEP_OP
+from respkv.shard.protocol.operations import keys_of
+from respkv.shard.protocol.runs import command_of, sent_by
+from respkv.shard.state.cross_shard_hooks import LocalShard
+
+COPIED_BYTES_MAX = 64 << 20
+"""The limit on the values that one command may copy from other shards."""
+
+Copy = tuple[bytes, bytes, int]
+"""A key, its DUMP payload, and its expiry in Unix milliseconds or `NO_EXPIRY`."""
+
+
+class _Step(msgspec.Struct, array_like=True, tag=True, gc=False):
+    pass
+
+
+class Types(_Step):
+    """Replies with the type of each key (`respkv.keyspace.values`), or 0 if it is absent. It counts no lookups."""
+
+    keys: list[bytes]
+
+
+class CopyOut(_Step):
+    """Replies with the key, DUMP payload and expiry of each of the keys that exist."""
+
+    keys: list[bytes]
+
+
+class WithCopies(_Step):
+    """Executes the command that follows the step while `copies` exist, and replies as that command does."""
+
+    copies: list[Copy]
+
+
+class Drop(_Step):
+    """Deletes a key without a keyspace event, after it has been renamed to a key of another shard."""
+
+    key: bytes
+
+
+class IndirectKeys(_Step):
+    """Replies with the keys that the BY and GET patterns of the SORT `command` refer to. It counts no lookups."""
+
+    command: list[bytes]
+
+
+class CheckGroupRead(_Step):
+    """Replies with the error that the XREADGROUP `command` would get, or null. It changes nothing."""
+
+    command: list[bytes]
+
+
+class StreamStart(_Step):
+    """Replies with the ID after which XREAD reads the stream `key`, given `entry_id`, which may be `$` or `+`."""
+
+    key: bytes
+    entry_id: bytes
+
+
+class TakeSnapshot(_Step):
+    """Takes a snapshot of the shard for `respkv export`. Replies with this node's id and a token for fetching it."""
+
+
+Step = Types | CopyOut | WithCopies | Drop | IndirectKeys | CheckGroupRead | StreamStart | TakeSnapshot
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final[Callable[[bytes], Step]] = msgspec.msgpack.Decoder(Step).decode
+
+
+def step_args(step: Step, command: Sequence[bytes] = ()) -> list[bytes]:
+    """Builds the internal command (*operation*) that executes `step`."""
+    return [STEP_OP, _encode(step), *command]
+
+
+def step_of(args: list[bytes]) -> Step:
+    """Decodes the step in the operation `args`. Raises msgspec.DecodeError."""
+    return _decode(args[1])
+
+
+def metered(reply: Reply, meter: Meter) -> Reply:
+    """Adds the size of `reply` to the total in `meter`, and returns `reply`. Raises `Ended` at the reply size limit."""
+    if type(reply) in SCALARS:
+        return reply
+    if type(reply) is RespError and reply.is_oversize:
+        raise Ended(RespError(reply.text))
+    try:
+        return meter.add(reply)
+    except RespError as oversize:
+        raise Ended(RespError(oversize.text)) from None
+
+
+def note_use(db: Db, args: list[bytes]) -> None:
+    """Counts the command or step `args` as a use of its keys for LRU and LFU eviction, once its entry is applied."""
+    if db.usage is None:
+        return
+    number, command = command_of(args)
+    if command[0] == STEP_OP:
+        step, command = step_of(command), command[2:]
+        if isinstance(step, CopyOut):
+            command = [b"TOUCH", *step.keys]
+    if command:
+        db.when_applied(partial(db.usage.note_all, keys_of(sent_by(number, b"", command), accessed=True)))
+
+
+def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callable[[], Reply]) -> Reply:
+    """Executes the step in the operation `args`, in the database `db`. Raises `Ended` to abort the transaction."""
+    try:
+        match step := step_of(args):
+            case Types():
+                return list(map(db.type_of, step.keys))
+            case CopyOut():
+                return _copy_out(db, step.keys)
+            case WithCopies():
+                return _with_copies(local, db, step.copies, args[2:])
+            case Drop():
+                return int(db.delete(step.key))
+            case IndirectKeys():
+                return list(indirect_keys(db, step.command))
+            case CheckGroupRead():
+                group_read_starts(db, reading_of(step.command))
+                return None
+            case StreamStart():
+                return format_id(read_from(db, step.key, step.entry_id))
+            case TakeSnapshot():
+                return take_snapshot()
+    except RespError as error:
+        return error.with_traceback(None)
+
+
+def check_copied(size: int) -> None:
+    """Raises `Ended` if a command may not copy `size` bytes from other shards."""
+    if size > COPIED_BYTES_MAX:
+        raise Ended(errors.copy_too_large(COPIED_BYTES_MAX))
+
+
+def _copy_out(db: Db, keys: list[bytes]) -> list[Reply]:
+    copies: list[Reply] = []
+    size = 0
+    for key in filter(db.exists, keys):
+        db.suspender.check()
+        if db.type_of(key) == STRING:
+            check_copied(size + (db.string_length(key) or 0))
+        elif (value := db.any_collection(key)) is not None and value.is_larger_than(COPIED_BYTES_MAX - size):
+            check_copied(COPIED_BYTES_MAX + 1)
+        payload, at_ms = payload_of(db, key), db.expire_at_ms(key)
+        if payload is not None:  # otherwise all fields of the hash have expired
+            size += len(payload)
+            copies.append([key, payload, NO_EXPIRY if at_ms == NO_EXPIRY else at_ms - db.ahead_ms])
+    return copies
+
+
+def _with_copies(local: LocalShard, db: Db, copies: list[Copy], command: list[bytes]) -> Reply:
+    """Executes `command` while `copies` exist. They cause no keyspace events and are not written to the log."""
+    root = local.db
+    observer, root.observer = root.observer, None
+    try:
+        for copy in copies:
+            db.suspender.check()
+            _store_copy(db, *copy)
+    finally:
+        root.observer = observer
+    reply = local.run(sent_by(db.number, b"", command))
+    for key, _, _ in copies:
+        root.written.changes.pop(db.stored(key), None)
+    return reply
+
+
+def _store_copy(db: Db, key: bytes, payload: bytes, at_ms: int) -> None:
+    """Creates a copy. What had not expired on its own shard does not expire here, even if the clocks differ."""
+    value = rdb.load(payload, VALUE_BYTES_MAX, check=db.suspender.check)
+    earliest_ms = db.now_ms - db.ahead_ms + 1
+    expiries = {field: max(field_ms, earliest_ms) for field, field_ms in value.expiries.items()}
+    expire_at_ms = NO_EXPIRY if at_ms == NO_EXPIRY else max(at_ms, earliest_ms) + db.ahead_ms
+    store_value(db, key, value._replace(expiries=expiries), expire_at_ms)

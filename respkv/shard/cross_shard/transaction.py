@@ -1,0 +1,235 @@
+"""Executes one transaction on any keys: it sends each command to the shards that own its keys, and joins the replies.
+
+A single command or script is a transaction of one command. The transaction executes on shard 0's leader, which is the
+*coordinator*. A script whose declared keys share another shard is tried on that shard first, and is aborted as soon as
+it needs a different one.
+
+Raising `Ended` aborts the transaction with an error reply.
+
+A `Deferred` is a function that returns a command's reply once that has arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+
+from respkv.cluster.slots import slot_of
+from respkv.commands.core.fanout import Part
+from respkv.commands.core.table import Spec, resolve, spec_keys
+from respkv.commands.keys.sort import indirect_key_option
+from respkv.keyspace.system import client_key
+from respkv.reply import NULL_ARRAY, Reply, RespError
+from respkv.reply_limit import Meter
+from respkv.scripting import Ended
+from respkv.shard.cross_shard import commands
+from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
+from respkv.shard.cross_shard.ownership import Ownership, changes_data
+from respkv.shard.cross_shard.round import Deferred
+from respkv.shard.cross_shard.steps import StreamStart, metered, step_of
+from respkv.shard.protocol.cross_shard import STEP_OP, needs_coordinator, shard_unavailable
+from respkv.shard.protocol.runs import BY_OP, command_of, sent_by
+from respkv.shard.protocol.transaction import Transaction, Watched, exec_args
+from respkv.shard.state.cross_shard_hooks import LocalShard
+from respkv.shard.state.scripts import runs_scripts
+
+
+class CrossShardTransaction:
+    """One transaction that executes on the shard `home`.
+
+    Args:
+        coordinator: None if the transaction must stay on `home`.
+        position: the transaction's index among the commands of its log entry.
+
+    Attributes:
+        used: the shards that have been given a command, other than a script itself.
+    """
+
+    def __init__(
+        self, local: LocalShard, home: int, ownership: Ownership, coordinator: Coordinator | None, position: int
+    ) -> None:
+        self.ownership = ownership
+        self.home = home
+        self.suspender = local.db.suspender
+        self.used: set[int] = set()
+        self._local = local
+        self._coordinator = coordinator
+        self._position = position
+        self._meter = Meter()
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether a command has been submitted to another shard than `home`."""
+        return not self.used <= {self.home}
+
+    def execute(self, transaction: Transaction) -> Deferred:
+        """Executes or submits all commands, and returns the reply of EXEC.
+
+        Raises:
+            RespError: a shard is unavailable, and nothing has been executed.
+            Ended: the transaction has failed, and what it has executed must be discarded.
+        """
+        if self._coordinator is not None and not all(map(self._coordinator.is_available, self._others(transaction))):
+            raise shard_unavailable()
+        if transaction.watched and not self._are_unchanged(transaction.watched):
+            return lambda: NULL_ARRAY
+        started = list(map(self._start, transaction.commands))
+        return lambda: list(map(_reply_of, started))
+
+    def _others(self, transaction: Transaction) -> list[int]:
+        """Returns the shards other than `home` that the transaction is known to use."""
+        found = {self._owner_of(watched) for watched in transaction.watched}
+        for command in transaction.commands:
+            args = command_of(command)[1]
+            if len(found) < self.ownership.shard_count and args[0] != STEP_OP:
+                found |= self.ownership.shards_of(resolve(args), args)
+        return sorted(found - {self.home})
+
+    def _owner_of(self, watched: Watched) -> int:
+        return self.ownership.shard_of(client_key(watched.key)[1])
+
+    def _are_unchanged(self, watched: list[Watched]) -> bool:
+        """Whether no watched key has changed. Their shards accept no other writes until the transaction ends."""
+        by_shard: dict[int, list[Watched]] = {}
+        for each in watched:
+            by_shard.setdefault(self._owner_of(each), []).append(each)
+        checks = [self.submit(shard, exec_args(own, [])) for shard, own in by_shard.items()]
+        self.wait()
+        return all(check() == [] for check in checks)
+
+    def _start(self, command: list[bytes]) -> Deferred:
+        database, args = command_of(command)
+        shards = _ClientShards(self, database, command[1][1:] if command[0] == BY_OP else b"")
+        if args[0] == STEP_OP:
+            return shards.start_step(args)
+        if not runs_scripts(args):
+            return shards.start(args)
+        host = self._local.script_host
+        host.other_shards = shards
+        try:
+            return self._run_here(command)
+        finally:
+            host.other_shards = None
+
+    def submit(self, shard: int, args: list[bytes]) -> Deferred:
+        """Executes `args` now if `shard` is `home`, and otherwise buffers it for that shard.
+
+        Raises `Ended` if the shard cannot be reached from here, or at the reply size limit.
+        """
+        self.used.add(shard)
+        if shard == self.home:
+            return self._run_here(args)
+        if self._coordinator is None:
+            raise Ended(needs_coordinator())
+        return self._coordinator.submit(self._local.db, shard, args, self._position)
+
+    def check_script_call(self, args: list[bytes]) -> None:
+        """Raises `Ended` if a script would add data to another shard that is out of memory.
+
+        Commands outside scripts have passed admission control for all their shards on the client's node.
+        """
+        if self._coordinator is not None and not self._local.script_host.allows_oom:
+            for shard in self.ownership.shards_of(resolve(args), args):
+                self._coordinator.check_memory(shard, args)
+
+    def _run_here(self, args: list[bytes]) -> Deferred:
+        reply = metered(self._local.run(args), self._meter)
+        return lambda: reply
+
+    def wait(self) -> None:
+        """Waits until every submitted command has its reply. Raises `Ended` if the two-phase commit is aborted."""
+        if self.is_remote and self._coordinator is not None:
+            self._coordinator.wait()
+
+
+def _in_chunks(args: list[bytes]) -> Iterator[list[bytes]]:
+    """Splits MSET, DEL or the like into commands that are each short enough to execute without a suspension."""
+    for start in range(1, len(args), CHUNK_ARGUMENTS):
+        yield [args[0], *args[start : start + CHUNK_ARGUMENTS]]
+
+
+def _reply_of(deferred: Deferred) -> Reply:
+    try:
+        return deferred()
+    except RespError as error:
+        return error.with_traceback(None)
+
+
+@dataclass(slots=True)
+class _ClientShards:
+    """Executes commands of a transaction in `database`. `mark` identifies the client for CLIENT TRACKING's NOLOOP.
+
+    Multi-key commands (`commands.Shards`) and the client's scripts (`OtherShards`) reach other shards through it.
+    """
+
+    transaction: CrossShardTransaction
+    database: int
+    mark: bytes
+
+    @property
+    def count(self) -> int:
+        return self.transaction.ownership.shard_count
+
+    def shard_of(self, key: bytes) -> int:
+        return self.transaction.ownership.shard_of(key)
+
+    def in_database(self, number: int) -> _ClientShards:
+        return replace(self, database=number)
+
+    def submit(self, shard: int, args: list[bytes]) -> Deferred:
+        return self.transaction.submit(shard, sent_by(self.database, self.mark, args))
+
+    def wait(self) -> None:
+        self.transaction.wait()
+
+    def start(self, args: list[bytes]) -> Deferred:
+        """Starts a command that reads or writes keys, other than a script, and returns its deferred reply.
+
+        Work for another shard may only have been submitted, so call the returned function only after `wait`.
+        """
+        spec = resolve(args)
+        shards = self.transaction.ownership.shards_of(spec, args)
+        if len(shards) <= 1 and indirect_key_option(spec.name, args) is None:
+            return self.submit(min(shards, default=self.transaction.home), args)
+        try:
+            return commands.execute(self, spec, args, spec_keys(spec, args))
+        except RespError as error:
+            reply = error.with_traceback(None)
+            return lambda: reply
+
+    def start_step(self, args: list[bytes]) -> Deferred:
+        """Executes an internal command: a stream ID lookup on its stream's shard, or a snapshot on all shards."""
+        if isinstance(step := step_of(args), StreamStart):
+            return self.submit(self.shard_of(step.key), args)
+        parts = [self.submit(shard, args) for shard in range(self.count)]
+        return lambda: [part() for part in parts]
+
+    def fan_out(self, spec: Spec, args: list[bytes]) -> Deferred:
+        strategy = spec.fan_out
+        assert strategy is not None
+        owners, suspender = self.transaction.ownership.shard_of_slot, self.transaction.suspender
+        parts: list[Part] = []
+        for number, chunk in enumerate(_in_chunks(args) if spec.key_specs else [args]):
+            parts += strategy.split(chunk, slot_of, owners, range(self.count))
+            if number:
+                suspender.check()
+        submitted = []
+        for shard, words in parts:
+            submitted.append(self.submit(shard, words))
+            if len(args) > CHUNK_ARGUMENTS:
+                suspender.check()
+        check: Callable[[list[Reply]], list[Reply]] = commands.all_or_nothing if changes_data(spec) else list
+        return lambda: strategy.merge(args, parts, check([each() for each in submitted]), slot_of)
+
+    def are_needed(self, args: list[bytes]) -> bool:
+        spec, transaction = resolve(args), self.transaction
+        shards = transaction.ownership.shards_of(spec, args)
+        transaction.used |= shards & {transaction.home}
+        return not shards <= {transaction.home} or indirect_key_option(spec.name, args) is not None
+
+    def call(self, args: list[bytes], database: int) -> Reply:
+        self.transaction.check_script_call(args)
+        deferred = self.in_database(database).start(args)
+        self.wait()
+        return _reply_of(deferred)

@@ -1,0 +1,65 @@
+"""The internal operations and the stored intent of cross-shard transactions (`respkv.shard.cross_shard`).
+
+All of them need cluster version 2 (of the peer protocol and file formats). A *round* is one two-phase commit, which
+shard 0's leader coordinates. An *intent* holds the writes that a shard has prepared. A `Transaction` is the watched
+keys and the commands of a MULTI/EXEC, and a *step* is the part of a multi-key command that one shard executes. A
+*stored key* includes its database prefix.
+
+| operation        | arguments                      | reply                                                            |
+| ---------------- | ------------------------------ | ---------------------------------------------------------------- |
+| `CROSS_OP`       | a `Transaction` on any keys    | `[the shards that it used, EXEC's reply]`, or an error           |
+| `STEP_OP`        | an encoded step, a command     | that of the step (`respkv.shard.cross_shard.steps`)              |
+| `PARTICIPATE_OP` | none                           | none; it executes the requests of a round                        |
+| `OUTCOME_OP`     | a shard's number               | the id of the last committed round with that shard, or null      |
+| `STAMPED_OP`     | a read-only `Transaction`      | `[index, time, replies]`: the replies and the state that it read |
+| `VALIDATE_OP`    | an index, a time, stored keys  | 1 if no key has been written or has expired since, otherwise 0   |
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from respkv.reply import RespError
+from respkv.shard.protocol.entry import Origin, Written
+
+CROSS_OP: Final = b"\0cross"
+STEP_OP: Final = b"\0step"
+PARTICIPATE_OP: Final = b"\0participate"
+OUTCOME_OP: Final = b"\0outcome"
+STAMPED_OP: Final = b"\0stamped"
+VALIDATE_OP: Final = b"\0validate"
+
+COORDINATOR_SHARD: Final = 0
+
+# The client's node resubmits a transaction that gets one of these replies. Clients never see them.
+NEEDS_COORDINATOR: Final = "CROSSSHARD the transaction uses keys of another shard"
+SHARD_UNAVAILABLE: Final = "CROSSSHARD a shard of the transaction is unavailable"
+
+
+def needs_coordinator() -> RespError:
+    """The reply of a shard that has not applied a transaction because only shard 0's leader can execute it."""
+    return RespError(NEEDS_COORDINATOR)
+
+
+def shard_unavailable() -> RespError:
+    """The reply of a coordinator that has not applied a transaction because one of its shards cannot take part now."""
+    return RespError(SHARD_UNAVAILABLE)
+
+
+class Intent(msgspec.Struct, array_like=True, gc=False):
+    """What a shard stores when it prepares a round, and applies if that round commits.
+
+    Attributes:
+        writes: the records that the round's commands wrote on this shard.
+        origins: the clients blocked in BLPOP or a similar command that these writes unblock, with their replies.
+    """
+
+    round: int
+    writes: Written
+    origins: list[Origin]
+
+
+encode_intent: Final = msgspec.msgpack.Encoder().encode
+decode_intent: Final = msgspec.msgpack.Decoder(Intent).decode

@@ -1,0 +1,123 @@
+"""Computes the checksum of a range of a replica's buckets at an exact log index, while later entries are applied.
+
+Buckets are the storage engine's numbered groups of keys, which are mostly hash slots.
+
+The checksum is the sum, over all stored keys, of the SHA-1 of `key length, type, expiry, key, value`. It includes
+internal keys (parts of large collections, scripts, functions and cluster-wide state) and expired keys that no entry has
+deleted yet, so it depends neither on clocks nor on the layout of files. Unlike `respkv.keyspace.digest`, it reads a
+*frozen view*: a point-in-time snapshot of the buckets.
+"""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Iterator
+from hashlib import sha1
+from typing import Final
+
+from respkv.shard.replica.replica import Replica
+from respkv.storage.engine import FrozenView
+from respkv.storage.errors import Damaged
+from respkv.system.threads import Worker
+
+_HEAD: Final = struct.Struct("<IBq")  # key length, type, expiry in ms
+_CHECKSUM_BYTES: Final = 20
+
+
+class Checksum:
+    """The checksum (`value`) and the number of keys (`keys`) of a frozen view.
+
+    Both are final once the iterator `steps` is exhausted. Each step reads one chunk of a value.
+    """
+
+    def __init__(self, view: FrozenView) -> None:
+        self.keys = 0
+        self.steps = self._compute(view)
+        self._total = 0
+
+    @property
+    def value(self) -> bytes:
+        return (self._total % (1 << 8 * _CHECKSUM_BYTES)).to_bytes(_CHECKSUM_BYTES)
+
+    def _compute(self, view: FrozenView) -> Iterator[None]:
+        for key, record_type, expire_ms, chunks in view:
+            hashed = sha1(_HEAD.pack(len(key), record_type, expire_ms) + key, usedforsecurity=False)
+            for chunk in chunks:
+                hashed.update(chunk)
+                yield
+            self._total += int.from_bytes(hashed.digest())
+            self.keys += 1
+
+
+class ChecksumJob:
+    """Waits until `replica` has applied entry `index`, freezes `buckets`, and computes their checksum in slices.
+
+    A replica can have only one unfinished job. The view is closed on the thread of `worker`, because that may free the
+    disk blocks of files that a merge has deleted.
+
+    Attributes:
+        checksum: None until the replica has reached the index.
+        problem: why the job has failed; empty otherwise.
+    """
+
+    def __init__(self, replica: Replica, index: int, buckets: range, worker: Worker) -> None:
+        self.replica = replica
+        self.checksum: Checksum | None = None
+        self.problem = ""
+        self.is_done = False
+        self._index = index
+        self._buckets = buckets
+        self._worker = worker
+        self._view: FrozenView | None = None
+        replica.before_apply = self._before_apply
+        self.poll()
+
+    def poll(self) -> None:
+        """Freezes the buckets if the replica has applied the index. On an idle shard, no later entry triggers that."""
+        if self.checksum is None and not self.is_done and self.replica.group.applied >= self._index:
+            self._freeze()
+
+    def _before_apply(self, index: int) -> None:
+        if index > self._index:
+            self._freeze()
+
+    def _freeze(self) -> None:
+        self.replica.before_apply = None
+        engine = self.replica.engine
+        if engine.closed or engine.applied > self._index:
+            self.finish("it is being refilled, or has passed the requested log index")
+            return
+        try:
+            self._view = engine.freeze(self._buckets)
+        except OSError as error:
+            self.finish(f"it cannot open its data files: {error.strerror}")
+        else:
+            self.checksum = Checksum(self._view)
+
+    def advance(self, budget_s: float) -> None:
+        """Continues computing the checksum for about `budget_s` seconds."""
+        assert self.checksum is not None
+        deadline = time.perf_counter() + budget_s
+        try:
+            for _ in self.checksum.steps:
+                if time.perf_counter() >= deadline:
+                    return
+        except Damaged:  # the engine has reported it to the replica, which repairs itself
+            self.finish("its data files are corrupt")
+        except OSError as error:
+            self.finish(f"it cannot read its data files: {error.strerror}")
+        else:
+            self.finish()
+
+    def finish(self, problem: str = "") -> None:
+        """Ends the job and releases its view. Does nothing if it has ended already."""
+        if self.is_done:
+            return
+        self.is_done, self.problem = True, problem
+        self.replica.before_apply = None
+        if problem:
+            self.checksum = None
+        if self._view is not None:
+            self._worker.submit(self._view.close, lambda _error: None)
+            self._view = None

@@ -1,0 +1,100 @@
+"""Starts the leadership transfers of one replica: for leader placement, before a repair and before a shutdown.
+
+Leader placement (`Placement`) chooses the node that should lead: the shard's first replica, or the node through which
+most commands arrive. `respkv.raft.elections` carries out a transfer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+
+from respkv.cluster.topology import Shard
+from respkv.raft.group import Group
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.replica.placement import Placement
+
+log = structlog.get_logger()
+
+RETRY_S: Final = 1.0
+PLACEMENT_LAG_ENTRIES: Final = 1000  # a follower that lags by this much is not made leader for placement
+
+
+class LeaderTransfers:
+    """Decides when a replica that leads transfers its leadership, and to which node."""
+
+    def __init__(
+        self, shard: Shard, node: str, group: Group, handle: ShardHandle, role: LeaderRole, now: Callable[[], float]
+    ) -> None:
+        self.placement = Placement(shard.replicas)
+        self._shard = shard
+        self._node = node
+        self._group = group
+        self._handle = handle
+        self._role = role
+        self._now = now
+        self._elected_at = self._retry_at = now()
+
+    def follow(self, shard: Shard) -> None:
+        """Adopts the shard's replicas in a new topology."""
+        self._shard = shard
+        self.placement.follow(shard.replicas)
+
+    def on_elected(self) -> None:
+        """Restarts leader placement after this replica has become the leader."""
+        self._elected_at = self._now()
+        self._handle.take_command_counts()
+        self.placement.begin(self._node, self._group.elections.transferred_by, self._elected_at)
+
+    def place_leader(self, min_tenure_s: float, *, follow_clients: bool) -> None:
+        """Transfers leadership to the node that `Placement` chooses.
+
+        The transfer waits until that node has caught up, this replica has led for `min_tenure_s`, and no slow command
+        is still executing here.
+        """
+        group, placement, now = self._group, self.placement, self._now()
+        if not group.leader or group.transferring is not None or self._role.is_suspended:
+            return
+        if not follow_clients or self._handle.restriction is not None:  # other nodes' clients may still write elsewhere
+            placement.reset_target()
+        elif placement.is_due(now):
+            placement.sample(self._handle.take_command_counts(), now)
+        target = placement.target
+        if now - self._elected_at < min_tenure_s or placement.is_backing_off(now):
+            return
+        if self._may_lead(target) and group.lag()[target] < PLACEMENT_LAG_ENTRIES:
+            event = "leadership_returned" if target == self._shard.replicas[0] else "leadership_follows_clients"
+            log.info(event, shard=self._shard.id, to=target)
+            placement.note_transfer(now)
+            group.transfer(target)
+
+    def start(self, to: str | None = None) -> bool:
+        """Transfers leadership to node `to`, or else to the most up-to-date follower. Returns whether it started.
+
+        A slow command that is still executing is aborted first, so that its sender learns of that before the transferee
+        leads and can retry there.
+        """
+        lag = {name: lag for name, lag in self._group.lag().items() if self._may_lead(name) and to in (None, name)}
+        if lag:
+            self._role.abandon_run()
+            self._group.transfer(min(lag, key=lag.__getitem__))
+        return bool(lag)
+
+    def start_or_retry(self) -> None:
+        """Works like `start`, unless a transfer is in progress or this was tried within the last `RETRY_S`."""
+        now = self._now()
+        if now >= self._retry_at and self._group.transferring is None:
+            self._retry_at = now + RETRY_S
+            self.start()
+
+    def prepare_shutdown(self) -> None:
+        """Stops campaigning and transfers leadership. Call it again if this replica still becomes the leader."""
+        if self._group.elections.accepts_leadership:
+            self._group.elections.decline_leadership()
+        self.start()
+
+    def _may_lead(self, name: str) -> bool:
+        return name != self._node and self._group.may_lead(name)

@@ -1,0 +1,79 @@
+"""Opens a storage engine in a background thread, so that a node keeps serving while a replica loads a snapshot.
+
+Opening builds the index of all keys, which takes seconds per million keys. Like other background work it runs in
+slices with pauses, which leave the GIL to the event loop and the CPU to other processes.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from typing import Final
+
+from respkv.storage.engine import Engine
+from respkv.system.threads import SLICE_PAUSE_S, Worker
+
+SWITCH_INTERVAL_S: Final = 0.0002
+"""The event loop waits this long for the GIL after each of its system calls while the thread builds the index. With
+Python's default of 5 ms, one loop iteration would take tens of milliseconds.
+"""
+SLICE_S: Final = 0.001
+PACED_SHARE: Final = 0.5
+"""The load pauses between slices only for this fraction of the time that the snapshot transfer took. The leader retains
+its log until the snapshot is loaded, and speeds up a transfer when that log grows quickly; the load must then not take
+long either.
+"""
+
+OpenEngine = Callable[[Callable[[], None]], Engine]
+"""Opens the engine, and calls its argument between slices of the work."""
+
+
+class EngineLoader:
+    """Runs `open_engine` in a background thread, then calls `done` on the event loop with the engine or the error.
+
+    `transfer_s` is how long it took to receive the snapshot.
+    """
+
+    def __init__(
+        self, worker: Worker, open_engine: OpenEngine, done: Callable[[Engine | BaseException], None], transfer_s: float
+    ) -> None:
+        self._open_engine = open_engine
+        self._done: Callable[[Engine | BaseException], None] | None = done
+        self._engine: Engine | None = None
+        self._has_started = False
+        self._slice_ends_at = time.monotonic() + SLICE_S
+        self._paced_until = time.monotonic() + PACED_SHARE * transfer_s
+        self._wait = worker.submit_slow(self._open, self._on_opened)
+
+    def _open(self) -> None:
+        self._has_started = True  # set before `_done` is read; `cancel` uses the opposite order, so neither is missed
+        if self._done is None:
+            return
+        usual_s = sys.getswitchinterval()
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        try:
+            self._engine = self._open_engine(self._pause)
+        finally:
+            sys.setswitchinterval(usual_s)
+
+    def _pause(self) -> None:
+        if self._slice_ends_at <= time.monotonic() < self._paced_until:
+            time.sleep(SLICE_PAUSE_S)
+            self._slice_ends_at = time.monotonic() + SLICE_S
+
+    def _on_opened(self, error: BaseException | None) -> None:
+        result = error or self._engine
+        if self._done is not None and result is not None:
+            self._done(result)
+
+    def cancel(self) -> None:
+        """Ends the load and closes the engine. `done` is not called.
+
+        It blocks only if the load has started. A queued load may be behind other jobs that take many seconds.
+        """
+        self._done, self._paced_until = None, time.monotonic()
+        if self._has_started:
+            self._wait()
+        if self._engine is not None:
+            self._engine.close()

@@ -1,0 +1,60 @@
+"""The interface through which a shard's executor reaches `respkv.shard.cross_shard`, which is built on top of it.
+
+A *run* is the leader's execution of the commands for one log entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+from respkv.keyspace.db import Db
+from respkv.reply import Reply, RespError
+from respkv.scripting import Ended
+from respkv.shard.state.reply_budget import Admit
+from respkv.shard.state.script_calls import ScriptHost
+
+
+class LocalShard(NamedTuple):
+    """What cross-shard code may use of the executor that calls it.
+
+    Attributes:
+        run: executes a command or internal operation, and returns its reply.
+    """
+
+    db: Db
+    script_host: ScriptHost
+    run: Callable[[list[bytes]], Reply]
+
+
+class EarlierCommandFailed(Ended):
+    """The command at `position` of the current run has failed on another shard, possibly after later ones began."""
+
+    def __init__(self, position: int, reply: RespError) -> None:
+        super().__init__(reply)
+        self.position = position
+
+
+class CrossShardHooks(Protocol):
+    """Executes the cross-shard operations of one shard (`respkv.shard.protocol.cross_shard`)."""
+
+    def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
+        """Executes a cross-shard transaction (`CROSS_OP`): command `position` of a run, or a read if that is None.
+
+        If other shards have yet to reply, returns None, and `finish_run` supplies the reply.
+        """
+
+    def run_step(self, local: LocalShard, args: list[bytes], db: Db) -> Reply:
+        """Executes this shard's part of a multi-key command (`STEP_OP`) in the database `db`."""
+
+    def participate(self, local: LocalShard) -> Reply:
+        """Executes the commands that the coordinator of a two-phase commit sends to this shard (`PARTICIPATE_OP`)."""
+
+    def finish_run(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
+        """Called after a run's last command. Completes `replies`, and adds the commit decision to the run's writes.
+
+        `admit(position, size)` returns whether a large reply is allowed.
+        """
+
+    def discard_run(self) -> None:
+        """Called when a run gets no log entry. Never suspends."""

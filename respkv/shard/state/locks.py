@@ -1,0 +1,79 @@
+"""The locks of a shard that has prepared a cross-shard transaction and does not know its outcome yet.
+
+Such a shard stores an `Intent`: the records to apply if the transaction commits. Other shards may have applied their
+part already, so a read of a key in the intent must wait until the intent is resolved.
+
+A *stored key* is a client's key with its database prefix. `ChangeInFlight` tells the caller to repeat a read later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET
+from respkv.keyspace.values import ChangeInFlight
+from respkv.raft.clock import Clock
+from respkv.shard.protocol.cross_shard import Intent, decode_intent
+from respkv.shard.protocol.operations import keys_of, uses_only_named_keys
+from respkv.storage.batch import CLEAR_FIELD
+from respkv.storage.engine import Engine
+from respkv.storage.errors import Damaged
+
+
+class Locks:
+    """Follows the intent that is stored in `engine`.
+
+    Attributes:
+        are_held: whether an intent is stored.
+        on_change: called after `are_held` has changed.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self.are_held = engine.has(INTENT_KEY, RECORDS_BUCKET)
+        self.on_change: Callable[[], None] = lambda: None
+        self._engine = engine
+        self._changed_at = Clock.now()
+        self._intent: Intent | None = None  # loaded on first use, which followers never make
+        self._keys: frozenset[bytes] | None = None
+
+    def refresh(self) -> None:
+        """Must be called after an entry has stored or removed the intent."""
+        self.are_held = self._engine.has(INTENT_KEY, RECORDS_BUCKET)
+        self._intent = self._keys = None
+        self._changed_at = Clock.now()
+        self.on_change()
+
+    @property
+    def held_s(self) -> float:
+        """The time since this replica applied or loaded the stored intent, or 0 if there is none."""
+        return Clock.now() - self._changed_at if self.are_held else 0.0
+
+    @property
+    def intent(self) -> Intent:
+        """The stored intent. Requires `are_held`. Raises `Damaged` if its record is corrupt."""
+        if self._intent is None:
+            record = self._engine.get(INTENT_KEY, RECORDS_BUCKET)
+            assert record is not None
+            self._intent = decode_intent(record.value)
+        return self._intent
+
+    def covers(self, key: bytes) -> bool:
+        """Whether the intent may change the stored key `key`. Requires `are_held`."""
+        try:
+            writes = self.intent.writes
+        except Damaged:  # the engine has reported it to the replica, which repairs it
+            return True
+        if self._keys is None:
+            self._keys = frozenset(writes.keys)
+        return key in self._keys or writes.fields[:1] == [CLEAR_FIELD]
+
+    def check_keys(self, keys: Iterable[bytes]) -> None:
+        """Raises `ChangeInFlight` if a read of the stored keys `keys` must wait. Requires `are_held`."""
+        if any(map(self.covers, keys)):
+            raise ChangeInFlight
+
+    def check(self, args: list[bytes]) -> None:
+        """Raises `ChangeInFlight` if the read `args` must wait. Requires `are_held`."""
+        if not uses_only_named_keys(args):
+            raise ChangeInFlight
+        self.check_keys(keys_of(args))

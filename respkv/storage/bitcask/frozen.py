@@ -1,0 +1,145 @@
+"""Implements `Engine.freeze`: a point-in-time view of a range of *buckets* (key partitions, such as hash slots).
+
+Records never change, so a copy of the keydir's *locations* (file number, offset and size) identifies the state. Like a
+snapshot, the view opens the data files again, which keeps them readable after a merge has removed them. A value is a
+base record followed by any *deltas*, which are partial updates.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Final, NamedTuple
+
+from respkv.fileio.checksum import crc32
+from respkv.fileio.reader import Read
+from respkv.storage import delta, record
+from respkv.storage.bitcask.chain import CHAIN_MIN, links
+from respkv.storage.bitcask.datafile import DataFile
+from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
+from respkv.storage.bitcask.table import FrozenValues
+from respkv.storage.columns import SIZE_MASK
+from respkv.storage.engine import FrozenKey
+from respkv.storage.errors import Damaged
+from respkv.storage.record import CRC_RESIDUE, HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES
+
+CHUNK_BYTES: Final = 256 << 10
+
+
+class _OpenFile(NamedTuple):
+    file: DataFile
+    fd: int
+    length: int
+
+
+class FrozenView:
+    """A point-in-time view of the records that the keydir `entries` locate. Later writes and merges do not affect it.
+
+    It keeps the data files open until `close`. `corruption` reports a corrupt record and returns the error to raise.
+
+    Raises `OSError` if file descriptors run out.
+    """
+
+    def __init__(
+        self,
+        entries: FrozenValues,
+        files: Iterable[DataFile],
+        read: Read,
+        corruption: Callable[[DataFile, int], Damaged],
+    ) -> None:
+        self._entries = entries
+        self._read = read
+        self._corruption = corruption
+        self._files: dict[int, _OpenFile] = {}
+        try:
+            for file in files:
+                self._files[file.number] = _OpenFile(file, os.open(file.path, os.O_RDONLY | os.O_CLOEXEC), file.length)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._entries.release()
+        while self._files:
+            os.close(self._files.popitem()[1].fd)
+
+    def __iter__(self) -> Iterator[FrozenKey]:
+        for entry in self._entries:
+            yield self._record(entry) if entry < CHAIN_MIN else self._chain(entry)
+
+    def _record(self, location: int) -> FrozenKey:
+        """Returns the record at `location`, with its `expire_ms` field as stored (negative for a delta). A large record
+        is verified as its chunks are read."""
+        source, offset, size = self._files[location >> NUMBER_SHIFT], offset_of(location), location & SIZE_MASK
+        data = self._read(source.fd, size, offset)
+        if len(data) < OVERHEAD_BYTES or (size < SIZE_MASK and crc32(data) != CRC_RESIDUE):
+            raise self._corruption(source.file, offset)
+        record_type, field, key_bytes, value_bytes = record.header_at(data, 0)
+        value_at = HEADER_BYTES + key_bytes
+        if size < SIZE_MASK:
+            return FrozenKey(data[HEADER_BYTES:value_at], record_type, field, (data[value_at:-TRAILER_BYTES],))
+        if offset + OVERHEAD_BYTES + key_bytes + value_bytes > source.length:
+            raise self._corruption(source.file, offset)
+        head = data[:value_at] if value_at <= len(data) else self._read(source.fd, value_at, offset)
+        return FrozenKey(head[HEADER_BYTES:], record_type, field, self._chunks(source, offset, head, value_bytes))
+
+    def _chunks(self, source: _OpenFile, offset: int, head: bytes, value_bytes: int) -> Iterator[bytes]:
+        """Yields the value of a large record. Every chunk but the last has `CHUNK_BYTES`."""
+        crc, at = crc32(head), offset + len(head)
+        end = at + value_bytes
+        while end - at > CHUNK_BYTES:
+            chunk = self._read(source.fd, CHUNK_BYTES, at)
+            crc, at = crc32(chunk, crc), at + CHUNK_BYTES
+            yield chunk
+        last = self._read(source.fd, end - at + TRAILER_BYTES, at)
+        if crc32(last, crc) != CRC_RESIDUE:
+            raise self._corruption(source.file, offset)
+        yield last[:-TRAILER_BYTES]
+
+    def _chain(self, entry: int) -> FrozenKey:
+        locations = links(entry)
+        base, *deltas = map(self._record, reversed(locations))
+        if base.type == STRING:
+            chunks = self._patched(base, deltas, locations[0])
+        else:
+            chunks = chain(base.chunks, *[each.chunks for each in deltas])
+        return FrozenKey(base.key, base.type, delta.expiry_of(deltas[-1].expire_ms), chunks)
+
+    def _patched(self, base: FrozenKey, deltas: list[FrozenKey], location: int) -> Iterator[bytes]:
+        """Yields a string in chunks, with its deltas applied. While it reads the deltas, it yields empty chunks so that
+        the caller can pause."""
+        length = 0
+        patches: defaultdict[int, list[tuple[int, memoryview]]] = defaultdict(list)  # by chunk number
+        for each in deltas:
+            value = bytearray()
+            for chunk in each.chunks:
+                value += chunk
+                yield b""
+            if value:
+                length = delta.length_of(bytes(value[:HEADER_BYTES]))
+                try:
+                    for number, at, data in _split_by_chunk(delta.pieces_of(memoryview(value), length)):
+                        patches[number].append((at, data))
+                except ValueError:
+                    raise self._corruption(self._files[location >> NUMBER_SHIFT].file, offset_of(location)) from None
+        if not length:
+            yield from base.chunks
+        original = iter(base.chunks)
+        for number, start in enumerate(range(0, length, CHUNK_BYTES)):
+            patched = bytearray(next(original, b"").ljust(min(CHUNK_BYTES, length - start), b"\0"))
+            for at, data in patches.pop(number, ()):
+                patched[at : at + len(data)] = data
+            yield bytes(patched)
+
+
+def _split_by_chunk(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[tuple[int, int, memoryview]]:
+    """Splits (offset, data) pairs at chunk boundaries. Yields the chunk number, the offset in that chunk, and the
+    data."""
+    for offset, data in pieces:
+        done = 0
+        while done < len(data):
+            number, at = divmod(offset + done, CHUNK_BYTES)
+            yield number, at, data[done : done + CHUNK_BYTES - at]
+            done += CHUNK_BYTES - at

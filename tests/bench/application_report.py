@@ -1,0 +1,174 @@
+"""Turns the results of the application benchmark into a JSON report, and a report into Markdown."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from statistics import geometric_mean, median
+from typing import Any
+
+from tests.bench.applications import JOB_DURATION_FACTOR, ONE_NODE, REPLICATED_WRITES, THREE_NODES
+from tests.bench.runs import Results
+
+Json = dict[str, Any]
+
+MEAN_TARGET = 0.6
+LOWEST_TARGET = 0.35
+REPLICATED_TARGET = 1.0
+FIGURES = ("rps", "p50_ms", "p99_ms", "server_cpu_us", "client_cpu")
+NOT_MEASURED = "-"
+
+# ---- JSON ----
+
+
+def build_report(measured: Sequence[Results], machine: dict[str, str], elapsed_s: float) -> Json:
+    """Builds the report from one `Results` per workload. It includes every sample."""
+    load = measured[0].load
+    workloads = {results.cells[0].name: _workload_report(results) for results in measured}
+    return {
+        "machine": machine,
+        "elapsed_s": round(elapsed_s),
+        "rounds": measured[0].rounds,
+        "load": {name: getattr(load, name) for name in ("seconds", "connections", "keyspace", "value_bytes")},
+        "workloads": workloads,
+        "targets": list(_targets(workloads)),
+        "notes": [f"{results.cells[0].name}: {note}" for results in measured for note in results.notes],
+    }
+
+
+def _workload_report(results: Results) -> Json:
+    (cell,) = results.cells
+    systems = {
+        row.name: {
+            "facts": results.facts.get(row.name, {}).get(1, {}),
+            **{figure: results.median(row.name, cell, figure) for figure in FIGURES},
+            "samples": [asdict(sample) for sample in results.samples[row.name][cell].values()],
+        }
+        for row in results.not_failed(results.rows)
+        if results.values(row.name, cell)
+    }
+    ratios = {
+        peer: results.ratios("respkv", peer, cell) for peer in systems if peer != "respkv" and "respkv" in systems
+    }
+    return {
+        "title": cell.title,
+        "command": cell.command,
+        "titles": {row.name: row.title for row in results.rows},
+        "complete": len(systems) == len(results.rows),
+        "systems": systems,
+        "ratios": {peer: {"median": median(rounds), "rounds": rounds} for peer, rounds in ratios.items()},
+    }
+
+
+def _targets(workloads: Json) -> Iterator[Json]:
+    """Yields each target for which all workloads were measured."""
+
+    def ratios(names: Sequence[str], peer: str) -> list[float]:
+        found = [workloads.get(name, {}).get("ratios", {}).get(peer) for name in names]
+        return [ratio["median"] for ratio in found] if all(found) else []
+
+    def target(title: str, value: float, goal: float) -> Json:
+        return {"title": title, "value": value, "target": goal, "met": value >= goal}
+
+    if found := ratios([workload.name for workload in ONE_NODE if workload.in_mean], "redis"):
+        yield target("One node: geometric mean, without RQ and Celery", geometric_mean(found), MEAN_TARGET)
+    if found := ratios([workload.name for workload in ONE_NODE], "redis"):
+        yield target("One node: lowest ratio", min(found), LOWEST_TARGET)
+    for peer, title in (("redis", "Redis with `WAITAOF`"), ("redis-wait", "Redis with `WAIT`"), ("etcd", "etcd")):
+        if found := ratios([workload.name for workload in REPLICATED_WRITES], peer):
+            yield target(f"Three nodes, put and lock: lower ratio to {title}", min(found), REPLICATED_TARGET)
+
+
+# ---- Markdown ----
+
+
+def to_markdown(report: Json) -> str:
+    """Formats a report as the conditions of the run, the tables and the notes."""
+    one_node, three_nodes = (
+        [report["workloads"][workload.name] for workload in group if workload.name in report["workloads"]]
+        for group in (ONE_NODE, THREE_NODES)
+    )
+    parts = [_conditions(report), _one_node_table(one_node), _three_node_table(three_nodes), _target_table(report)]
+    parts += [f"Note: {note}" for note in report["notes"]]
+    return "\n\n".join(filter(None, parts))
+
+
+def _conditions(report: Json) -> str:
+    machine, load = report["machine"], report["load"]
+    versions = {}
+    for name, workload in report["workloads"].items():
+        redis = "replicated Redis" if name.startswith("cluster-") else "Redis"
+        for system, title, fact in (
+            ("redis", redis, "version"),
+            ("etcd", "etcd", "version"),
+            ("respkv", name, "library"),
+        ):
+            if version := workload["systems"].get(system, {}).get("facts", {}).get(fact):
+                versions[title] = f"{title} {version}"
+    rows = [
+        ["Date", machine["when"]],
+        ["Machine", f"{machine['cpu']}; {machine['filesystem']} with {machine['fdatasync_per_s']} fdatasync/s"],
+        ["Versions", ", ".join([f"Python {machine['python']}", *versions.values()])],
+        ["Load", f"{load['connections']} clients, {load['keyspace']:,} keys, {load['value_bytes']}-byte values"],
+        ["Rounds", f"{report['rounds']} of {load['seconds']:g} s; jobs {load['seconds'] * JOB_DURATION_FACTOR:g} s"],
+        ["Duration", f"{report['elapsed_s']} s; load average before the run: {machine['load_average_before']}"],
+    ]
+    return _table(["Conditions", ""], rows)
+
+
+def _one_node_table(workloads: Sequence[Json]) -> str:
+    header = ["One node", "respkv, ops/s", "Redis, ops/s", "Ratio (range)"]
+    header += ["respkv, p50 / p99 ms", "Redis, p50 / p99 ms", "Client CPU, cores"]
+    rows = []
+    for workload in workloads:
+        systems = [workload["systems"].get(name) for name in ("respkv", "redis")]
+        row = [workload["title"], *map(_throughput, systems), _ratio(workload, "redis"), *map(_latency, systems)]
+        rows.append([*row, " / ".join(map(_client_cpu, systems))])
+    return _table(header, rows)
+
+
+def _three_node_table(workloads: Sequence[Json]) -> str:
+    header = ["Three nodes", "System", "ops/s", "respkv / system (range)", "p50 / p99 ms", "Client CPU, cores"]
+    rows = []
+    for workload in workloads:
+        for name, title in workload["titles"].items():
+            system = workload["systems"].get(name)
+            first, ratio = (workload["title"], "") if name == "respkv" else ("", _ratio(workload, name))
+            rows.append([first, title, _throughput(system), ratio, _latency(system), _client_cpu(system)])
+    return _table(header, rows)
+
+
+def _target_table(report: Json) -> str:
+    rows = [
+        [target["title"], f"{target['value']:.2f}", f"{target['target']:g}", "Yes" if target["met"] else "No"]
+        for target in report["targets"]
+    ]
+    return _table(["Summary", "Ratio", "Target", "Met"], rows)
+
+
+def _throughput(system: Json | None) -> str:
+    return f"{float(format(system['rps'], '.3g')):,.0f}" if system else NOT_MEASURED
+
+
+def _latency(system: Json | None) -> str:
+    if not system:
+        return NOT_MEASURED
+    return " / ".join(f"{ms:.1f}" if ms < 10 else f"{ms:,.0f}" for ms in (system["p50_ms"], system["p99_ms"]))
+
+
+def _client_cpu(system: Json | None) -> str:
+    return f"{system['client_cpu']:.2f}" if system else NOT_MEASURED
+
+
+def _ratio(workload: Json, peer: str) -> str:
+    ratio = workload["ratios"].get(peer)
+    if ratio is None:
+        return NOT_MEASURED
+    return f"{ratio['median']:.2f} ({min(ratio['rounds']):.2f} to {max(ratio['rounds']):.2f})"
+
+
+def _table(header: list[str], rows: list[list[str]]) -> str:
+    """Returns a Markdown table whose columns are aligned for a terminal, or nothing if it has no rows."""
+    if not rows:
+        return ""
+    widths = [max(3, *map(len, column)) for column in zip(header, *rows, strict=True)]
+    lines = [header, ["-" * width for width in widths], *rows]
+    return "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)

@@ -1,0 +1,177 @@
+"""Validates conf/kubernetes.yaml and conf/alerts.yml, and compares the alert rules with a real node's metrics."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
+from tests.support.deployment import ALERTS, MANIFEST, TOOLS, load_yaml, manifest
+from tests.support.machines import require
+from tests.unit.test_docs import anchors
+
+SHARD = {"shard": "0"}
+NODE = {"instance": "n1"}
+
+# Series of a healthy cluster, as `metric{labels}` without the prefix and the job, and their constant values.
+HEALTHY = {
+    'up{instance="n1"}': 1,
+    'shard_has_majority{instance="n1",shard="0"}': 1,
+    'shard_is_leader{instance="n1",shard="0"}': 1,
+    'shard_is_leader{instance="n2",shard="0"}': 0,
+    'shard_is_learner{instance="n1",shard="0"}': 0,
+    'shard_lag_entries{instance="n1",shard="0"}': 10,
+    'shard_repairs{instance="n1",shard="0"}': 0,
+    'shard_prepared_seconds{instance="n1",shard="0"}': 0,
+    'shard_voters{instance="n1",shard="0"}': 3,
+    'shard_voters_up{instance="n1",shard="0"}': 3,
+    'member_up{instance="n1",member="n2"}': 1,
+    'replica_mismatch{instance="n1",shard="0"}': 0,
+    'replica_compared_timestamp_seconds{instance="n1",shard="0"}': 0,
+    'disk_free_bytes{instance="n1"}': 10_000,
+    'disk_headroom_bytes{instance="n1"}': 100,
+    'change_running{instance="n1"}': 0,
+    'change_progress_ratio{instance="n1"}': "_",
+    'cluster_upgrade_due{instance="n1"}': 0,
+}
+
+# Situation: (minutes, the metrics of n1 that differ from HEALTHY, the alerts that fire by then). A value is a constant,
+# or a series in promtool's notation with one sample per minute.
+SITUATIONS: dict[str, tuple[int, dict[str, int | str], dict[str, dict[str, str]]]] = {
+    "healthy": (120, {}, {}),
+    "majority lost": (3, {"shard_has_majority": 0, "shard_is_leader": 0}, {"NoMajority": SHARD}),
+    "no leader": (3, {"shard_is_leader": 0}, {"NoLeader": SHARD}),
+    "election": (1, {"shard_is_leader": "1 0 1"}, {}),
+    "outcome overdue": (2, {"shard_prepared_seconds": "0+60x2"}, {"ShardAwaitingOutcome": SHARD}),
+    "cross-shard load": (10, {"shard_prepared_seconds": "0.01x10"}, {}),
+    "prepared follower": (2, {"shard_prepared_seconds": 90, "shard_is_leader": "1 1 0"}, {}),
+    "mismatch": (1, {"replica_mismatch": 1}, {"ReplicasDiffer": SHARD}),
+    "disk full": (3, {"disk_free_bytes": 99}, {"DiskFull": NODE}),
+    "disk filling": (60, {"disk_free_bytes": "10000-50x60"}, {"DiskFilling": NODE}),
+    "no scrape": (3, {"up": 0}, {"Unreachable": {}}),
+    "restart": (4, {"member_up": 0}, {}),
+    "dead node": (
+        20,
+        {"member_up": 0, "shard_voters_up": 2, "shard_lag_entries": 5000},
+        {"NodeDown": {"member": "n2"}},
+    ),
+    "lag": (11, {"shard_lag_entries": 5000}, {"ReplicaLagging": SHARD}),
+    "learner": (61, {"shard_is_learner": 1}, {"ReplicaNotVoting": NODE | SHARD}),
+    "repair": (90, {"shard_repairs": "0x70 1x20"}, {"ReplicaRepaired": NODE | SHARD}),
+    "old repair": (90, {"shard_repairs": 1}, {}),
+    "slow change": (61, {"change_running": 1, "change_progress_ratio": "0+0.01x61", "shard_is_learner": 1}, {}),
+    "stuck change": (31, {"change_running": 1, "change_progress_ratio": "0.1 0.2x31"}, {"ChangeStuck": {}}),
+    "eight days": (8 * 1440, {"cluster_upgrade_due": 1}, {"UpgradeUnfinished": {}, "ReplicasNotCompared": SHARD}),
+    "single node": (3 * 1440, {"shard_voters": 1, "shard_voters_up": 1}, {}),
+}
+
+
+def run_tool(name: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    require(str(TOOLS / name))
+    return subprocess.run([TOOLS / name, *arguments], capture_output=True, text=True, timeout=START_S)
+
+
+@pytest.fixture(scope="module")
+def rules() -> list[dict[str, Any]]:
+    require(str(TOOLS / "kubernetes-validate"))
+    [document] = load_yaml(ALERTS.read_text())
+    return [rule for group in document["groups"] for rule in group["rules"]]
+
+
+def test_the_manifest_matches_the_kubernetes_schemas(tmp_path: Path) -> None:
+    done = run_tool("kubernetes-validate", "--strict", MANIFEST)
+    assert (done.returncode, done.stdout.count("INFO")) == (0, len(manifest())), done.stdout + done.stderr
+    misspelled = tmp_path / "misspelled.yaml"
+    misspelled.write_text(MANIFEST.read_text().replace("readinessProbe", "readynessProbe"))
+    assert run_tool("kubernetes-validate", "--strict", misspelled).returncode != 0
+
+
+def test_selectors_ports_and_volumes_of_the_manifest_refer_to_what_exists() -> None:
+    require(str(TOOLS / "kubernetes-validate"))
+    objects = manifest()
+    spec = objects["StatefulSet", "respkv"]["spec"]
+    labels, pod = spec["template"]["metadata"]["labels"], spec["template"]["spec"]
+    [container] = pod["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    for name in ("respkv", spec["serviceName"]):
+        service = objects["Service", name]["spec"]
+        assert service["selector"] == labels
+        assert all(ports[port["targetPort"]] == port["port"] for port in service["ports"])
+    assert spec["selector"] == objects["PodDisruptionBudget", "respkv"]["spec"]["selector"] == {"matchLabels": labels}
+    volumes = [*pod["volumes"], *(claim["metadata"] for claim in spec["volumeClaimTemplates"])]
+    assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in volumes}
+    assert f"USER {pod['securityContext']['runAsUser']}\n" in (ROOT / "conf/Dockerfile").read_text()
+
+
+def test_promtool_accepts_the_configuration_and_its_rules(rules: list[dict[str, Any]]) -> None:
+    done = run_tool("promtool", "check", "config", ROOT / "conf/prometheus.yml")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f"{len(rules)} rules found" in done.stdout
+
+
+def unit_test(name: str, severities: dict[str, str]) -> dict[str, Any]:
+    """Returns the promtool test of a situation, which expects exactly its alerts to fire."""
+    minutes, changed, alerts = SITUATIONS[name]
+    inputs = []
+    for series, healthy in HEALTHY.items():
+        metric, _, labels = series.partition("{")
+        value = changed.get(metric, healthy) if 'instance="n1"' in labels else healthy
+        values = value if isinstance(value, str) else f"{value}x{minutes}"
+        prefix = "" if metric == "up" else "respkv_"
+        inputs.append({"series": f'{prefix}{metric}{{job="respkv",{labels}', "values": values})
+    expected = []
+    for alert, own in alerts.items():
+        all_labels = own | {"alertname": f"Respkv{alert}", "severity": severities[alert], "job": "respkv"}
+        text = ",".join(f'{label}="{value}"' for label, value in all_labels.items())
+        expected.append({"labels": f'ALERTS{{alertstate="firing",{text}}}', "value": 1})
+    check = {"expr": 'ALERTS{alertstate="firing"}', "eval_time": f"{minutes}m", "exp_samples": expected}
+    return {"name": name, "interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_exactly_the_expected_alerts_fire(name: str, rules: list[dict[str, Any]], tmp_path: Path) -> None:
+    severities = {rule["alert"].removeprefix("Respkv"): rule["labels"]["severity"] for rule in rules}
+    interval = "1h" if SITUATIONS[name][0] > 1440 else "1m"
+    tests = {"rule_files": [str(ALERTS)], "evaluation_interval": interval, "tests": [unit_test(name, severities)]}
+    (tmp_path / "tests.yml").write_text(json.dumps(tests))
+    done = run_tool("promtool", "test", "rules", tmp_path / "tests.yml")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_every_alert_is_tested_and_documented_and_links_to_a_runbook(rules: list[dict[str, Any]]) -> None:
+    names = {rule["alert"] for rule in rules}
+    assert names == {f"Respkv{alert}" for _, _, alerts in SITUATIONS.values() for alert in alerts}
+    documented = re.findall(r"^\| `(Respkv\w+)` \| (\w+)", (ROOT / "docs/monitoring.md").read_text(), re.M)
+    assert dict(documented) == {rule["alert"]: rule["labels"]["severity"] for rule in rules}
+    for rule in rules:
+        page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
+        assert anchor in anchors(ROOT / page), rule["alert"]
+
+
+def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tests(tmp_path: Path) -> None:
+    assumed = {
+        (f"respkv_{series.partition('{')[0]}", frozenset(re.findall(r'(\w+)="', series)) - {"instance"})
+        for series in HEALTHY
+        if not series.startswith("up{")
+    }
+    assert set(re.findall(r"respkv_\w+", ALERTS.read_text())) == {name for name, _ in assumed}
+    port = free_ports(1)
+
+    def served() -> set[tuple[str, frozenset[str]]]:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=START_S) as response:
+            samples = re.findall(r"^(respkv_\w+)(.*)", response.read().decode(), re.M)
+        return {(name, frozenset(re.findall(r'(\w+)="', rest))) for name, rest in samples}
+
+    with running_cluster(tmp_path, nodes=1, shards=1, start=False) as cluster:
+        cluster["n1"].options["METRICS_PORT"] = str(port)
+        cluster.start()
+        cluster.join("n2", DISK_HEADROOM_BYTES=str(1 << 50))
+        cluster.change("shard", "replicas", "2", "--no-wait")  # waits for disk space on n2
+        wait_until(lambda: ("respkv_change_progress_ratio", frozenset()) in served(), "the change is reported")
+        assert assumed - served() == set()

@@ -1,0 +1,202 @@
+"""`respkv recover` rebuilds a cluster from real survivors, and the old members cannot affect it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+from tests.crash.test_operator_mistakes import replace_directory, save, startup_error
+from tests.released.version import CURRENT, single
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.recovery import KEYS, read_keys, recover, wait_fenced, write_keys
+
+
+def status(node: NodeProcess) -> Any:
+    return json.loads(node.call("CLUSTER", "CHANGE", "STATUS"))
+
+
+def voters(node: NodeProcess) -> list[set[str]]:
+    return [set(shard["voters"]) for shard in status(node)["shards"]]
+
+
+def fill(cluster: TestCluster) -> None:
+    """Writes `KEYS` and the ACL user alice, and waits until every replica has them."""
+    first = cluster.nodes[0]
+    wait_until(lambda: all(status(node)["version"] == 2 for node in cluster.running), "the version is raised")
+    write_keys(first, KEYS)
+    first.call("ACL", "SETUSER", "alice", "on", ">secret", "+@read", "~*", timeout_s=30)
+    cluster.wait_settled()
+
+
+def has_alice(node: NodeProcess) -> bool:
+    return bool(wait_until(lambda: b"alice" in node.call("ACL", "USERS"), f"{node.name} knows alice"))
+
+
+def start(*nodes: NodeProcess) -> None:
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        wait_until(node.answers, f"{node.name} answers")
+
+
+def test_one_survivor_grows_again_and_fences_off_the_old_majority(tmp_path: Path) -> None:
+    with running_cluster(tmp_path) as cluster:
+        n1, n2, n3 = cluster.nodes
+        fill(cluster)
+        assert "stop all surviving nodes" in recover(n3.directory, "--yes", status=2)
+        cluster.kill_all()
+        assert "--yes" in recover(n3.directory, status=2)
+        assert "need no recovery" in recover(n1.directory, n3.directory, status=2)
+        output = recover(n3.directory, "--yes")
+        assert "shard 2 has 1 of 3 voters: writes acknowledged after" in output
+        assert "fence off n1, n2" in output
+        assert "Already recovered" in recover(n3.directory, "--yes")
+        assert "already recovered without" in recover(n1.directory, n3.directory, "--yes", status=1)
+
+        start(n1, n2)  # they do not reach n3 yet, and continue the old history
+        write_keys(n1, ["old"])
+        start(n3)
+        wait_fenced(n1)
+        wait_fenced(n2)
+        assert "`respkv recover` has since rebuilt" in startup_error(n1)
+        assert read_keys(n3) == KEYS
+        write_keys(n3, ["new"])
+
+        n4, _ = cluster.join("n4"), cluster.join("n5")
+        cluster.change("shard", "replicas", "3")
+        cluster.assert_replicas_equal()
+        n3.kill()
+        assert read_keys(n4) == KEYS | {"new"}
+        assert has_alice(n4)
+
+
+def test_survivors_on_several_machines_keep_the_most_recent_log_of_each_shard(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster", nodes=5) as cluster:
+        fill(cluster)
+        placement = wait_until(lambda: all(found := voters(cluster["n1"])) and found)
+        stale, recent = cluster["n1"], cluster["n5"]
+        assert all(each & {"n1", "n5"} for each in placement)
+        stale.kill()
+        later = {key + " later" for key in KEYS}
+        write_keys(recent, later)
+        cluster.wait_settled()
+        expected = KEYS | {key for key in later if "n5" in placement[cluster.shard_of(key)]}
+        cluster.kill_all()
+
+        files = [tmp_path / "n1.json", tmp_path / "n5.json"]
+        for node, file in zip((stale, recent), files, strict=True):
+            recover(node.directory, "--save-summary", file)
+        assert "none of the summaries" in recover(stale.directory, "--summaries", files[1], "--yes", status=1)
+        recover(stale.directory, "--summaries", *files, "--yes")
+        start(stale)
+        recover(recent.directory, "--summaries", *reversed(files), "--yes")
+        start(recent)
+        kept = [each & {"n1", "n5"} for each in placement]
+        wait_until(lambda: voters(stale) == kept, "the other survivor is refilled")
+        cluster.assert_replicas_equal()
+        assert read_keys(stale) == expected
+        assert has_alice(stale)
+        assert has_alice(recent)
+        cluster.stop()
+        assert "Already recovered" in recover(stale.directory, "--summaries", *files, "--yes")
+
+
+def test_a_lost_shard_is_recreated_only_on_request(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, replicas=1) as cluster:
+        n1, n2, n3 = cluster.nodes
+        fill(cluster)
+        expected = {key for key in KEYS if cluster.shard_of(key) != 0}
+        n1.kill()
+        wait_until(lambda: "no_majority" in n2.log(), "the log points to the command")
+        assert "respkv recover" in n2.log()
+        cluster.stop()
+        assert "--recreate-lost-shards" in recover(n2.directory, n3.directory, "--yes", status=1)
+        assert "all of its keys are lost" in recover(n2.directory, n3.directory, "--recreate-lost-shards", "--yes")
+        start(n2, n3)
+        assert read_keys(n3) == expected
+        write_keys(n3, KEYS)
+        assert has_alice(cluster.join("n4"))
+
+
+def test_a_loss_in_the_middle_of_a_change(tmp_path: Path) -> None:
+    with running_cluster(tmp_path) as cluster:
+        n1, n2, n3 = cluster.nodes
+        fill(cluster)
+        n4 = cluster.join("n4")
+        n3.kill()
+        cluster.change("node", "replace", "n3", "n4", "--no-wait")
+        wait_until(n4.shards, "n4 has a replica")
+        cluster.kill_all()
+        assert "abandon the change `node replace n3 n4`" in recover(n2.directory, n4.directory, "--yes")
+        start(n2, n4)
+        n1.start()
+        n3.start()
+        wait_fenced(n1)
+        wait_fenced(n3)
+        assert read_keys(n4) == KEYS
+        assert status(n2)["change"] is None
+        cluster.join("n5")
+        cluster.change("shard", "replicas", "3")
+        cluster.assert_replicas_equal()
+        assert voters(n4) == [{"n2", "n4", "n5"}] * 3
+
+
+def test_backups_can_be_inspected_and_restored_after_a_membership_change(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster") as cluster:
+        fill(cluster)
+        n1, n2, n4 = cluster["n1"], cluster["n2"], cluster.join("n4")
+        cluster.change("node", "replace", "n3", "n4", through=n1)
+        wait_until(lambda: not cluster["n3"].running, "n3 exits")
+        members = (n1, n2, n4)
+        cluster.stop()
+        backups = {node.name: save(node.directory, tmp_path / node.name) for node in members}
+
+        shutil.copytree(backups["n4"], tmp_path / "inspect")
+        for _ in range(2):
+            with single(tmp_path / "inspect", CURRENT) as alone:
+                assert read_keys(alone) >= KEYS
+                assert has_alice(alone)
+                write_keys(alone, ["alone"])
+        configuration = n4.directory / "respkv.toml"
+        usual = configuration.read_text()
+        configuration.write_text(f'dir = "."\nport = {n4.port}\n')
+        assert "copy the directory and run the copy" in startup_error(n4)
+        configuration.write_text(usual)
+
+        for sources in (("n1", "n2", "n4"), ("n4", "n4", "n4")):
+            for node, source in zip(members, sources, strict=True):
+                replace_directory(node, backups[source])
+            start(*members)
+            assert read_keys(n2) == KEYS
+            write_keys(n1, ["after the backup"])
+            cluster.assert_replicas_equal()
+            n4.kill()
+            write_keys(n1, ["without n4"])
+            cluster.stop()
+
+        replace_directory(n1, tmp_path / "inspect")
+        assert "data of a single node" in startup_error(n1)
+        replace_directory(n4, backups["n4"])
+        recover(n4.directory, "--yes")
+        start(n4)
+        replace_directory(n1, backups["n1"])
+        n1.start()
+        wait_fenced(n1)
+        assert read_keys(n4) == KEYS
+
+
+def test_the_backup_of_a_removed_node_can_be_recovered_after_it_was_started_by_mistake(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster", shards=1) as cluster:
+        fill(cluster)
+        n1, n3 = cluster["n1"], cluster["n3"]
+        n3.stop()
+        cluster.join("n4")
+        cluster.change("node", "replace", "n3", "n4", through=n1)
+        n3.start()
+        wait_until(lambda: not n3.running, "n3 learns of its removal")
+        cluster.stop()
+        assert "keep the replica on n3" in recover(n3.directory, "--yes")
+        start(n3)
+        assert read_keys(n3) == KEYS

@@ -1,0 +1,51 @@
+"""Tests the `respkv_async_client` fixture. The async plugins are optional; their cases need them installed."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest_plugins = ["pytester"]
+
+STRICT = "-W", "error::ResourceWarning", "-W", "error::pytest.PytestUnraisableExceptionWarning"
+TESTS = """
+import pytest
+
+pytestmark = pytest.mark.{marker}
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+@pytest.mark.parametrize("attempt", range(2))
+async def test_starts_empty(respkv_async_client, attempt):
+    assert await respkv_async_client.incr("visits") == 1
+
+async def test_earlier_clients_are_closed(respkv_async_client):
+    assert not [client for client in await respkv_async_client.client_list() if client["cmd"].startswith("incr")]
+"""
+
+
+@pytest.mark.parametrize(
+    ("module", "marker", "options"),
+    [
+        ("pytest_asyncio", "asyncio", ()),
+        ("pytest_asyncio", "asyncio", ("--asyncio-mode=auto",)),
+        ("anyio", "anyio", ()),
+        ("anyio", "anyio", ("--asyncio-mode=auto", "-p", "asyncio")),  # AnyIO is registered last and gets the fixtures
+    ],
+)
+def test_the_client_works_under_each_plugin(
+    pytester: pytest.Pytester, module: str, marker: str, options: tuple[str, ...]
+) -> None:
+    pytest.importorskip(module)
+    if options:
+        pytest.importorskip("pytest_asyncio")
+    pytester.makepyfile(TESTS.format(marker=marker))
+    pytester.runpytest_subprocess(*STRICT, *options).assert_outcomes(passed=3)
+
+
+def test_a_missing_plugin_is_explained(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile("def test_it(respkv_async_client): ...")
+    result = pytester.runpytest_subprocess("-p", "no:asyncio", "-p", "no:anyio")
+    result.assert_outcomes(errors=1)
+    result.stdout.fnmatch_lines(["*needs pytest-asyncio, or AnyIO*"])

@@ -1,0 +1,39 @@
+"""Replica comparisons and flush notices in a cluster that includes a released version, which knows neither."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.released.test_mixed import STABLE, transfer_leadership
+from tests.released.version import CURRENT, VERSIONS, Version, cluster
+from tests.support.cluster import wait_until
+
+pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+
+
+def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(version: Version, tmp_path: Path) -> None:
+    released = version.program(tmp_path / "program")
+    released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
+    with cluster(tmp_path / "data", released, **STABLE) as nodes:
+        first, second, old = nodes.nodes
+        first.call("SET", "key", "value")
+        assert "older release" in nodes.operate("verify").stderr
+        for node in (first, second):
+            assert node.stop() == 0
+            CURRENT.run(node)
+            nodes.start()
+        transfer_leadership(nodes, first)
+        wait_until(lambda: first.info()["peers_connected"] == second.info()["peers_connected"] == "2")
+        connections = old.log().count("peer_connected")
+
+        done = nodes.operate("verify", through=second)
+        assert done.returncode == 3
+        assert "n1, n2 match" in done.stdout
+        assert "n3 was not compared, because it runs an older release" in done.stdout
+        assert first.info()["replicas_compared_time"] == "0"
+
+        old.call("EVAL", "redis.call('flushall')", "0")
+        assert any("forwarded_by" in node.log() for node in (first, second))
+        assert old.log().count("peer_connected") == connections

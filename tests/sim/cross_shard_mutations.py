@@ -1,0 +1,353 @@
+"""Planted bugs in cross-shard transactions, which each remove a rule of `docs/sharding.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+from msgspec.structs import replace as changed
+
+from respkv.reply import NULL_ARRAY
+from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.execution import Execution
+from respkv.server.dispatch.general import GeneralRoute
+from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.messages import Executed, Outcome
+from respkv.shard.cross_shard.participant import Participant, Phase
+from respkv.shard.cross_shard.round import Round
+from respkv.shard.cross_shard.transaction import CrossShardTransaction
+from respkv.shard.pipeline.batcher import finish
+from respkv.shard.protocol import operations
+from respkv.shard.protocol.cross_shard import OUTCOME_OP, VALIDATE_OP
+from respkv.shard.state import locks, recent_writes
+from respkv.shard.state.local import LocalState
+from respkv.shard.state.locks import Locks
+from respkv.shard.state.machine import Machine
+from respkv.shard.state.recent_writes import RecentWrites
+from tests.sim import directed_cross_shard as scripts
+from tests.sim.membership_mutations import Replace
+from tests.sim.planting import Plant, mutation
+from tests.sim.scenario import LARGE_VALUES
+
+
+def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
+    """Declares a mutation that a directed scenario finds."""
+    return mutation(about, **scripts.SCENARIO | {"script": script.__name__} | bias)
+
+
+def _wrap(replace: Replace, place: type, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replaces a method with `wrapper`, which gets the original as its first argument."""
+    original = getattr(place, name)
+    replace(place, name, lambda *args, **options: wrapper(original, *args, **options))
+
+
+# --- holding a participant ---
+
+
+@found_in(scripts.round_during_a_write, "a participant begins a round with entries in flight")
+def round_begins_early(replace: Replace) -> None:
+    is_caught_up = vars(Participant)["_is_caught_up"].fget
+    replace(Participant, "_is_caught_up", property(lambda self: self._part is None or is_caught_up(self)))
+
+
+def _admit_writes_while_prepared(replace: Replace, *, commands: bool) -> None:
+    def advance(original: Any, self: Participant) -> bool:
+        is_reserved = original(self)
+        is_prepared = self._part is not None and self._part.phase is Phase.PREPARED
+        return is_reserved and not (is_prepared and self._role._has_commands == commands)
+
+    _wrap(replace, Participant, "advance", advance)
+
+
+@found_in(scripts.writes_to_a_prepared_shard, "a prepared shard executes other commands")
+def commands_while_prepared(replace: Replace) -> None:
+    _admit_writes_while_prepared(replace, commands=True)
+
+
+@found_in(scripts.writes_to_a_prepared_shard, "a prepared shard proposes plain SETs")
+def plain_sets_while_prepared(replace: Replace) -> None:
+    _admit_writes_while_prepared(replace, commands=False)
+
+
+@found_in(scripts.prepared_shard_restarts, "a new leader proposes plain SETs before its first entry is applied")
+def sets_before_first_entry(replace: Replace) -> None:
+    _wrap(replace, Participant, "advance", lambda original, self: self._handle.group.readable and original(self))
+
+
+@found_in(scripts.prepared_shard_restarts, "a new leader ignores a stored intent")
+def intent_not_taken_over(replace: Replace) -> None:
+    replace(Participant, "is_active", property(lambda self: bool(self._part or self._next)))
+
+
+@found_in(scripts.continuous_rounds, "a round begins although writes have waited for the previous one")
+def no_entry_between_rounds(replace: Replace) -> None:
+    replace(Participant, "_is_next_due", property(lambda self: self._next is not None))
+
+
+# --- reads of locked keys ---
+
+
+def _ignore_locks(replace: Replace, method: str, applies: Callable[..., bool] = lambda *_: True) -> None:
+    def unlocked(original: Any, self: Machine, *args: Any, **options: Any) -> Any:
+        are_held = self.locks.are_held
+        self.locks.are_held = are_held and not applies(*args)
+        try:
+            return original(self, *args, **options)
+        finally:
+            self.locks.are_held = are_held
+
+    _wrap(replace, Machine, method, unlocked)
+
+
+def _keep_fast_path(replace: Replace, name: str) -> None:
+    def bypass(original: Any, self: LocalState, *args: Any) -> None:
+        unguarded = getattr(self, name)
+        original(self, *args)
+        setattr(self, name, unguarded)
+
+    _wrap(replace, LocalState, "_bypass_locked_keys", bypass)
+
+
+@found_in(scripts.reads_of_a_prepared_shard, "GET's fast path reads locked keys")
+def plain_get_ignores_locks(replace: Replace) -> None:
+    _keep_fast_path(replace, "get_plain")
+
+
+@found_in(scripts.reads_of_a_prepared_shard, "the read cache serves locked keys")
+def cached_get_ignores_locks(replace: Replace) -> None:
+    _keep_fast_path(replace, "get_cached")
+
+
+@found_in(scripts.reads_of_a_prepared_shard, "the batched route reads locked keys")
+def answer_ignores_locks(replace: Replace) -> None:
+    _ignore_locks(replace, "answer")
+
+
+@found_in(scripts.reads_of_a_prepared_shard, "queued and forwarded reads see locked keys")
+def read_ignores_locks(replace: Replace) -> None:
+    _ignore_locks(replace, "read", operations.uses_only_named_keys)
+
+
+@found_in(scripts.reads_of_a_prepared_shard, "a locked large value is read", **LARGE_VALUES | {"value_bytes": (5000,)})
+def large_read_ignores_locks(replace: Replace) -> None:
+    _ignore_locks(replace, "large_value")
+
+
+@found_in(scripts.reads_of_a_prepared_shard, "a read that names no keys does not wait for the intent")
+def keyless_read_ignores_locks(replace: Replace) -> None:
+    replace(locks, "uses_only_named_keys", lambda _args: True)
+
+
+@found_in(scripts.read_during_a_flush, "a prepared FLUSHALL locks no keys")
+def flush_locks_nothing(replace: Replace) -> None:
+    replace(Locks, "covers", lambda self, key: key in self.intent.writes.keys)
+
+
+# --- reads without locks ---
+
+
+@found_in(scripts.write_between_two_reads, "validation ignores the writes since the read")
+def validation_ignores_writes(replace: Replace) -> None:
+    replace(RecentWrites, "note", lambda *_: None)
+
+
+@found_in(scripts.prepare_between_two_reads, "validation ignores locks")
+def validation_ignores_locks(replace: Replace) -> None:
+    _ignore_locks(replace, "read", lambda args: args[0] == VALIDATE_OP)
+
+
+@found_in(scripts.expiry_between_two_reads, "validation ignores expiry")
+def validation_ignores_expiry(replace: Replace) -> None:
+    replace(recent_writes, "_may_have_expired", lambda *_: False)
+
+
+# --- preparing and deciding ---
+
+
+@found_in(scripts.slow_prepare, "a participant answers the last request as soon as it has proposed its intent")
+def prepared_before_commit(replace: Replace) -> None:
+    def run(original: Any, self: Participant, part: Any, now_ms: int) -> None:
+        original(self, part, now_ms)
+        if part.phase is Phase.PREPARING:
+            part.phase = Phase.PREPARED
+            self._send(part.coordinator, Executed(self._shard, part.round, part.last_replies))
+
+    _wrap(replace, Participant, "_run", run)
+
+
+@found_in(scripts.slow_prepare, "the coordinator decides without waiting for the participants to prepare")
+def decision_before_prepare(replace: Replace) -> None:
+    def prepare(self: Round) -> None:
+        self.wait()
+        for branch in self.branches.values():
+            self._request(branch, True)
+
+    replace(Round, "prepare", prepare)
+
+
+@found_in(scripts.silent_read_only_participant, "a participant that has only read is not prepared")
+def read_only_not_prepared(replace: Replace) -> None:
+    def request(original: Any, self: Round, branch: Any, is_last: bool) -> None:
+        is_read_only = not branch.is_open and all(map(operations.can_read, branch.buffered))
+        original(self, branch, is_last and not is_read_only)
+
+    _wrap(replace, Round, "_request", request)
+
+
+@found_in(scripts.slow_decision, "a commit is announced when the decision is proposed")
+def commit_announced_early(replace: Replace) -> None:
+    def decide(original: Any, self: Coordinator, db: Any) -> None:
+        if self._round is not None:
+            self._round.announce(is_committed=True)
+        original(self, db)
+
+    _wrap(replace, Coordinator, "decide", decide)
+
+
+@found_in(scripts.slow_decision, "a broken link aborts a round whose decision has been proposed")
+def abort_after_decision(replace: Replace) -> None:
+    def link_down(original: Any, self: Coordinator, peer: str) -> None:
+        if self._decided is not None:
+            self._decided.abort()
+        original(self, peer)
+
+    _wrap(replace, Coordinator, "link_down", link_down)
+
+
+# --- outcomes ---
+
+
+@found_in(scripts.slow_decision, "the outcome query is a read of shard 0's applied state")
+def outcome_read_from_state(replace: Replace) -> None:
+    def ask(original: Any, self: Participant, part: Any) -> None:
+        def read(caller: Any, token: int, args: list[bytes]) -> None:
+            caller._client = Mock(is_write_blocked=False)
+            caller.pending += 1
+            home.read(caller, token, args)
+            finish(caller)
+
+        home = self._home
+        self._home = SimpleNamespace(write=read)  # type: ignore[assignment]
+        original(self, part)
+        self._home = home
+
+    _wrap(replace, Participant, "_ask", ask)
+    replace(operations.OPERATIONS, OUTCOME_OP, operations.Operation(is_read=lambda _args: True))
+
+
+@found_in(scripts.abort_is_not_heard, "the decision of any round means commit")
+def any_decision_commits(replace: Replace) -> None:
+    def ask(original: Any, self: Participant, part: Any) -> None:
+        def write(caller: Any, token: int, args: list[bytes]) -> None:
+            on_reply = caller._on_reply
+            caller._on_reply = lambda last: on_reply(b"%d" % part.round if isinstance(last, bytes) else last)
+            home.write(caller, token, args)
+
+        home = self._home
+        self._home = SimpleNamespace(write=write)  # type: ignore[assignment]
+        original(self, part)
+        self._home = home
+
+    _wrap(replace, Participant, "_ask", ask)
+
+
+@found_in(scripts.response_to_an_aborted_round, "the coordinator accepts a response to an earlier round")
+def responses_of_any_round(replace: Replace) -> None:
+    def receive(original: Any, self: Coordinator, peer: str, message: Any) -> None:
+        if isinstance(message, Executed) and self._round is not None:
+            branch = self._round.branches.get(message.shard)
+            if branch is None or branch.awaited is None:
+                return
+            message = changed(message, round=self._round.id)
+        original(self, peer, message)
+
+    _wrap(replace, Coordinator, "receive", receive)
+
+
+@found_in(scripts.two_outcomes_at_once, "a participant accepts the outcome of another round")
+def outcomes_of_any_round(replace: Replace) -> None:
+    def receive(original: Any, self: Participant, peer: str, message: Any) -> None:
+        if isinstance(message, Outcome) and self._part is not None:
+            message = changed(message, round=self._part.round)
+        original(self, peer, message)
+
+    _wrap(replace, Participant, "receive", receive)
+
+
+@found_in(scripts.request_after_the_participant_gave_up, "a follow-up request begins a new run")
+def follow_up_without_run(replace: Replace) -> None:
+    def on_execute(original: Any, self: Participant, peer: str, message: Any, part: Any) -> None:
+        original(self, peer, changed(message, is_first=part is None), part)
+
+    _wrap(replace, Participant, "_on_execute", on_execute)
+
+
+# --- aborted rounds ---
+
+
+def _keep_after_abort(replace: Replace, owner: Callable[[Machine], Any], method: str, instead: str = "") -> None:
+    """Disables one method, or substitutes another of its owner, while a participant settles."""
+
+    def settle(original: Any, self: Participant, part: Any) -> None:
+        place = owner(self._machine)
+        setattr(place, method, getattr(place, instead) if instead else lambda: None)
+        original(self, part)
+        delattr(place, method)
+
+    _wrap(replace, Participant, "_settle", settle)
+
+
+@found_in(scripts.aborted_change_of_a_collection, "an aborted round's pages stay in memory", page_items=4)
+def abort_keeps_pages(replace: Replace) -> None:
+    _keep_after_abort(replace, lambda machine: machine.db.pages, "forget")
+
+
+@found_in(scripts.aborted_push_to_a_blocked_client, "a waiter that an aborted round has served is not queued again")
+def abort_keeps_waiters_served(replace: Replace) -> None:
+    _keep_after_abort(replace, lambda machine: machine.wait_queues, "roll_back", instead="applied")
+
+
+@found_in(scripts.aborted_function_load, "the libraries of an aborted round stay loaded")
+def abort_keeps_libraries(replace: Replace) -> None:
+    _keep_after_abort(replace, lambda machine: machine.scripts, "invalidate")
+
+
+# --- clients ---
+
+
+@found_in(scripts.write_of_a_watched_key, "watched keys on other shards are not compared")
+def remote_watches_ignored(replace: Replace) -> None:
+    def are_unchanged(original: Any, self: CrossShardTransaction, watched: list[Any]) -> bool:
+        return bool(original(self, [each for each in watched if self._owner_of(each) == self.home]))
+
+    _wrap(replace, CrossShardTransaction, "_are_unchanged", are_unchanged)
+
+
+@found_in(scripts.write_of_a_watched_key, "watched keys are compared after the commands have executed")
+def watches_compared_last(replace: Replace) -> None:
+    def execute(original: Any, self: CrossShardTransaction, transaction: Any) -> Any:
+        result = original(self, changed(transaction, watched=[]))
+        return result if self._are_unchanged(transaction.watched) else lambda: NULL_ARRAY
+
+    _wrap(replace, CrossShardTransaction, "execute", execute)
+
+
+@found_in(scripts.mixed_pipelines, "a cross-shard command overtakes its client's earlier commands")
+def earlier_commands_not_awaited(replace: Replace) -> None:
+    replace(GeneralRoute, "_is_cross_shard", lambda _self, _call: False)
+
+
+@found_in(scripts.mixed_pipelines, "a client's later commands overtake its cross-shard command")
+def later_commands_not_held(replace: Replace) -> None:
+    replace(Call, "later_exclusive", Call.later)
+
+
+@found_in(scripts.mixed_pipelines, "a client's later commands overtake its cross-shard EXEC")
+def commands_after_exec_not_held(replace: Replace) -> None:
+    def initialize(original: Any, self: Execution, *args: Any, **options: Any) -> None:
+        original(self, *args, **options)
+        self.exclusive = False
+
+    _wrap(replace, Execution, "__init__", initialize)

@@ -1,0 +1,54 @@
+"""The registry of planted bugs. `tests.sim.mutations` and the modules that it imports fill it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+Plant = Callable[[Callable[[Any, str, Any], None]], None]
+
+
+@dataclass(frozen=True)
+class Mutation:
+    """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`; `bias` sets the scenario."""
+
+    about: str
+    plant: Plant
+    bias: dict[str, Any] = field(default_factory=dict)
+
+    @contextmanager
+    def planted(self) -> Iterator[None]:
+        undo: list[tuple[Any, str, Any]] = []
+
+        def replace(place: Any, name: str, value: Any) -> None:
+            if isinstance(place, dict):
+                undo.append((place, name, place[name]))
+                place[name] = value
+            else:
+                undo.append((place, name, place.__dict__.get(name)))
+                setattr(place, name, value)
+
+        try:
+            self.plant(replace)
+            yield
+        finally:
+            for place, name, value in reversed(undo):
+                if isinstance(place, dict):
+                    place[name] = value
+                elif value is None:
+                    delattr(place, name)
+                else:
+                    setattr(place, name, value)
+
+
+MUTATIONS: dict[str, Mutation] = {}
+
+
+def mutation(about: str, **bias: Any) -> Callable[[Plant], Plant]:
+    def note(plant: Plant) -> Plant:
+        MUTATIONS[plant.__name__] = Mutation(about, plant, bias)
+        return plant
+
+    return note

@@ -1,0 +1,161 @@
+"""Extracts the shell commands from a page of the manual and runs them on emulated machines.
+
+In a `sh` block, a comment such as `# On n2:`, `# On any machine:` or `# On each node` says where the next lines run.
+They run unchanged in bash, apart from their paths, on a terminal that answers yes. Any failing command fails the test.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import re
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tests.support.cluster import ROOT, START_S, wait_until
+from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, write_script
+
+NEW_SECRET = "a7" * 32
+_PATHS = ("/etc/respkv", "/etc/systemd", "/opt/respkv", "/usr/src", "/var/lib/respkv", "/var/lib/private")
+
+# Like systemd with DynamicUser, this keeps the state in /var/lib/private and leaves a symbolic link to it.
+_SYSTEMCTL = """
+CREDENTIALS_DIRECTORY=/etc/respkv STATE_DIRECTORY=/var/lib/respkv
+start() {
+    if [ ! -L $STATE_DIRECTORY ]; then
+        mkdir -p $STATE_DIRECTORY /var/lib/private
+        mv $STATE_DIRECTORY /var/lib/private/ && ln -s private/respkv $STATE_DIRECTORY
+    fi
+    env -u RESPKVCLI_AUTH EXEC_START < /dev/null >> respkv.log 2>&1 &
+    echo $! > service.pid
+}
+stop() {
+    pid=$(cat service.pid) && rm service.pid
+    kill $pid 2> /dev/null
+    while kill -0 $pid 2> /dev/null; do sleep 1; done
+}
+case "$*" in
+    "start respkv" | "enable --now respkv") start ;;
+    "stop respkv" | "disable --now respkv") stop ;;
+    "restart respkv") stop; start ;;
+    daemon-reload) ;;
+    *) exit 2 ;;
+esac
+"""
+_PIP = '[ "$1" = install ] && [ -d "${!#}/respkv" ] && ln -sfn "${!#}" /opt/respkv/source'
+
+
+@dataclass(frozen=True)
+class Step:
+    """Commands, and where they run: a node's id, `any` or `each`."""
+
+    place: str
+    script: str
+
+
+def sections(page: str) -> dict[str, list[str]]:
+    """Returns the `sh` blocks of a page under docs/, by the heading that precedes them."""
+    found: dict[str, list[str]] = {}
+    heading = ""
+    for title, block in re.findall(r"^##+ ([^\n]*)|^```sh\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S):
+        heading = title or heading
+        if block:
+            found.setdefault(heading, []).append(block)
+    return found
+
+
+def steps(block: str) -> list[Step]:
+    before, *parts = re.split(r"^# On (n\d|any|each)\b.*\n", block, flags=re.M)
+    assert not before, f"no comment says where this runs: {before}"
+    return [Step(place, script) for place, script in zip(parts[::2], parts[1::2], strict=True)]
+
+
+class Site:
+    """Machines n1, n2 ... at 10.0.0.1, 10.0.0.2 ..., on which respkv is installed. Each is created at its first use."""
+
+    def __init__(self, directory: Path) -> None:
+        create_bridge()
+        self.directory = directory
+        self._machines: dict[str, Machine] = {}
+        self._sections = sections("tutorial.md") | sections("operations.md")
+        (directory / "src").mkdir(exist_ok=True)
+        (directory / "src/respkv-0.2.0").symlink_to(ROOT)
+        self._terminal, self._input = pty.openpty()
+
+    def __getitem__(self, name: str) -> Machine:
+        if name not in self._machines:
+            self._machines[name] = self._install(name)
+        return self._machines[name]
+
+    def _install(self, name: str) -> Machine:
+        machine = Machine(self.directory, name, 100 if name == "any" else int(name[1:]), _PATHS)
+        [exec_start] = re.findall(r"^ExecStart=(.*)$", (ROOT / "conf/respkv.service").read_text(), re.M)
+        write_script(machine.bin / "systemctl", machine.localize(_SYSTEMCTL.replace("EXEC_START", exec_start)))
+        write_script(machine.bin / "pip", machine.localize(_PIP))
+        for path in ("etc/respkv", "etc/systemd/system", "usr"):
+            (machine.root / path).mkdir(parents=True)
+        (machine.root / "usr/src").symlink_to(self.directory / "src")
+        (machine.root / "conf").symlink_to(ROOT / "conf")
+        return machine
+
+    def run(self, name: str, script: str) -> str:
+        """Runs a script on a machine and returns its output."""
+        machine = self[name]
+        variables = {"NODE": name, "HOST": machine.host, "SECRET": SECRET, "NEW_SECRET": NEW_SECRET}
+        variables |= dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH", "REDISCLI_AUTH"), PASSWORD)
+        print(f"{name}$ {script}")
+        os.write(self._terminal, b"y\n")
+        output = machine.root / "output"
+        try:
+            with output.open("wb") as file:
+                status = subprocess.call(
+                    machine.command(["bash", "-euo", "pipefail", "-c", script]),
+                    stdin=self._input,
+                    stdout=file,
+                    stderr=file,
+                    cwd=machine.root,
+                    env=machine.environment() | variables,
+                    timeout=START_S,
+                )
+        finally:
+            print(text := output.read_text())
+        assert status == 0, f"exit status {status}"
+        return text
+
+    def follow(self, title: str, *, on: str = "", meanwhile: Callable[[], object] = lambda: None) -> str:
+        """Runs the commands of a section and returns their output.
+
+        Args:
+            on: the machine to use instead of the one that the page names.
+            meanwhile: what the prose asks for after the first block.
+        """
+        output = ""
+        for number, block in enumerate(self._sections[title]):
+            for step in steps(block):
+                names = ("n1", "n2", "n3") if step.place == "each" else (step.place,)
+                output += "".join(self.run(name, step.script) for name in ((on,) if on else names))
+            if number == 0:
+                meanwhile()
+        return output
+
+    def status(self) -> dict[str, Any]:
+        """Returns the membership as n1 sees it."""
+        reply = self["n1"].call("CLUSTER", "CHANGE", "STATUS")
+        assert isinstance(reply, bytes)
+        return dict(json.loads(reply))
+
+    def expect(self, *, members: str, voters: str) -> None:
+        """Waits until the cluster has these members and voters, all of them up, and checks the data through each."""
+
+        def state() -> tuple[list[str], list[str]]:
+            status = self.status()
+            alive = [node["id"] if node["is_alive"] else "down" for node in status["nodes"]]
+            return sorted(alive), sorted(status["shards"][0]["voters"])
+
+        wait_until(lambda: state() == (members.split(), voters.split()), f"members {members}, voters {voters}")
+        for name in members.split():
+            self[name].check_keys()

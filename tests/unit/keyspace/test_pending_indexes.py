@@ -1,0 +1,175 @@
+"""Queries about pending entries cost what they return, and their in-memory indexes agree with the stored rows."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.keyspace import suspension
+from respkv.keyspace.collections import pages, pending, streams
+from respkv.keyspace.collections.streams import StreamValue
+from respkv.keyspace.suspension import ReadTooSlow
+from respkv.reply import RespError
+from tests.support.one_leader import Leader, leading, ops
+
+PENDING = 3000
+CONSUMERS = ("a", "b", "c")
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Iterator[Leader]:
+    """A stream whose consumer `busy` has all pending entries except the last two, which belong to `quiet`."""
+    with leading(tmp_path) as leader:
+        leader("XGROUP CREATE s g 0 MKSTREAM", *[f"XADD s {number + 1} f v" for number in range(PENDING)])
+        leader(f"XREADGROUP GROUP g busy COUNT {PENDING - 2} STREAMS s >", "XREADGROUP GROUP g quiet STREAMS s >")
+        yield leader
+
+
+def count_rows(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """Returns a list that collects the key of every row that is scanned or looked up."""
+    keys: list[bytes] = []
+    rows, get = StreamValue._rows, StreamValue._get
+
+    def counted_rows(*args: Any) -> Iterator[tuple[bytes, Any]]:
+        for key, row in rows(*args):
+            keys.append(key)
+            yield key, row
+
+    def counted_get(stream: StreamValue, order: int, key: bytes) -> Any:
+        keys.append(key)
+        return get(stream, order, key)
+
+    monkeypatch.setattr(StreamValue, "_rows", counted_rows)
+    monkeypatch.setattr(StreamValue, "_get", counted_get)
+    return keys
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "XPENDING s g",
+        "XPENDING s g - + 10 quiet",
+        "XINFO CONSUMERS s g",
+        "XINFO STREAM s FULL",
+        "XREADGROUP GROUP g quiet STREAMS s 0",
+        "XREADGROUP GROUP g other COUNT 5 CLAIM 0 STREAMS s >",
+        "XGROUP DELCONSUMER s g quiet",
+    ],
+)
+def test_an_index_survives_writes_and_spares_the_scan(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    leader("XPENDING s g", "XREADGROUP GROUP g other CLAIM 60000 STREAMS s >")
+    rows = count_rows(monkeypatch)
+    leader("XACK s g 1", "XADD s * f v", "XREADGROUP GROUP g quiet STREAMS s >", "EXPIRE s 1000")
+    assert not isinstance(leader(line)[0], RespError)
+    assert len(rows) < 100
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "XINFO GROUPS s",
+        "XPENDING s g - + 10",
+        "XPENDING s g - + 10 busy",
+        "XAUTOCLAIM s g other 0 2000 COUNT 3",
+        "XCLAIM s g other 0 2000",
+        "XACK s g 2000",
+    ],
+)
+def test_a_command_that_needs_no_index_builds_none(leader: Leader, monkeypatch: pytest.MonkeyPatch, line: str) -> None:
+    leader.restart()
+    rows = count_rows(monkeypatch)
+    assert not isinstance(leader(line)[0], RespError)
+    assert len(rows) < 100
+
+
+def test_an_index_counts_toward_the_page_cache(leader: Leader) -> None:
+    before = leader.machine.db.pages.used_bytes
+    leader.read([b"XPENDING", b"s", b"g"])
+    assert leader.machine.db.pages.used_bytes - before > 50 * PENDING
+
+
+def test_an_interrupted_build_leaves_no_partial_index(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(suspension, "_TOGETHER", 100)
+    ticks = count()
+    leader.machine.suspender.now = lambda: float(next(ticks) >= 2)
+    with pytest.raises(ReadTooSlow):
+        leader.machine.read([b"XPENDING", b"s", b"g"])
+    assert leader("XPENDING s g")[0][3] == [[b"busy", b"%d" % (PENDING - 2)], [b"quiet", b"2"]]
+
+
+def random_command(rng: random.Random) -> str:
+    group, consumer = rng.choice("gh"), rng.choice(CONSUMERS)
+    ids = " ".join(str(rng.randrange(1, 80)) for _ in range(3))
+    if rng.random() < 0.02:
+        return rng.choice((f"XGROUP DESTROY s {group}", f"XGROUP DELCONSUMER s {group} {consumer}"))
+    return rng.choice(
+        (
+            f"XGROUP CREATE s {group} 0",
+            f"XGROUP SETID s {group} {rng.randrange(80)}",
+            f"XREADGROUP GROUP {group} {consumer} COUNT 9 STREAMS s >",
+            f"XREADGROUP GROUP {group} {consumer} COUNT 3 STREAMS s {rng.randrange(80)}",
+            f"XREADGROUP GROUP {group} {consumer} COUNT 3 CLAIM 20 STREAMS s >",
+            f"XCLAIM s {group} {consumer} 0 {ids} IDLE {rng.randrange(50)} FORCE",
+            f"XAUTOCLAIM s {group} {consumer} 10 {rng.randrange(80)} COUNT 2",
+            f"XNACK s {group} FAIL IDS 3 {ids}",
+            f"XACK s {group} {ids}",
+            f"XDELEX s DELREF IDS 1 {rng.randrange(1, 400)}",
+            f"XPENDING s {group}",
+        )
+    )
+
+
+def assert_indexes_match_rows(replica: Leader, rng: random.Random) -> None:
+    stream = replica.machine.db.collection(StreamValue, b"s")
+    assert stream is not None
+    for group in stream.groups():
+        rows = list(stream.pending(group))
+        start, end = sorted(rng.randrange(80).to_bytes(8, "big") + bytes(8) for _ in range(2))
+        for name in map(str.encode, CONSUMERS):
+            expected = [row for row in rows if row.owner == name and start <= row.id <= end]
+            assert list(stream.pending_of(group, name, start, end)) == expected
+        assert stream.pending_counts(group) == Counter(row.owner for row in rows if not row.is_free)
+        assert list(stream.pending_by_delivery(group)) == sorted(rows, key=lambda row: row.delivered_ms)
+        assert (stream.pending_count(group), stream.last_pending(group)) == (len(rows), rows[-1] if rows else None)
+        assert stream.consumer_count(group) == len(list(stream.consumers(group)))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_indexes_match_the_rows_across_discarded_runs_eviction_and_leader_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(streams, "SCANNED_MAX", 5)
+    monkeypatch.setattr(pending, "CHUNK_KEYS_MAX", 4)
+    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 8)
+    rng, log = random.Random(seed), []
+    with leading(tmp_path / "a", log) as leader, leading(tmp_path / "b", log) as follower:
+        leader(*[f"XADD s {number} f v" for number in range(1, 80)], "XGROUP CREATE s g 0")
+        for _ in range(200):
+            leader.now_ms = follower.now_ms = leader.now_ms + rng.randrange(10)
+            lines, event = [random_command(rng) for _ in range(rng.randrange(1, 6))], rng.randrange(16)
+            if event == 0:
+                leader.run(ops(*lines))
+                leader.machine.discard_run()
+            elif event == 1:
+                leader.run(ops(*lines))  # the next run discards this one
+            elif event == 2:
+                leader.machine.db.pages.limit(rng.choice((1 << 12, 1 << 15, 1 << 28)))
+            elif event == 3:
+                lines += ["RENAME s t", "RENAME t s"]
+            elif event == 4:
+                lines += ["COPY s t", "RENAME t s"]
+            elif event == 5:
+                leader.run(ops(*lines))
+                leader, follower = follower, leader
+            leader(*lines[event < 2 :])
+            follower.follow()
+            for replica in (leader, follower):
+                assert_indexes_match_rows(replica, rng)

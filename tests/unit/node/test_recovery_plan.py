@@ -1,0 +1,63 @@
+"""The plan of `respkv recover`, and what it tells the operator."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from typing import Any
+
+import pytest
+
+from respkv.cluster.map import ClusterMap
+from respkv.cluster.planner import Refused
+from respkv.cluster.topology import Node, Topology
+from respkv.node.recovery.plan import make_plan
+from respkv.node.recovery.report import warnings
+from respkv.node.recovery.survey import Contents, ReplicaSummary, Survivor
+
+NODES = [Node(f"n{i}", f"10.0.0.{i}", 6379, 7379, 16379) for i in range(1, 6)]
+MAP = ClusterMap.initial(Topology.build(NODES, shards=1, replicas=5))
+
+
+def survivor(node: str, term: int = 1, index: int = 10, *, is_intact: bool = True, **fields: Any) -> Survivor:
+    replica = ReplicaSummary(term=term, index=index, clock_ms=0, voters=(), is_intact=is_intact)
+    defaults = {"cluster": "old", "nonce": node, "map": MAP, "contents": Contents(replicas={0: replica}, term=term + 3)}
+    return Survivor(node=node, **defaults | fields)
+
+
+def warned(*survivors: Survivor) -> str:
+    return "\n".join(warnings(make_plan(survivors), survivors))
+
+
+def test_the_most_recent_log_wins_by_term_and_then_by_index_in_any_order() -> None:
+    survivors = [survivor("n1", 1, 99), survivor("n2", 2, 10), survivor("n4", 2, 11)]
+    plan, *others = map(make_plan, permutations(survivors))
+    assert others == [plan] * 5
+    assert plan.map.placement == (("n4", "n2", "n1"),)
+    assert (plan.term, plan.map.removed, plan.map.former_clusters) == (6, ("n3", "n5"), ("old",))
+
+
+def test_recovering_one_backup_twice_gives_two_clusters() -> None:
+    assert len({make_plan([survivor("n1", nonce=nonce)]).map.cluster for nonce in "ab"}) == 2
+
+
+def test_directories_of_different_clusters_are_refused() -> None:
+    with pytest.raises(Refused, match="different clusters"):
+        make_plan([survivor("n1"), survivor("n2", cluster="other")])
+
+
+def test_without_cluster_ids_the_journals_must_know_each_other() -> None:
+    first = survivor("n1", cluster="", incarnation="a", met={"n2": "b"})
+    make_plan([first, survivor("n2", cluster="", incarnation="b", met={"n1": "a"})])
+    with pytest.raises(Refused, match="different clusters"):
+        make_plan([first, survivor("n2", cluster="", incarnation="y", met={"n1": "x"})])
+
+
+def test_only_intact_voters_count_towards_a_majority() -> None:
+    two = survivor("n1"), survivor("n2")
+    assert "need no recovery" in warned(*two, survivor("n3"))
+    assert "may be lost" not in warned(*two, survivor("n3"))
+    assert "has 2 of 5 voters" in warned(*two, survivor("n3", is_intact=False))
+
+
+def test_a_known_loss_is_reported() -> None:
+    assert "committed log entries are lost, at least 7" in warned(survivor("n1", committed={0: 17}))

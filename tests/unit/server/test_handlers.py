@@ -1,0 +1,38 @@
+"""Server command handlers receive the components that their parameters are annotated with."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import pytest
+
+import respkv.server.commands  # noqa: F401 - fills the command table
+from respkv.commands.core.table import COMMANDS
+from respkv.reply import OK, Reply
+from respkv.server.dispatch import handlers as handlers_module
+from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.debug_flags import DebugFlags
+from respkv.server.dispatch.handlers import Handlers
+from respkv.server.metrics.stats import Stats
+from respkv.server.metrics.timekeeper import Timekeeper
+
+
+def test_a_handler_receives_only_the_components_that_it_declares(monkeypatch: pytest.MonkeyPatch) -> None:
+    received: list[object] = []
+
+    def handler(call: Call, flags: DebugFlags, stats: Stats) -> Reply:
+        received.extend((call, flags, stats))
+        return OK
+
+    monkeypatch.setattr(handlers_module, "all_specs", list)
+    stats, flags, unused = Stats(), DebugFlags(), cast("Any", None)
+    handlers = Handlers(timekeeper := Timekeeper(stats))
+    handlers.bind({Stats: stats, Timekeeper: timekeeper, DebugFlags: flags})
+    call = Call(COMMANDS[b"DEBUG"], [], unused, unused, 0)
+    assert handlers.invoke(handler, call) is OK
+    assert received == [call, flags, stats]
+
+
+def test_a_missing_component_is_reported_at_startup() -> None:
+    with pytest.raises(TypeError, match=r"needs .* pass an instance to Handlers\.bind"):
+        Handlers(Timekeeper(Stats())).bind({})

@@ -1,0 +1,227 @@
+"""What `respkv status` and `respkv top` derive from the nodes' INFO."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from respkv.admin import overview
+from respkv.admin.client import Address, parse_info
+from respkv.admin.overview import NodeStatus
+from respkv.admin.sample import CROSS_SHARD_COUNTERS
+from respkv.admin.summary import summarize
+from respkv.cli import main, top
+from respkv.cli import status as status_command
+from respkv.cluster.status import ClusterStatus
+from respkv.cluster.topology import redis_id
+from tests.support.cluster import ROOT
+from tests.support.statuses import CHANGE, info_text, member, shard, status
+
+THREE = [member(1), member(2), member(3)]
+TWO_DOWN = status(
+    [member(1), member(2, is_alive=False), member(3, is_alive=False)], [shard(0, "n1 n2 n3", leader=None)]
+)
+
+
+def responding(name: str, view: ClusterStatus | None, *roles: str) -> NodeStatus:
+    """Returns a node with a replica of the first `len(roles)` shards. Without `view`, it runs an older release."""
+    info = {"cluster_id": "c"} | ({} if view is None else parse_info(info_text(replace(view, node=name))))
+    return NodeStatus(
+        f"{name}:1", name, info=info, shards={number: {"role": each} for number, each in enumerate(roles)}
+    )
+
+
+def unreachable(name: str) -> NodeStatus:
+    return NodeStatus(f"{name}:1", name, "cannot connect")
+
+
+@pytest.fixture
+def shown(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
+    """Returns a function that runs a command against the given nodes and returns its output."""
+
+    def run(command: str, nodes: list[NodeStatus]) -> str:
+        for module in (status_command, overview):
+            monkeypatch.setattr(module, "gather", lambda *_: nodes)
+        main(command.split())
+        return capsys.readouterr().out
+
+    return run
+
+
+@pytest.mark.parametrize("command", ["status", "top --once --every 0"])
+def test_a_lost_majority_names_the_dead_nodes_and_points_to_recover(command: str, shown: Any) -> None:
+    text = shown(command, [responding("n1", TWO_DOWN, "follower"), unreachable("n2"), unreachable("n3")])
+    assert "n2: down since 2023-11-1" in text
+    assert re.search(r"majority of shard 0 is lost \(down: n2, n3\).*`respkv recover`", text)
+
+
+@pytest.mark.parametrize(
+    ("members", "role_in_shard_0", "remedy"),
+    [
+        (TWO_DOWN.nodes, "follower", "restore the majority of shard 0"),
+        (THREE, "follower", "shard 0 needs a leader"),
+        (THREE, "leader", "check the link to n1"),
+    ],
+)
+def test_a_leader_that_awaits_an_outcome_for_long_is_reported(members: Any, role_in_shard_0: str, remedy: str) -> None:
+    def warnings(role: str, prepared_ms: int) -> list[str]:
+        view = status(members, [shard(0, "n1 n2 n3", leader=None), shard(1, "n1")])
+        node = responding("n1", view, role_in_shard_0, role)
+        node.shards[1]["prepared_ms"] = str(prepared_ms)
+        return [each for each in summarize([node]).warnings if "outcome" in each]
+
+    assert warnings("leader", 4999) == warnings("follower", 12_000) == []
+    [warning] = warnings("leader", 12_000)
+    assert re.match(f"shard 1 accepts no writes, because it has waited 12 s .*: {remedy}", warning)
+
+
+def test_top_shows_cross_shard_rates_that_are_never_negative() -> None:
+    def sample(*counts: int) -> dict[str, Any]:
+        counters = dict(zip(CROSS_SHARD_COUNTERS, counts, strict=True))
+        return {"nodes": [{"node": "n1", "error": "", "uptime": 1, "cross_shard": counters}, {"error": "down"}]}
+
+    before = sample(10, 10, 10, 10)
+    line = top._cross_shard(sample(110, 30, 11, 50), before, 2, 1000).plain
+    assert line == "cross-shard: 5.0% of commands, 10 rounds/s, 0.5 aborts/s, 20 lock waits/s"
+    after_reset = top._cross_shard(sample(0, 0, 0, 0), before, 2, 0).plain
+    assert after_reset == "cross-shard: 0.0% of commands, 0 rounds/s, 0.0 aborts/s, 0 lock waits/s"
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_top_shows_cross_shard_rates_only_with_several_shards(count: int, shown: Any) -> None:
+    view = status([member(1)], [shard(number, "n1") for number in range(count)])
+    assert ("cross-shard:" in shown("top --once --every 0", [responding("n1", view)])) == (count > 1)
+
+
+def test_nodes_that_respond_but_cannot_reach_each_other_are_not_reported_as_lost() -> None:
+    summary = summarize([responding("n1", TWO_DOWN, "follower"), responding("n2", None, "follower"), unreachable("n3")])
+    assert (summary.healthy, list(summary.down_since)) == (False, ["n3"])
+    assert [warning.partition(":")[0] for warning in summary.warnings] == ["n2 responds, but has no link to n1"]
+
+
+def test_a_shard_is_listed_although_all_its_replicas_are_down() -> None:
+    view = status([member(1), member(2, is_alive=False)], [shard(0, "n1"), shard(1, "n2", leader=None)])
+    lost = summarize([responding("n1", view, "leader"), unreachable("n2")]).shards[1]
+    assert (lost.leader, lost.has_majority, lost.keys, lost.replicas) == (None, False, None, ())
+
+
+def test_voters_come_from_a_replica_rather_than_from_the_target_in_the_map() -> None:
+    members = [member(1), member(2, is_alive=False), member(3), member(4)]
+    held = status(members, [shard(0, "n1 n2", "n3", leader=None)])
+    mapped = status(members, [shard(0, "n1 n2 n3", leader=None)], revision=10)
+    [found] = summarize([responding("n4", mapped), responding("n1", held, "follower"), unreachable("n2")]).shards
+    assert (found.voters, found.non_voters, found.has_majority) == (("n1", "n2"), ("n3",), False)
+
+
+@pytest.mark.parametrize("command", ["status", "top --once --every 0"])
+def test_the_change_zones_and_non_voters_are_shown_literally(command: str, shown: Any) -> None:
+    change = replace(CHANGE, title="[red]\x1b[2J")
+    view = status([member(1, zone="east"), member(2, zone="west")], [shard(0, "n1", "n2")], change=change, version=1)
+    text = shown(command, [responding("n1", view, "leader"), responding("n2", view, "learner")])
+    assert rf"running `[red]\x1b[2J`: step 1 of 2 (40%): {CHANGE.waiting_for}" in text
+    for expected in ("east", "west", "non-voter", "cluster version 1", "respkv change upgrade"):
+        assert expected in text
+
+
+@pytest.mark.parametrize(
+    ("zones", "voters", "warning"),
+    [
+        ("aaaa", "n1 n2 n3", None),
+        ("aabb", "n1 n2 n3", None),
+        ("aabc", "n1 n3 n4", None),
+        ("aabc", "n1 n2 n3", "replicas of shard 0 share a zone"),
+        ("aaaa", "n1", "n2, n3, n4 hold no replica"),
+    ],
+)
+def test_placement_warnings(zones: str, voters: str, warning: str | None) -> None:
+    view = status([member(number, zone=zone) for number, zone in enumerate(zones, 1)], [shard(0, voters)])
+    summary = summarize([responding("n1", view, "leader")])
+    assert summary.healthy
+    assert [warning in each for each in summary.warnings if warning] == [True] * len(summary.warnings)
+    assert len(summary.warnings) == (warning is not None)
+    assert summarize([responding("n1", replace(view, change=CHANGE), "leader")]).warnings == ()
+
+
+def test_a_single_node_without_replicas_is_healthy_if_it_knows_the_leaders() -> None:
+    assert summarize([responding("n3", status(THREE, [shard(0, "n1 n2")]))]).healthy
+
+
+def test_the_json_document_always_has_the_documented_keys(shown: Any) -> None:
+    view = status(THREE, [shard(0, "n1 n2 n3")], change=CHANGE)
+    clusters = [responding("n1", view, "leader"), unreachable("n2")], [responding("n1", None, "leader")]
+    new, old, dead = (json.loads(shown("status --json", nodes)) for nodes in (*clusters, [unreachable("n1")]))
+    assert new.keys() == old.keys() == dead.keys()
+    assert all(node.keys() == new["nodes"][0].keys() for each in (new, old, dead) for node in each["nodes"])
+    assert (old["cluster"]["version"], old["shards"][0]["voters"], old["healthy"]) == (1, None, True)
+    assert (dead["cluster"], dead["healthy"]) == (None, False)
+    parts = new, new["cluster"], new["change"], new["nodes"][0], new["shards"][0], new["shards"][0]["replicas"][0]
+    manual = (ROOT / "docs" / "status.md").read_text()
+    assert [key for part in parts for key in part if f"`{key}`" not in manual] == []
+
+
+def serve(monkeypatch: pytest.MonkeyPatch, by_port: dict[int, tuple[str, ClusterStatus]]) -> None:
+    """Replaces the network by nodes that respond at the given ports with their name and view."""
+
+    def query(address: Address, slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
+        if address.port not in by_port:
+            return NodeStatus(str(address), str(address), "cannot connect", endpoint=address)
+        name, view = by_port[address.port]
+        node = responding(name, view)
+        node.endpoint = address
+        node.cluster_nodes = [
+            f"{redis_id('c', each.id)} {each.address}@1 {'myself' if each.id == name else 'master'}"
+            for each in view.nodes
+        ]
+        return node
+
+    monkeypatch.setattr(overview, "query_node", query)
+
+
+def test_the_node_with_the_newest_map_names_the_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    stale = status(THREE, [shard(0, "n2")])
+    fresh = status([member(2), member(3), member(4)], [shard(0, "n2")], epoch=9, removed=("n1",))
+    serve(monkeypatch, {7001: ("n1", stale), 7002: ("n2", fresh), 7004: ("n4", fresh)})
+    nodes = overview.gather(Address("127.0.0.1", 7001))
+    assert [(node.node, node.error) for node in nodes] == [("n2", ""), ("n3", "cannot connect"), ("n4", "")]
+
+
+def test_a_lost_node_is_down_although_its_replacement_responds_at_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    view = status(THREE, [shard(0, "n1")])
+    serve(monkeypatch, {7001: ("n1", view), 7002: ("n3", view), 7003: ("n3", view)})
+    nodes = overview.gather(Address("127.0.0.1", 7001))
+    assert [(node.node, bool(node.error)) for node in nodes] == [("n1", False), ("n2", True), ("n3", False)]
+
+
+def test_rates_leave_out_the_polling_but_not_other_calls_of_the_same_commands() -> None:
+    def sample(calls: int) -> dict[str, Any]:
+        counts = {"info": {"calls": calls, "us": 10 * calls, "p99_us": 0}}
+        return {"nodes": [{"node": "n1", "error": "", "uptime": 1, "by_command": counts, "polling": ["info"]}]}
+
+    assert top._command_deltas(sample(2), sample(1))["info"]["calls"] == 0
+    assert top._command_deltas(sample(5), sample(1))["info"] == {"calls": 3, "us": 30, "p99_us": 0}
+
+
+def test_a_single_replica_after_a_join_gives_one_warning() -> None:
+    node = responding("n1", status(THREE, [shard(0, "n1")]), "leader")
+    node.info |= {"nodes": "3", "replication_factor": "1"}
+    (warning,) = summarize([node]).warnings
+    assert warning.startswith("shard 0 has only one replica")
+
+
+def test_a_member_that_responds_without_a_link_is_unhealthy() -> None:
+    view = status([member(1), member(2), member(3, is_alive=False)], [shard(0, "n1 n2 n3")])
+    nodes = [responding("n1", view, "leader"), responding("n2", view, "follower"), responding("n3", None, "follower")]
+    summary = summarize(nodes)
+    assert not summary.healthy
+    assert summary.warnings[0].startswith("n3 responds, but has no link to n1, n2")
+
+
+def test_a_connected_leader_at_another_address_is_still_the_leader() -> None:
+    view = status(THREE, [shard(0, "n1 n2 n3", leader="n2")])
+    summary = summarize([responding("n1", view, "follower"), unreachable("n2"), unreachable("n3")])
+    assert (summary.healthy, summary.shards[0].leader, summary.down_since) == (False, "n2", {})
+    assert ["respkv node address" in warning for warning in summary.warnings] == [True, True]
