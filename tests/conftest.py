@@ -1,13 +1,16 @@
-"""Shared test configuration: Hypothesis profiles and isolation from the developer's environment."""
+"""Shared test configuration: Hypothesis profiles and isolation from the developer's environment and other tests."""
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
+from collections.abc import Iterator
 from functools import partialmethod
 
 import pytest
 import redis
+import structlog
 from hypothesis import HealthCheck, settings
 
 from respkv.raft import journal_files
@@ -23,6 +26,21 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in os.environ:
         if name.startswith("RESPKV_"):
             monkeypatch.delenv(name)
+
+
+@pytest.fixture(autouse=True)
+def _restore_logging() -> Iterator[None]:
+    """Undoes `log.setup`, which `respkv server` and `respkv recover` call, so that it cannot affect later tests."""
+    root = logging.getLogger()
+    handlers, level = root.handlers[:], root.level
+    yield
+    for handler in [handler for handler in root.handlers if handler not in handlers]:
+        root.removeHandler(handler)
+        handler.close()
+    for handler in handlers:
+        root.addHandler(handler)
+    root.setLevel(level)
+    structlog.reset_defaults()
 
 
 @pytest.fixture(scope="session", autouse=True)

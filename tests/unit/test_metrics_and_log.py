@@ -12,27 +12,12 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-import structlog
 
 import respkv
 from respkv import log
 from respkv.server.metrics.histogram import BOUNDS_SECONDS, Histogram
 from respkv.server.metrics.prometheus import Metrics
 from tests.support.cluster import free_ports
-
-
-@pytest.fixture(autouse=True)
-def _logging_as_before() -> Iterator[None]:
-    root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
-    yield
-    for handler in [handler for handler in root.handlers if handler not in handlers]:
-        root.removeHandler(handler)
-        handler.close()
-    for handler in handlers:
-        root.addHandler(handler)
-    root.setLevel(level)
-    structlog.reset_defaults()
 
 
 def test_metrics_are_read_at_scrape_time() -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
+from structlog.testing import capture_logs
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.commands.core.table import COMMANDS, Growth, all_specs
@@ -129,17 +130,17 @@ def test_these_tests_cover_every_write_that_adds_no_data() -> None:
     assert few - {"delifeq"} == {line.partition(" ")[0].lower() for line in lines}
 
 
-def test_low_space_and_recovery_are_each_logged_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_low_space_and_recovery_are_each_logged_once(tmp_path: Path) -> None:
     shard, disk = Shard(), FakeDisk()
     shards: Any = [shard, shard]
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
-    for free_mb in (300, 200, 100, 10, 100, 300):
-        disk.free = free_mb << 20
-        headroom.poll()
+    with capture_logs() as logs:
+        for free_mb in (300, 200, 100, 10, 100, 300):
+            disk.free = free_mb << 20
+            headroom.poll()
     least = [None if refusal is None else refusal.least for refusal in shard.restrictions[::2]]
     assert least == [None, Growth.ADDS, Growth.REWRITES, Growth.FEW_BYTES, Growth.REWRITES, None]
-    lines = capsys.readouterr().out
-    assert lines.count("disk_nearly_full") == lines.count("disk_has_room_again") == 1
+    assert [each["event"] for each in logs] == ["disk_nearly_full", "disk_has_room_again"]
 
 
 class FakeEngine:
@@ -178,12 +179,11 @@ def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) 
     assert set(shards[-1].restrictions) == {None}
 
 
-def test_a_failed_free_space_query_changes_nothing_and_is_logged_once(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_failed_free_space_query_changes_nothing_and_is_logged_once(tmp_path: Path) -> None:
     handle: Any = SimpleNamespace(restriction="unchanged")
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path / "moved")), Disk(), [handle])
-    for _ in range(3):
-        headroom.poll()
+    with capture_logs() as logs:
+        for _ in range(3):
+            headroom.poll()
     assert handle.restriction == "unchanged"
-    assert capsys.readouterr().out.count("disk_usage_unknown") == 1
+    assert [each["event"] for each in logs] == ["disk_usage_unknown"]
