@@ -1,10 +1,11 @@
 """Claims: a node's description of its data directory, and the checks that two directories share one history.
 
-A claim travels as the third field of `PING`, which earlier versions ignore. Both ends of a link evaluate the same pair
-of claims with the functions here, so they reach the same verdict.
+A claim is sent as the third field of the peer protocol's `PING`, which earlier respkv releases ignore. Both ends of a
+connection between two nodes evaluate the same pair of claims with the functions here, so they reach the same verdict.
 
 A directory's *manifest* is the file that records its cluster and node. Each start of a node is a *run*, with a number
-and a random token that its manifest and its peers record. A *fork* is a pair of directories whose histories differ.
+and a random token that its manifest and its peers record. A *fork* is a pair of directories whose histories differ. The
+*journal* is the write-ahead log that holds the Raft logs of all the node's shards.
 """
 
 from __future__ import annotations
@@ -70,13 +71,14 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         cluster, directory: the random ids of the cluster and of this directory.
         runs: the tokens of the directory's recent runs, by number.
         restored_from: if the cluster was restored by copying one directory to all nodes, the `contents` of that copy.
-        incarnation: the random id of the Raft journal (`respkv.raft.identity`), which earlier versions exchange too.
-        contents: a digest of the directory id and the ends of the logs; equal for copies of one directory.
+        incarnation: the random id of the Raft journal (`respkv.raft.identity`), which earlier releases exchange too.
+        contents: a digest of the directory id and of each Raft log's last index and term; equal for copies of one
+            directory.
         applied: for each shard, a summary of its applied entries.
         last_indexes: by shard, the last Raft log index of each replica that has lost no data.
-        is_empty: no log has an entry.
+        is_empty: no Raft log has an entry yet.
         is_replacement: the directory started empty or was restored, and the peer has not recorded it yet.
-        your_run, your_incarnation: what the sender last recorded of the peer's directory.
+        your_run, your_incarnation: the peer's run and journal id, as the sender last recorded them; None if unknown.
     """
 
     state: State
@@ -98,7 +100,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in {State.MEMBER, State.JOINING}
 
     def includes(self, run: Run) -> bool:
-        """Whether `run` is one of the runs of the directory that this claim describes.
+        """Whether `run` (one start of a node) is among the runs of the directory that this claim describes.
 
         A run is discarded once every peer has recorded a later one, so a run that is older than all of `runs` counts
         too.
@@ -120,7 +122,10 @@ def fork(one: Claim, other: Claim) -> str | None:
 
 
 def outdated(claim: Claim, witness: Claim) -> str | None:
-    """Returns why `witness`, a peer's claim, shows the directory of `claim` to be stale or replaced, or None."""
+    """Returns why the directory that `claim` describes is stale or has been replaced, or None if it is current.
+
+    `witness` is a peer's claim, which says what that peer last recorded about the same node.
+    """
     run = witness.your_run
     if run is not None and run.directory == claim.directory:
         if not claim.includes(run):

@@ -4,10 +4,12 @@ The core opens no socket, starts no thread and sets no timer. It receives its ev
 `Environment`, and its caller drives it with `tick` and `maintain`. `respkv.node.node` runs it in a real process, and
 the deterministic simulation in `tests/sim` runs the same code.
 
-The *journal* holds the Raft logs of all the node's shards. *Vetting* checks that a peer's data directory has the same
-history as this node's before their link carries traffic.
+The *journal* is the write-ahead log that holds the Raft logs of all the node's shards. A *link* is the connection to
+another node (a peer). *Vetting* checks that a peer's data directory has the same history as this node's before their
+link carries traffic.
 
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Its *topology* is the
+part that lists the nodes, and each shard's hash slots and replicas.
 """
 
 from __future__ import annotations
@@ -79,10 +81,11 @@ class Environment:
         call_soon: schedules a callback for the next loop iteration.
         disk: performs all writes to files.
         worker: runs blocking jobs off the event loop.
-        make_syncer: creates the executor of the journal's fdatasync calls.
+        make_syncer: creates the object that executes the journal's fdatasync calls, given a callback for their results.
         make_peers: creates the links to the other nodes. They must report to the core's `deliver`, `link_up`,
             `link_down`, `on_topology_mismatch` and `time_of_day`, and call `scheduler.schedule` when they have output.
-        make_replica: creates a replica; takes the arguments of `Replica`.
+        make_replica: creates this node's replica of one shard (its Raft group and storage); takes the arguments of
+            `Replica`.
         fatal: stops the node immediately.
         stop: requests a graceful shutdown.
         restart: requests a graceful shutdown and a new start, to adopt a shard count or map learned from a peer.
@@ -102,7 +105,13 @@ class Environment:
 
 @dataclass(frozen=True)
 class DataDirectory:
-    """A data directory that has been checked against the configuration and locked by opening its journal."""
+    """A data directory that has been checked against the configuration and locked by opening its journal.
+
+    Attributes:
+        manifest: the content of the file that says which node of which cluster owns the directory.
+        identity: the random ids of this journal and of the peers' journals, by which a lost journal is detected.
+        maps: the node's stored copy of the cluster map.
+    """
 
     manifest: manifest.Manifest
     journal: Journal
@@ -113,8 +122,8 @@ class DataDirectory:
     def open(cls, config: Config, configured: Topology, disk: Disk, joined: ClusterMap | None = None) -> DataDirectory:
         """Opens `config.dir`, creating it if necessary.
 
-        Raises StartError if the node cannot start with that directory, OSError if I/O fails, and the errors of
-        `Journal.open`.
+        Raises StartError if the node cannot start with that directory, OSError if I/O fails, and JournalCorrupt or
+        JournalInUse if the journal is corrupt or locked by another process.
 
         `configured` is the topology that `config` describes. `joined` is the cluster map that this node has just
         received by joining a cluster, if any.
@@ -141,7 +150,8 @@ class NodeCore:
 
     Attributes:
         replicas: this node's replicas by shard number; `replica_set` updates it in place.
-        handles: the entry point for each shard's commands, in shard order, whether or not it has a replica here.
+        handles: for each shard, in shard order, the object to which its commands are submitted. A shard has one even if
+            it has no replica on this node.
     """
 
     def __init__(self, live: Live, directory: DataDirectory, environment: Environment) -> None:
@@ -352,7 +362,7 @@ class NodeCore:
         self._or_fatal(self._link_down, peer)
 
     def on_topology_mismatch(self, fingerprint: str) -> None:
-        """Handles a peer whose topology differs.
+        """Handles a peer whose topology differs from this node's. `fingerprint` is the hash of the peer's topology.
 
         An empty node with no configured shard count has only guessed it, and restarts with the peer's count.
         """

@@ -1,12 +1,15 @@
-"""The first stage of every peer link: both ends agree on the cluster map, and only then is the peer vetted.
+"""The first stage of every link (connection between two nodes): both ends agree on the cluster map.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Each end sends its
 `Status` (its cluster id and the revision number of its map), and again whenever that changes. The end with the higher
 revision sends its map before any other traffic, and after every change. It does so even if the peer is unknown or has
 been removed: this is how a node catches up after all its peers were replaced, and how a removed node finds out.
 
-*Vetting*, the second stage, compares the nodes' *claims*: the descriptions of their data directories that pings carry.
-The link is *blocked* until then, and carries only pings and control messages.
+*Vetting*, the second stage, checks that the nodes' data directories share one history. It compares their *claims*: the
+descriptions of those directories that pings carry. Until vetting succeeds the link is *blocked*, and carries only pings
+and *control messages* (those that concern no shard, such as the status and the map).
+
+`respkv recover` is the offline command that rebuilds a cluster from surviving data directories or backups.
 
 | the received map                                   | consequence                                             |
 | -------------------------------------------------- | ------------------------------------------------------- |
@@ -19,8 +22,9 @@ The link is *blocked* until then, and carries only pings and control messages.
 | contradicts itself or this node's map              | the link is closed                                      |
 | belongs to another cluster                         | it is ignored                                           |
 
-A link that the map does not admit (`respkv.cluster.admission`) is closed after `GRACE_S`. That leaves time for the map
-to arrive, and for a removed node to complete its requests in flight. This module does no network I/O.
+The map *admits* a link if the peer is a member of this cluster and supports its protocol version
+(`respkv.cluster.admission`). Any other link is closed, after `GRACE_S` at the latest. That delay leaves time for the
+map to arrive, and for a removed node to complete its requests in flight. This module does no network I/O.
 """
 
 from __future__ import annotations
@@ -75,13 +79,15 @@ class _Peer:
 class MapGossip:
     """Exchanges cluster maps on each peer link, and passes the links that the map admits to `vetting`.
 
-    As the links' `respkv.cluster.peers.Gate`, it decides which of them carry traffic. An error other than a malformed
-    message is fatal, including `WrongDirectory`: the data directory does not belong to this node or cluster.
+    It receives the events of every link and decides which links carry traffic (the interface
+    `respkv.cluster.peers.Gate`). An error other than a malformed message is fatal, including `WrongDirectory`: the data
+    directory does not belong to this node or cluster.
 
     Args:
         stop: requests a graceful shutdown.
         restart: requests a graceful shutdown and a new start.
-        check_standalone: called with each map that a single node receives. Raises WrongDirectory if it must stop.
+        check_standalone: called with each map that this node receives while it runs as a single node. Raises
+            WrongDirectory if the node must stop, because the map lists it as a member.
     """
 
     def __init__(
@@ -123,7 +129,7 @@ class MapGossip:
         self._vetting.link_down(name)
 
     def on_ping(self, name: str, claim: Any) -> None:
-        """Handles a `PING`; `claim` is None if it carried none. Raises BadMessage."""
+        """Handles a `PING` from node `name`; `claim` is None if it carried none. Raises BadMessage."""
         peer = self._peers[name]
         if self._is_restarting or (claim is None and peer.version >= MEMBERSHIP_VERSION):
             return
@@ -137,7 +143,7 @@ class MapGossip:
         self._guarded(self._receive, name, message)
 
     def tick(self) -> None:
-        """Retries maps that could not be adopted yet, closes refused links and reviews the claims.
+        """Retries maps that could not be adopted yet, closes links that are not admitted, and repeats the vetting.
 
         Call it about twice a second; any exception is fatal.
         """
@@ -236,10 +242,11 @@ class MapGossip:
                 self._maps.offer(offered)
 
     def _on_recovered_cluster(self, name: str, recovered: ClusterMap) -> None:
-        """Fences off (permanently stops) this node, unless the recovered cluster has a member with its id.
+        """Fences off (permanently stops) this node, unless the map `recovered` has a member with its id.
 
-        A cluster that was recovered from backups dials the addresses of the nodes that they were taken from. It may be
-        a restore test, which must not stop those nodes.
+        Node `name` has sent that map, of a cluster that `respkv recover` has rebuilt. A cluster that was rebuilt from
+        backups connects to the addresses of the nodes that the backups were taken from. It may be a restore test, which
+        must not stop those nodes.
         """
         if self._node not in recovered.node_ids:
             self._vetting.fence(name)

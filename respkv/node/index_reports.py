@@ -27,8 +27,9 @@ class OwnIndexes:
     def next_report(self, groups: Mapping[int, Group]) -> dict[int, int] | None:
         """Returns the committed and synced index of each shard in `groups`, or None while a sync is outstanding.
 
-        Unless `appendfsync` is `always`, entries count as durable before they are synced. A report therefore waits for
-        the sync of everything that the journal had written when the report was made.
+        `groups` holds the node's Raft groups by shard. Unless `appendfsync` is `always`, their entries count as durable
+        before they are synced. A report is therefore held back until the journal (the write-ahead log of all shards)
+        has synced everything that it had written when the report was made.
         """
         if self._unsynced is None:
             current = {shard: min(group.applied, group.log.durable) for shard, group in groups.items()}
@@ -41,11 +42,14 @@ class OwnIndexes:
 
 
 class PeerIndexes:
-    """Keeps each peer's latest report, and stores it once the link is lost. Storing each report would cost a sync."""
+    """Keeps each peer's latest report in memory, and writes it to the manifest when that peer disconnects.
+
+    Writing every report would cost an fsync each time.
+    """
 
     def __init__(self, store: ManifestStore) -> None:
         self._store = store
-        self._unstored: dict[str, Run] = {}  # the peers' runs, with their latest indexes
+        self._unstored: dict[str, Run] = {}  # by peer: its manifest record, with the latest indexes
 
     def remember(self, name: str, directory: str, indexes: dict[int, int]) -> None:
         """Keeps the log indexes of node `name` in memory, if the manifest records `directory` as its directory id."""

@@ -110,7 +110,10 @@ def _ask(config: Config, member: Address) -> ClusterMap:
 
 
 def _own_node(config: Config, local_host: str) -> Node:
-    """Returns this node's entry for the map. `local_host` is its address on the connection to the member."""
+    """Returns this node's id and addresses, as the cluster map will list them.
+
+    `local_host` is the local address of the connection on which it asks a member to add it.
+    """
     own = config.self_node
     host = local_host if config.has_no_host else own.host
     if is_loopback(host) and not is_loopback(local_host):

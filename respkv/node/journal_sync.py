@@ -11,8 +11,8 @@ The journal is the write-ahead log that holds the Raft logs of all the node's sh
 
 During a membership change the policy is `always`: a replica that leaves must not be the last one with a synced copy.
 That holds while the cluster map (the replicated record of nodes and replicas) shows a change in progress, and also
-while a shard's own log shows one (`Group.needs_sync`), because the map may arrive late and a leader replaces a voter
-that has lost its journal without changing the map.
+while a shard's own Raft log shows one (`Group.needs_sync`), because the map may arrive late and a leader replaces a
+voter that has lost its journal without changing the map.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Syncer(Protocol):
         """Like `request`, but if the disk is fast, syncs on the event loop in the next `end_iteration`."""
 
     def end_iteration(self) -> None:
-        """Executes the inline sync of this loop iteration, if one was requested."""
+        """Executes the sync that `request_inline` has requested in this event loop iteration, if any."""
 
     def stop(self) -> None:
         """Waits for the sync in flight and stops the background thread."""

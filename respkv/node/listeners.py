@@ -1,11 +1,10 @@
 """The client listeners: the standalone and cluster views, plain and TLS, the Unix socket, and the Sentinel port.
 
-The *standalone view* presents the whole cluster as one Redis server, and the *cluster view* as a Redis Cluster.
+The *standalone view* presents the whole cluster as one Redis server with all keys. The *cluster view* presents the node
+as a Redis Cluster node. Each view has its own ports.
 
-Certificates can be renewed without closing a socket. New connections get the new certificates, and existing
-connections stay open.
-
-The *standalone view* acts as one Redis server with all keys, and the *cluster view* as a Redis Cluster node.
+Certificates can be renewed without closing a socket. New connections get the new certificates, and existing connections
+stay open.
 """
 
 from __future__ import annotations

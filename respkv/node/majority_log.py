@@ -1,4 +1,7 @@
-"""Logs the shards that have had no reachable majority for a while, and points the operator to `respkv recover`."""
+"""Logs the shards that have had no reachable majority for a while, and points the operator to `respkv recover`.
+
+`respkv recover` is the offline command that rebuilds a cluster from its surviving data directories.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,17 @@ _REMEDY: Final = (
 
 
 class MajorityLog:
-    """Logs `no_majority` for any shard, including those without a replica on `node`."""
+    """Logs the event `no_majority` for any shard, including those without a replica on the local node, `node`."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._due_at: float | None = None
 
     def poll(self, topology: Topology, groups: Mapping[int, Group], peers: Collection[str], now: float) -> None:
-        """Checks each shard's voters against the connected `peers`. Call it about once a second."""
+        """Checks whether a majority of each shard's Raft voters is reachable. Call it about once a second.
+
+        `groups` holds this node's Raft groups by shard, and `peers` the ids of the connected nodes.
+        """
         shards, unreachable = [], set()
         for shard in topology.shards:
             group = groups.get(shard.id)

@@ -5,14 +5,17 @@ The configuration sets the members only when a cluster is created. After that th
 has been changed online, the manifest follows the cluster map instead. A stale backup, or the directory of another
 cluster with the same node names, cannot be detected locally; `respkv.node.vetting` detects those by asking the peers.
 
-The file (`respkv.fileio.checkedfile`) is in `journal/` so that every copy of the journal includes it. Earlier versions
-ignore it. For a directory without one, the members and the owner are inferred from the peers that its journal records.
+The file is checksummed JSON (`respkv.fileio.checkedfile`). It is in `journal/` so that every copy of the journal
+includes it. Earlier respkv releases ignore it. For a directory without one, the members and the owner are inferred from
+the peers that its journal records.
 
-The *journal* holds the node's Raft logs, and records the peers that each shard has had contact with. A *stamp* is a
-file in a shard's directory that names its cluster, node and shard. A leader *refills* an empty replica by sending it
-the shard's data.
+The *journal* is the write-ahead log that holds the node's Raft logs, and records the peers that each shard has had
+contact with. A *stamp* is a file in a shard's directory that names its cluster, node and shard. A leader *refills* an
+empty replica by sending it the shard's data.
 
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Its *topology* is the
+part that lists them, and the *placement* gives the nodes that hold each shard. `respkv recover` is the offline command
+that rebuilds a cluster from its surviving data directories.
 """
 
 from __future__ import annotations
@@ -51,7 +54,8 @@ class WrongDirectory(StartError):
 class Run(msgspec.Struct, frozen=True):
     """One start of a node: the id of its directory, the number of the start, and the random token drawn for it.
 
-    A graceful stop counts as a run too. A directory that lacks the run that a peer has recorded is a stale copy.
+    A graceful stop counts as a run too. A directory is a stale copy if its manifest lacks a run that a peer has
+    recorded for it.
 
     `acknowledged` holds, by shard, the highest committed index that the node has reported as synced to disk.
     """
@@ -68,13 +72,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         cluster, directory: the random ids of the cluster (empty until the nodes agree on one) and of this directory.
         node, members, placement: the owner's id, the ids of all nodes, and the replicas of each shard.
-        location: the result of `location_of`, which tells the original from a copy.
-        runs: the tokens of this node's runs by number, back to the oldest that a peer may remember.
+        location: the directory's path and inode (`location_of`), which distinguish the original from a copy.
+        runs: the tokens of this node's runs by number, back to the oldest that a peer may have recorded.
         seen: the latest run of each peer.
         confirmed: for each peer, the latest run of this node that it is known to have recorded.
         replaces: the directory started empty or was restored, so peers may remember another one for this node.
-        joined: the node has run alone or has accepted a peer.
-        restored_from, restoring: a digest of the copy given to all nodes, and whether the restore is unfinished.
+        joined: the node has run as a single node, or has accepted a peer's directory as part of its own cluster.
+        restored_from: if the cluster was restored by copying one directory to all nodes, a digest of that copy.
+        restoring: that restore is unfinished.
         epoch: the version of the topology that `members` and `placement` come from.
         fenced: `respkv recover` has rebuilt the cluster without this directory, which must not start again.
     """
@@ -107,7 +112,7 @@ def new_id() -> str:
 
 
 def path_in(directory: Path) -> Path:
-    """The manifest of the data directory `directory`."""
+    """The path of the manifest in the data directory `directory`."""
     return directory / "journal" / "manifest"
 
 
@@ -212,9 +217,9 @@ def fenced_message(directory: Path) -> str:
 
 
 def _check_stamps(directory: Path, stored: Manifest | None) -> str:
-    """Checks that all shard directories have the manifest's owner, or without a manifest the same owner.
+    """Checks that the stamps of all shard directories name the same cluster and node as the manifest `stored`.
 
-    Returns the owner's cluster id, or "" if it is unknown.
+    Without a manifest, they must agree with each other. Returns the cluster id, or "" if it is unknown.
     """
     owner = None if stored is None else (stored.cluster, stored.node)
     for shard, stamp in stamps.read_all(directory).items():
@@ -367,13 +372,13 @@ def _is_pristine(directory: Path) -> bool:
 
 
 def _lists_as_peer(directory: Path, node: str, shards: int) -> bool:
-    """Whether the journal lists `node` as a peer. This version never leaves the owner of a directory in that list."""
+    """Whether the journal lists `node` as a peer. This release never leaves a directory's owner in that list."""
     known = identity.read(directory / "journal")
     return known is not None and any(node in known.peers_of(shard) for shard in range(shards))
 
 
 def _infer(directory: Path, blank: Manifest, *, replaces: bool) -> Manifest:
-    """Infers a manifest for a directory without a usable one. `blank` is that of an empty directory.
+    """Infers a manifest for a directory without a usable one. `blank` is the manifest of an empty directory.
 
     With `replaces`, the directory gets a new id, and peers accept it whichever directory they remember.
     """
@@ -393,8 +398,9 @@ def _infer(directory: Path, blank: Manifest, *, replaces: bool) -> Manifest:
 def _corrected_by_journal(manifest: Manifest, met: dict[int, set[str]]) -> Manifest:
     """Returns `manifest`, corrected where it contradicts `met`, the peers that the journal records for each shard.
 
-    A peer is recorded when it first sends its journal's id. A node never records itself, and a voter has recorded more
-    than half of the other replicas. One missing replica is always tolerated, because that message can be lost.
+    A peer is recorded when it first sends the random id of its own journal. A node never records itself, and a voter
+    has recorded more than half of the other replicas. One missing replica is always tolerated, because that message can
+    be lost.
     """
     node, placement = manifest.node, list(manifest.placement)
     if not any(met.values()):

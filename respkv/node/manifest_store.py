@@ -37,11 +37,13 @@ class ManifestStore:
         self._written_owner: tuple[str, str] | None = None  # the cluster and node that this process last wrote
 
     def store(self, changed: Manifest) -> None:
-        """Writes the manifest. On a full disk it stays as it is, so that peers are never told what a restart would
-        forget.
+        """Writes `changed` to the manifest file and makes it `current`.
 
-        If the node has not yet run alone or accepted a peer (`joined`), a full disk raises OSError instead: the
-        directory may be a copy that is started as a single node, and still hold the manifest of its former cluster.
+        On a full disk `current` stays as it is, so that peers are never told anything that a restart would forget.
+
+        If the node has not yet run as a single node or accepted a peer (`current.joined` is false), a full disk raises
+        OSError instead: the directory may be a copy that is started as a single node, and still hold the manifest of
+        its former cluster.
         """
         if changed == self.current:
             return
@@ -98,9 +100,10 @@ class ManifestStore:
         self.store(stored)
 
     def forget_owner(self, node: str) -> None:
-        """Removes this node from the list of known peers in `journal/identity`, as left by a copy from another node.
+        """Removes `node`, this node's id, from the file `journal/identity`, which lists the peers that it has met.
 
-        The startup check takes such an entry as proof that an earlier version has run the directory as another node.
+        The id is listed there if the directory was copied from another node. If it stayed, the next startup would
+        conclude that an earlier respkv release has since run the directory as another node.
         """
         try:
             self._identity.forget(node)

@@ -1,10 +1,12 @@
 """The lifecycle of a node process: it gives a `NodeCore` real sockets, threads and timers, and starts and stops it.
 
+The `NodeCore` holds the node's shard replicas and its Redis server, and opens no socket itself.
+
 Startup locks and reads the journal (the Raft logs of all shards), opens each shard's storage, joins the Raft groups,
 and listens for peers and then for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`)
 stops listening, transfers leadership, completes the commands in flight, and closes everything in reverse order. After
-an error that leaves the state untrustworthy (a failed fdatasync, an exception in apply) the process exits immediately
-with status 1.
+an error that leaves the state untrustworthy (a failed fdatasync, an exception while applying a Raft entry) the process
+exits immediately with status 1.
 """
 
 from __future__ import annotations
@@ -66,10 +68,11 @@ def agreement(config: Config) -> str:
 class Node:
     """One node process, standalone or in a cluster.
 
-    `joined` is the cluster map (the record of nodes and replicas), if the node has just joined.
+    `joined` is the cluster map (the record of nodes and replicas) that the node has just received by joining a cluster,
+    if any.
 
     Attributes:
-        core: exists once `start` has opened the data directory.
+        core: the node's replicas and server; exists once `start` has opened the data directory.
         restarts: true if the node is stopping in order to restart with a shard count or map learned from a peer.
     """
 
@@ -177,8 +180,8 @@ class Node:
     async def _join_or_refuse(self) -> None:
         """Waits until this node has joined an existing cluster, if it is empty and must not create one.
 
-        With the secret of the example configuration, a cluster may be created only on loopback addresses. Raises
-        StartError on timeout.
+        A node that uses the publicly known cluster secret of the example configuration may create a cluster only on
+        loopback addresses. Raises StartError on timeout.
         """
         deadline = self._loop.time() + JOIN_S
         while self.core.vetting.state is State.JOINING:
@@ -305,7 +308,8 @@ class Node:
     def on_signal(self, immediately: bool) -> None:
         """Handles a termination signal.
 
-        A node that is not reachable yet exits immediately: nobody is waiting for it, and its startup may take long.
+        With `immediately` (SIGINT after an earlier termination signal) the process exits without a graceful shutdown.
+        So does a node that is not listening yet: nobody is waiting for it, and its startup may take long.
         """
         if immediately or not self._is_reachable:
             log.warning("node_ended_at_once", node=self.config.node, during="stop" if self._is_reachable else "start")

@@ -1,6 +1,6 @@
 """Logs the shards that accept no writes because the outcome of a cross-shard transaction is overdue.
 
-A shard is *prepared* from its vote in a two-phase commit until it has applied the outcome.
+A shard is *prepared* from its vote in a two-phase commit until it has applied the outcome (commit or abort).
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ class PreparedLog:
         self._logged_at_s: dict[int, float] = {}  # by shard: the length of its wait at the last event
 
     def poll(self, prepared_s: Mapping[int, float]) -> None:
-        """Takes the time for which each shard that this node leads has been prepared. Call it about once a second."""
+        """Logs the events that are due. Call it about once a second.
+
+        `prepared_s` gives, for each shard that this node leads, the number of seconds for which it has been prepared.
+        """
         for shard, logged_at_s in list(self._logged_at_s.items()):
             if prepared_s.get(shard, 0.0) < logged_at_s:
                 del self._logged_at_s[shard]

@@ -1,8 +1,8 @@
 """The replicas of one node: opens those that its journal holds, creates them when invited, and drops them when removed.
 
 A shard's leader sends an *invitation* to make a node create a replica, and a *dismissal* to make it drop one. Both
-changes take two steps. The journal, which holds the Raft logs, is always ahead of the data files, so the node can start
-after a crash at any point:
+changes take two steps. The *journal*, the write-ahead log that holds the Raft logs of all shards, is always ahead of
+the data files, so the node can start after a crash at any point:
 
 | change | first                               | once that is synced                    | a restart in between      |
 | ------ | ----------------------------------- | -------------------------------------- | ------------------------- |
@@ -11,12 +11,12 @@ after a crash at any point:
 
 A *tombstone* keeps a dropped replica's term and vote. The cluster map counts as *changed* from the first online
 membership change on. No replica is created or dropped before that, so until then the journal keeps the format that
-older releases can read (cluster version 1).
+older releases can read.
 
 A replica that is empty and does not vote when the node first sees a changed map is dropped as well. The node may have
-created it from an outdated configuration after losing its disk, and will be invited if it is still a member. A
-shard that was founded with one replica is recreated as its own only voter, so such an empty replica is dropped too,
-unless the map still places the shard on this node alone. It would otherwise elect itself as a second leader.
+created it from an outdated configuration after losing its disk, and will be invited if it is still a member. If the
+configuration gives a shard one replica, that replica is recreated as the only voter. Such an empty replica is dropped
+too, unless the map still places the shard on this node alone. It would otherwise elect itself as a second leader.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
@@ -51,7 +51,11 @@ DELETE_PAUSE_S = 0.01  # between the steps in which a dropped replica's files ar
 
 
 class MakeReplica(Protocol):
-    """Creates a `Replica` and attaches it to `handle`, the node's entry point for the shard's commands."""
+    """Creates a `Replica` and attaches it to `handle`, the object to which the shard's commands are submitted.
+
+    `epoch` is the version number of the cluster's replica placement. `invitation` is None for a replica that the node
+    opens at startup.
+    """
 
     def __call__(self, shard: Shard, *, handle: ShardHandle, epoch: int, invitation: Invitation | None) -> Replica: ...
 
@@ -60,7 +64,8 @@ class ReplicaSet:
     """Owns one node's replicas and shard handles. Creating it opens the storage of every replica, which can take long.
 
     Attributes:
-        handles: the entry point for each shard's commands, local or not, in shard order. They never change.
+        handles: for each shard, in shard order, the object to which its commands are submitted, whether or not it has a
+            replica on this node. The list never changes.
         replicas, groups: this node's replicas and their Raft groups by shard number. Both are updated in place.
         on_change: called with a shard's number after its replica was created, or before it is closed for good.
         may_drop: returns false while the node needs more time to copy something out of a shard's replica.
@@ -136,7 +141,8 @@ class ReplicaSet:
     def receive(self, peer: str, fields: list[Any]) -> None:
         """Handles a Raft message. Without a replica of its shard, everything except an invitation is ignored.
 
-        Raises BadMessage if it is invalid, and LogDivergence if it contradicts an applied entry.
+        `fields` is the decoded message, which starts with its kind and shard number. Raises BadMessage if it is
+        invalid, and LogDivergence if it contradicts an applied entry.
         """
         replica = self.replicas.get(fields[1])
         if fields[0] in (INVITATION, DISMISSAL):
@@ -185,7 +191,7 @@ class ReplicaSet:
     # -- creating
 
     def _on_invitation(self, peer: str, invitation: Invitation) -> None:
-        """Adds a log for the shard. An invitation that cannot be accepted yet is ignored; the leader repeats it."""
+        """Adds the shard's Raft log. An invitation that cannot be accepted yet is ignored; the leader repeats it."""
         number, configuration = invitation.shard, invitation.configuration
         if not self._map.has_changed or number in self._after_sync or number in self._deleting:
             return
@@ -234,7 +240,11 @@ class ReplicaSet:
     # -- dropping
 
     def _is_obsolete(self, empty: Group, is_uninvited: bool) -> bool:
-        """Whether an empty replica was created from configured options that the changed map has superseded."""
+        """Whether an empty replica was created from configured options that the changed map has superseded.
+
+        `empty` is the replica's Raft group. `is_uninvited` says that the replica already existed when the node first
+        saw a changed map, and that this is the first check since then.
+        """
         if not empty.is_replicated:
             return self._map.topology.shards[empty.shard].replicas != (self._config.node,)
         return is_uninvited and not empty.votes

@@ -1,8 +1,8 @@
 """Restoring a cluster from one directory that the operator has copied to every node.
 
-If all logs are identical, no node knows of a write that another lacks, so the copies may vote. They all move from
-`COPY` (not yet compared) to `RESTORING` (found identical) before any takes part in Raft; otherwise a slow node would
-find the others' logs already changed.
+If the Raft logs of all copies are identical, no node knows of a write that another lacks, so the copies may vote. They
+all move from `COPY` (not yet compared) to `RESTORING` (found identical) before any takes part in Raft; otherwise a slow
+node would find the others' logs already changed.
 
 Nodes compare their copies by exchanging *claims*, descriptions of their directories that include a digest of the
 contents. A copy's *manifest* is the file that names the node which wrote it.
@@ -52,7 +52,8 @@ class Restore:
     def review_copy(self, peers: Mapping[str, tuple[str, Claim | None]]) -> None:
         """Moves to `RESTORING` once every peer has the same copy.
 
-        `peers` holds, by peer, the digest of this node's contents and the peer's claim.
+        `peers` holds, for each connected peer, the digest of this node's directory and the peer's claim (None if it
+        runs an earlier release, which sends none).
         """
         for name, (contents, theirs) in peers.items():
             if theirs is None or theirs.contents != contents:
@@ -63,7 +64,7 @@ class Restore:
             self._store.store(replace(own, restored_from=peers[self._others[0]][0], restoring=True))
 
     def review_restoring(self, theirs: Sequence[Claim]) -> None:
-        """Completes the restore once the peers' claims show that every node knows of it."""
+        """Completes the restore once the peers' claims, `theirs`, show that every node has reached `RESTORING`."""
         stored = self._store.current
         contents = stored.restored_from
         ready = [claim for claim in theirs if claim.contents == contents and claim.state is not State.COPY]

@@ -2,8 +2,8 @@
 
 Any event that concerns a replica marks it dirty. `Scheduler.run` lets each dirty replica propose, send and apply, then
 sends one batch of messages per peer, writes the journal (the Raft logs of all shards) once, and sends the replies that
-are complete. If the disk is fast it also syncs the journal inline and sends what was waiting for that: Raft
-acknowledgements, and the replies to writes that need no other node.
+are complete. If the disk is fast it also syncs the journal inline (on the event loop) and sends what was waiting for
+that sync: Raft acknowledgements, and the replies to writes that need no other node.
 """
 
 from __future__ import annotations
@@ -86,8 +86,8 @@ class Scheduler:
     def run(self) -> None:
         """Executes the commands that have arrived and sends everything that peers and clients are waiting for.
 
-        Two steps come last because they would delay the replies: applying entries that are already acknowledged to
-        clients, and executing the commands that connections have deferred.
+        Two steps come last because they would delay the replies: applying the Raft entries whose writes are already
+        acknowledged to clients, and executing the commands that connections have deferred.
         """
         if self.is_closed:  # abandoning a suspended command during shutdown schedules one more run
             return

@@ -1,9 +1,9 @@
-"""Stamps: the file `shard-N/owner` (`respkv.fileio.checkedfile`), which names the owner of a shard's directory.
+"""Stamps: the checksummed file `shard-N/owner`, which names the cluster, node and shard that own a shard directory.
 
-A stamp exposes a shard directory that was copied in from another node, cluster or shard. It must match the *manifest*,
-the file that names the owner of the whole data directory. It is written after the manifest and removed before the
-manifest's owner changes, so a crash leaves no stamp that contradicts it. A directory without a stamp is accepted,
-because earlier versions write none.
+A stamp reveals a shard directory that was copied in from another node, cluster or shard. It must match the *manifest*,
+the file that names the owner of the whole data directory. A stamp is written after the manifest and removed before the
+manifest's owner changes, so the two agree even after a crash. A directory without a stamp is accepted, because earlier
+respkv releases write none.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Prevents a cluster member that has lost its disk from starting a second cluster at the same address.
 
 The first node of a cluster that grew by `--join` is configured as a single node. With an empty directory it cannot tell
-a first start from a lost disk. The other members can: they keep dialing it, and their map lists its id and address.
+a first start from a lost disk. The other members can: they keep dialing it, and their *map* (the cluster map, the
+replicated record of nodes and replicas) lists its id and address.
 
 | the member's map arrives                | consequence                                                          |
 | --------------------------------------- | -------------------------------------------------------------------- |
@@ -95,7 +96,7 @@ async def wait_for_members(config: Config, agreement: str) -> ClusterMap | None:
 
 
 class _MapReceiver:
-    """Handles the events of peer links: asks every peer for its map, and lets no other traffic through."""
+    """Handles the connections from peers: asks every peer for its map, and lets no other traffic through."""
 
     def __init__(self, config: Config, peers: Peers, founding: str) -> None:
         self.map: ClusterMap | None = None

@@ -8,7 +8,8 @@
 | nothing, and a member dials it      | that member's map (`respkv.node.standalone`)                |
 | nothing                             | the topology of its configuration, as a new directory       |
 
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Its *topology* is the
+part that lists them. A configuration describes a topology too.
 """
 
 from __future__ import annotations
@@ -74,7 +75,10 @@ def resolve(config: Config, joined: ClusterMap | None = None) -> Config:
 
 
 def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = None) -> StoredMap:
-    """Returns the cluster map to start with. Call it before the Raft log files are created. Writes no files."""
+    """Returns the cluster map to start with. Call it before the Raft log files are created. Writes no files.
+
+    `configured` is the topology of the configuration, and `joined` the map just received by joining, if any.
+    """
     if joined is not None:
         return StoredMap(map=joined)
     stored = map_store.read(directory)

@@ -1,11 +1,12 @@
-"""Vetting of peers: a link carries traffic only after both ends have found that their directories share one history.
+"""Vetting: the check that two nodes' data directories share one history.
 
-Each end sends a *claim*, a description of its data directory. Most of it comes from the *manifest*, the file that
-records the directory's cluster, node and runs, and the latest run of each peer.
+A *link*, the connection between two nodes, carries traffic only after both ends have passed this check. Each end sends
+a *claim*, a description of its data directory. Most of it comes from the *manifest*, the file that records the
+directory's cluster, node and runs, and the latest run of each peer.
 
 Each start of a node is a *run* with a random token. A node stores the token before it connects, and each peer records
 it before accepting a message. A directory that lacks the run a peer remembers is therefore a stale copy. A running node
-also reports its log indexes (`respkv.node.index_reports`), which exposes a disk snapshot taken during the current run.
+also reports its log indexes (`respkv.node.index_reports`), which reveals a disk snapshot taken during the current run.
 The checks are pairwise (`respkv.node.claims`), so a restarting node needs no more peers than Raft does.
 
 | finding                                      | consequence                                                       |
@@ -15,17 +16,20 @@ The checks are pairwise (`respkv.node.claims`), so a restarting node needs no mo
 | the directory is a copy of another node's    | the node waits, and stops unless every node has an identical copy |
 
 *Empty directories.* With one or two replicas per shard, no leader can be elected to *refill* an empty directory with
-the data, and it would create its shards again, empty. Its replicas are therefore suspended until every peer has
+the data, and the node would create its shards again, empty. Its replicas are therefore suspended until every peer has
 recorded it, and the node stops if a peer remembers another directory. With one replica, the operator can override this
 by creating the file `accept-data-loss` (`ACCEPT_DATA_LOSS`) in the directory. The replicas then wait for only one peer,
 whose map shows whether their shards have moved.
 
-*Members* are those of the current cluster map. `respkv.node.gossip` passes on only their links.
+*Members* are those of the current cluster map. Only their links are vetted; `respkv.node.gossip` filters out the
+others.
 
-*Cluster id.* Until the nodes have agreed on one (`respkv.node.cluster_id`), the other checks apply alone. A node of a
-cluster that `respkv recover` has rebuilt does not stop even if a majority of its peers have another id.
+*Cluster id.* Until the nodes have agreed on one (`respkv.node.cluster_id`), the other checks apply alone.
+`respkv recover` rebuilds a cluster offline from its surviving directories, under a new id. A node of such a cluster
+does not stop even if a majority of its peers have another id.
 
-A peer of an earlier version sends no claim. It is accepted unless it votes with an unknown journal (`introduced`).
+A peer that runs an earlier respkv version sends no claim, only the random id of its *journal*, the write-ahead log that
+holds its Raft logs. It is accepted unless it is a voter and that id differs from the recorded one (`introduced`).
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
@@ -66,7 +70,10 @@ log = structlog.get_logger()
 
 
 class Links(Protocol):
-    """The links that are being vetted. A new link is *blocked*: it carries only pings and control messages."""
+    """The links that are being vetted. A new link is *blocked*: it carries only pings and control messages.
+
+    Control messages are those that concern no shard. `name` is the peer's node id.
+    """
 
     def send_control(self, name: str, message: Message) -> None:
         """Sends a ping or a control message immediately, whether or not the link is blocked."""
@@ -80,7 +87,14 @@ class Links(Protocol):
 
 @dataclass
 class _Peer:
-    """A connected peer. The first three fields describe this node at the time of connecting."""
+    """A connected peer. The first three fields describe this node at the time of connecting.
+
+    Attributes:
+        contents: a digest of this node's directory id and of each Raft log's last index and term.
+        applied: by shard, a summary of the applied entries.
+        last_indexes: by shard, the last log index of each replica that has lost no data.
+        sent, claim: the latest claim sent to the peer, and the latest one received from it.
+    """
 
     contents: str
     applied: dict[int, Applied]
@@ -272,7 +286,7 @@ class Vetting:
         self._peers.pop(name, None)
 
     def on_ping(self, name: str, claim: Any) -> None:
-        """Handles a `PING`; `claim` is None if it carried none. Raises BadMessage."""
+        """Handles a `PING` from node `name`; `claim` is None if it carried none. Raises BadMessage."""
         peer = self._peers[name]
         if claim is not None:
             peer.claim = decode_field(claim, Claim)
@@ -318,7 +332,10 @@ class Vetting:
             self._present()
 
     def tick(self) -> None:
-        """Reviews the claims and reports log indexes. Call it about twice a second: this node's claim can change."""
+        """Compares the claims again (`review`) and reports this node's log indexes to the peers.
+
+        Call it about twice a second, because this node's claim can change.
+        """
         self._follow_map()  # in case the disk was full
         self.review()
         self._store.stamp(self._groups)
@@ -367,7 +384,10 @@ class Vetting:
             self._peer_indexes.remember(name, peer.claim.directory, indexes)
 
     def _intact_groups(self) -> dict[int, Group]:
-        """Returns the groups whose log is complete. A replica that knows it has lost data is repaired by its leader."""
+        """Returns the Raft groups whose log is complete, by shard.
+
+        A replica that knows it has lost data is left out, because its leader repairs it.
+        """
         return {shard: group for shard, group in sorted(self._groups.items()) if group.votes}
 
     def _report_indexes(self) -> None:

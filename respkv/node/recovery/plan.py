@@ -1,6 +1,9 @@
 """Derives the cluster that `respkv recover` builds from the *survivors*: summaries of the remaining data directories.
 
-Everything here is pure, so every machine that is given the same summaries arrives at the same plan.
+`respkv recover` is the offline command that rebuilds a cluster which has lost its majority. All functions here are
+pure, so every host that is given the same summaries computes the same plan.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
@@ -21,9 +24,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What every surviving directory is rewritten to.
 
     Attributes:
-        map: the map of the recovered cluster. The first replica of each shard becomes its only voter, and then copies
-            its data to the others.
-        term: a term above all that the survivors have recorded.
+        map: the cluster map of the recovered cluster. The first replica of each shard becomes its only voter, and then
+            copies its data to the others.
+        term: a Raft term that is higher than any that the survivors have recorded.
         recreated: the shards that have no surviving replica, and start empty.
     """
 
@@ -33,7 +36,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def newest_map(survivors: Sequence[Survivor]) -> ClusterMap:
-    """Returns the newest map that any survivor knows."""
+    """Returns the newest cluster map that any survivor knows."""
     return max(survivors, key=lambda each: (each.map.revision, each.node)).map
 
 
@@ -70,7 +73,10 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
 
 
 def _place(shard: int, before: tuple[str, ...], survivors: Sequence[Survivor]) -> tuple[str, ...]:
-    """Returns a shard's new replicas: the one with the most recent log, then the other survivors that had one."""
+    """Returns a shard's new replicas: the one with the most recent log, then the other survivors that had one.
+
+    `before` holds the ids of the nodes that had a replica before the recovery.
+    """
     replicas = {each.node: each.contents.replicas[shard] for each in survivors if shard in each.contents.replicas}
     kept = [node for node in before if any(each.node == node for each in survivors)]
     nodes = list(dict.fromkeys((*kept, *replicas))) or [survivors[shard % len(survivors)].node]

@@ -1,4 +1,8 @@
-"""Describes the surviving data directories and the plan of `respkv recover`, above all what may be lost."""
+"""Describes the surviving data directories and the plan of `respkv recover`, above all what may be lost.
+
+`respkv recover` is the offline command that rebuilds a cluster which has lost its majority. A *survivor* is the summary
+of one remaining data directory. The *plan* says which nodes and replicas the rebuilt cluster keeps.
+"""
 
 from __future__ import annotations
 

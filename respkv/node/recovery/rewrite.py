@@ -1,10 +1,11 @@
 """Applies a recovery plan to a data directory, in a way that can be interrupted at any point.
 
-The plan describes the cluster that `respkv recover` builds from the surviving data directories. The *journal* holds a
-node's Raft logs, and the *manifest* is the file that names a directory's cluster, node and peers.
+The plan describes the cluster that `respkv recover` builds from the surviving data directories after a majority was
+lost. The *journal* is the write-ahead log that holds a node's Raft logs, and the *manifest* is the file that names a
+directory's cluster, node and peers. To *quarantine* files is to move them aside, where the operator can inspect them.
 
-`begin` stores the plan in the file `journal/recovery` (`respkv.fileio.checkedfile`). No node starts while that file
-exists. Every step of `finish` can be repeated, and its last step deletes the file.
+`begin` stores the plan in the checksummed file `journal/recovery` (`respkv.fileio.checkedfile`). No node starts while
+that file exists. Every step of `finish` can be repeated, and its last step deletes the file.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _HEADROOM_BYTES: Final = 256 << 20  # the default of `disk-headroom-bytes`
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """The content of the file: the plan, and the node that the directory becomes."""
+    """The content of `journal/recovery`: the plan, and the id of the node that will own the directory."""
 
     plan: Plan
     node: str
@@ -53,7 +54,7 @@ def _path_in(directory: Path) -> Path:
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Holds the lock that a running node holds, until the block or `finish` ends.
+    """Locks the data directory as a running node does, until the block or `finish` ends.
 
     Raises JournalInUse if another process holds it, and OSError if I/O fails.
     """
@@ -94,7 +95,10 @@ def begin(directory: Path, pending: Pending, disk: Disk) -> None:
 
 
 def check(pending: Pending, contents: Contents) -> None:
-    """Raises WrongDirectory if a replica that the plan keeps is missing from a directory with these contents."""
+    """Raises WrongDirectory if a replica that the plan keeps is missing from the directory.
+
+    `contents` lists the directory's usable replicas.
+    """
     plan = pending.plan
     for shard, replicas in enumerate(plan.map.placement):
         if replicas[0] == pending.node and shard not in plan.recreated and shard not in contents.replicas:
@@ -102,7 +106,7 @@ def check(pending: Pending, contents: Contents) -> None:
 
 
 def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) -> None:
-    """Rewrites a locked directory, whose current state is `contents`.
+    """Rewrites a locked directory according to the plan. `contents` summarizes its current replicas and Raft term.
 
     Raises WrongDirectory if a replica that the plan keeps is unusable, and OSError if I/O fails.
     """
@@ -143,7 +147,8 @@ def _open_journal(directory: Path, disk: Disk) -> Journal:
 def _discard(path: Path, shard: int, journal: Journal, identity: Identity, disk: Disk) -> None:
     """Quarantines a replica's data, and drops its log in a way that lets any leader add the replica again.
 
-    The log indexes that the directory remembers may lie beyond the end of the recovered log, so they are forgotten.
+    The directory records the log indexes of the replica's last Raft configuration and of its removal, if any. They may
+    lie beyond the end of the recovered log, so they are reset.
     """
     if path.exists():
         quarantine_directory(path, _HEADROOM_BYTES, disk)
@@ -163,7 +168,10 @@ def _make_only_voter(
     journal: Journal,
     identity: Identity,
 ) -> None:
-    """Appends `configuration` to the log of `replica`, or to an empty log for None."""
+    """Appends `configuration`, in which this node is the only voter, to the shard's Raft log in term `term`.
+
+    `replica` summarizes the surviving replica, or is None if the shard starts again with an empty log.
+    """
     if shard not in journal.logs:
         journal.add(shard)
     shard_log = journal.logs[shard]
@@ -175,7 +183,7 @@ def _make_only_voter(
 
 
 def _write_membership(directory: Path, pending: Pending, disk: Disk) -> None:
-    """Stores the new map, and a new manifest for the directory that records no earlier start and no peer."""
+    """Stores the plan's cluster map (its nodes and replicas), and a new manifest with no earlier start and no peer."""
     cluster_map, node = pending.plan.map, pending.node
     blank = Manifest(
         node=node,

@@ -1,8 +1,11 @@
 """Refuses to start a half-recovered directory, and detaches a copy of a member's directory from its cluster.
 
-A copy of a member's directory may run as a single node, to inspect its data. After a membership change its logs name
-the other voters, so it is first recovered as a cluster of its own. Unlike `respkv recover`, this does not stop
-the nodes of the original cluster.
+`respkv recover` is the offline command that rewrites the surviving data directories of a cluster which has lost its
+majority. A directory is *half-recovered* if that command was interrupted in it.
+
+A copy of a member's directory may run as a single node, to inspect its data. After a membership change its Raft logs
+name the other voters, so it is first *detached*: rewritten in the same way, as a one-node cluster. Unlike
+`respkv recover`, this does not stop the nodes of the original cluster.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Summarizes the data directory of a stopped node. A summary is small enough to be passed between machines."""
+"""Summarizes the data directory of a stopped node. A summary is small enough to be passed between hosts.
+
+`respkv recover` uses the summaries to rebuild a cluster that has lost its majority. A directory holds the *journal*
+(the write-ahead log with the Raft logs of all its shards) and each replica's *data* (the key-value files to which log
+entries are applied). The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +36,9 @@ class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A replica whose data is usable.
 
     Attributes:
-        term, index: of its last entry, in the log or in the data.
-        clock_ms: the Unix time in the last entry that is applied to the data.
-        voters: those of its latest Raft configuration; empty if the shard's members have never changed.
+        term, index: those of its last Raft entry, whether that is in the log or already applied to the data.
+        clock_ms: the timestamp (Unix milliseconds) of the last entry that is applied to the data.
+        voters: the ids of the voters in its latest Raft configuration; empty if the shard's members have never changed.
         is_intact: it holds every entry that it has acknowledged.
     """
 
@@ -48,6 +53,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     """The Raft state of a directory.
 
     Attributes:
+        replicas: its usable replicas, by shard.
         term: the highest term that it has recorded for any shard.
         problems: a description of each part that is unusable.
     """
@@ -61,7 +67,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     """The summary of one directory.
 
     Attributes:
-        cluster: the id of its cluster; empty if it has none, as with earlier versions.
+        cluster: the id of its cluster; empty if it has none, as with earlier respkv releases.
         nonce: a random value, from which the id of the recovered cluster is derived.
         incarnation: the random id of its journal, which holds its Raft logs.
         met: the journal ids that it has recorded for its peers, by node.
@@ -113,7 +119,10 @@ def survey(directory: Path, config: Config) -> Survivor:
 
 
 def _map_of(directory: Path, config: Config, node: str, stored: Manifest | None) -> ClusterMap:
-    """Returns the map with which the node would start."""
+    """Returns the cluster map with which the node would start.
+
+    `stored` is the directory's manifest, the file that names its cluster and node, or None if it has none.
+    """
     cached = map_store.read(directory)
     if cached is not None and cached.before_removal is not None:
         return cached.before_removal
@@ -166,7 +175,7 @@ def read_contents(directory: Path, shards: int) -> Contents:
 def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed) -> ReplicaSummary:
     """Reconciles a replica's log with its data, as a starting node would. Raises Damaged on corruption.
 
-    `known` is the committed Raft configuration that the node has stored outside both.
+    `known` is the committed Raft configuration that the node keeps in a separate file, with its log index.
     """
     applied, applied_term, clock_ms = 1, 0, 0
     if path.exists():
