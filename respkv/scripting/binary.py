@@ -1,6 +1,8 @@
-"""The Lua libraries `struct` and `bit`, and the number codec of `cmsgpack`, for which Lua 5.1 lacks the operators.
+"""The Lua libraries `struct` and `bit`, and the number codec of `cmsgpack`, written in Python.
 
-The functions take Lua values as lupa converts them, and raise `LuaError` with the messages of Redis's libraries.
+Lua 5.1 lacks the bitwise operators that they need. The functions take Lua values as lupa, the Python binding of Lua,
+converts them (a string is `bytes`), and raise `LuaError` with the messages of Redis's libraries. A `name` parameter is
+the name of the Lua function, for those messages.
 """
 
 from __future__ import annotations
@@ -26,9 +28,10 @@ _ROUNDING_BIAS: Final = float(2**52 + 2**51)
 
 
 def _bits(name: str, args: tuple[Any, ...], at: int) -> int:
-    """Converts an argument as LuaBitOp does: the low 32 bits of the double after adding `_ROUNDING_BIAS`.
+    """Converts `args[at]` to an unsigned 32-bit integer as LuaBitOp, Redis's `bit` library, does.
 
-    Below 2**51 that is the rounded number modulo 2**32. Larger numbers lose low bits, and scripts depend on which.
+    The result is the low 32 bits of the double after adding `_ROUNDING_BIAS`. Below 2**51 that is the rounded number
+    modulo 2**32. Larger numbers lose low bits, and scripts rely on getting the same result as in Redis.
     """
     return int.from_bytes(struct.pack("<d", number_of(name, args, at) + _ROUNDING_BIAS)[:4], "little")
 
@@ -81,7 +84,7 @@ _INTEGERS: Final = frozenset((b"b", b"B", b"h", b"H", b"l", b"L", b"T", b"i", b"
 
 
 def _fields(name: str, layout: bytes) -> Iterator[tuple[bytes, int, int, str]]:
-    """Parses a struct format. Yields each field's option, size, maximum alignment and byte order."""
+    """Parses the struct format `layout`. Yields each field's format letter, size, maximum alignment and byte order."""
     if len(layout) > _FORMAT_BYTES_MAX:
         raise LuaError(f"bad argument #1 to '{name}' (format is longer than {_FORMAT_BYTES_MAX} bytes)")
     align, order = 1, "<"
@@ -206,7 +209,10 @@ _FORMATS: Final = {
 
 
 def pack_number(number: float) -> bytes:
-    """Encodes a number in its shortest MessagePack form."""
+    """Encodes a number in its shortest MessagePack form that starts with a type byte.
+
+    The caller, `msgpack.lua`, encodes the one-byte integers (fixint) itself.
+    """
     if number == integer_of(number):
         whole = integer_of(number)
         for first in range(0xCC, 0xD0) if whole >= 0 else range(0xD0, 0xD4):

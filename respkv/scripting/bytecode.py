@@ -1,12 +1,13 @@
 """Finds out from a compiled Lua 5.1 chunk whether it can call a function with many arguments.
 
-Only such chunks need the Lua debug hook that checks the size of every call's arguments. It is installed by the
-*prelude*, `prelude.lua`, which sets up the scripts' sandbox.
+A call into Python copies every string argument, so a long argument list can exhaust memory. A Lua debug hook checks the
+size of the arguments, but slows down every call. While the Lua heap is small, only chunks that can build long lists
+need it. The hook is installed by the *prelude*, `prelude.lua`, which sets up the scripts' sandbox.
 
 An argument list is a fixed prefix, optionally followed by an *open list*: `...` or all results of a call. A script can
 make an open list longer in three ways: by passing it to a vararg function, by returning it after other values, or by
-passing it through a built-in function that returns its arguments. This module detects the first two, and long
-prefixes. The prelude checks the built-in functions at run time.
+passing it through a built-in function that returns its arguments. This module detects the first two, and long prefixes.
+The prelude checks the built-in functions at run time.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from itertools import pairwise
 from typing import Final
 
 FEW_ARGUMENTS: Final = 32
-"""A call with at most this many arguments needs no check of their size while the Lua heap is small."""
+"""While the Lua heap is small, this many arguments cannot be too large to copy to Python, so they need no check."""
 
 _CALL, _TAILCALL, _RETURN, _VARARG = 28, 29, 30, 37  # opcodes
 _BOOLEAN, _NUMBER, _STRING = 1, 3, 4  # types of constants
@@ -26,7 +27,7 @@ _PROTOTYPE_HEADER_BYTES: Final = 12  # two line numbers and four one-byte counts
 
 
 class _Dump:
-    """Reads the output of `string.dump`, which uses the machine's byte order and type sizes."""
+    """Reads the bytecode that Lua's `string.dump` returns, which uses the native byte order and type sizes."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -68,12 +69,15 @@ class _Dump:
 
 
 def _register(instruction: int) -> int:
-    """Returns operand A: the register of the called function, or of the first value."""
+    """Returns operand A of a Lua VM instruction: the register of the called function, or of the first value."""
     return instruction >> 6 & 0xFF
 
 
 def _builds_long_list(previous: int, instruction: int) -> bool:
-    """Whether `instruction` can create a long list of values. `previous` produces its open list, if it has one."""
+    """Whether `instruction` can create a list of more than `FEW_ARGUMENTS` arguments or results.
+
+    `previous` is the instruction before it, which produces its open list, if it has one.
+    """
     opcode, operand = instruction & 0x3F, instruction >> 23  # operand B: the number of values plus 1, or 0 if open
     if opcode == _VARARG:
         return operand == 0
@@ -86,5 +90,8 @@ def _builds_long_list(previous: int, instruction: int) -> bool:
 
 
 def can_pass_many_arguments(dump: bytes) -> bool:
-    """Whether the chunk with this `string.dump` can build a list of more than `FEW_ARGUMENTS` values by itself."""
+    """Whether a chunk can build a list of more than `FEW_ARGUMENTS` values without the help of built-in functions.
+
+    `dump` is the chunk's bytecode, as `string.dump` returns it.
+    """
     return any(_builds_long_list(*pair) for code in _Dump(dump).functions() for pair in pairwise((0, *code)))

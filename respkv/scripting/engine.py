@@ -1,14 +1,17 @@
-"""Runs Lua 5.1 scripts as Redis does. `prelude.lua` defines their environment, and a `Host` executes their commands.
+"""Runs Lua 5.1 scripts as Redis does. A `Host` executes the commands that they call.
 
-A script either finishes with a reply or an error, or is aborted by its `Host` or by an internal failure of a call. The
-caller must discard all effects of an aborted script.
+The *prelude*, `prelude.lua`, is the Lua half of the engine: it sets up the scripts' sandbox and provides the entry
+points that this module calls. A *library* is the code that FUNCTION LOAD receives.
 
-Rules for the boundary between Python and Lua, which the lupa library implements:
+A script either finishes with a reply or an error, or is *aborted*, which it cannot catch: by its `Host`, by the memory
+limit, or by an unexpected exception in a call into Python. The caller must discard all effects of an aborted script.
+
+Rules for the boundary between Python and Lua, which the lupa package implements:
 
 - The only Python exception that reaches Lua is `_FAILED`; otherwise scripts could hold Python objects.
-- No allocation may fail while lupa converts values, or the process deadlocks (`respkv.scripting.memory`).
-- lupa ties a Lua object to the coroutine that passed it, and crashes if it is used or released after that coroutine
-  was collected. No argument may outlive its call, not even in a traceback.
+- No allocation may fail while lupa converts values, or the process deadlocks. `Memory` enforces the limit accordingly.
+- lupa ties a Lua object to the coroutine that passed it, and crashes if it is used or released after that coroutine was
+  collected. No argument may outlive its call, not even in a traceback.
 """
 
 from __future__ import annotations
@@ -50,8 +53,8 @@ _SLICE_ITEMS: Final = 5_000  # the number of items read from a table at a time
 _EXCHANGE: Final = "local held return function(new) local old = held held = new return old end"
 """Lua code for a function that stores one value and returns the previous one.
 
-A coroutine stores a function, and Python fetches it on Lua's main thread, so that lupa does not tie it to the
-coroutine.
+The prelude passes Lua functions to Python through it. Python fetches them on Lua's main thread, so lupa does not tie
+them to the coroutine that stored them.
 """
 log = structlog.get_logger()
 
@@ -62,14 +65,16 @@ _RANDOM_MAX: Final = (1 << 31) - 1
 
 
 class Host(Protocol):
-    """The callbacks into the server that a running script uses. Any exception other than RespError aborts the
-    script."""
+    """The callbacks into the server that a running script uses.
+
+    They may raise RespError, a Redis error reply. Any other exception aborts the script.
+    """
 
     def call(self, words: list[bytes]) -> Reply:
-        """Executes a command and returns its reply, which may be an error."""
+        """Executes a command, given as its name and arguments, and returns its reply, which may be an error."""
 
     def allows(self, words: list[bytes]) -> bool:
-        """Whether the script's user may run the command. Raises RespError for an unknown command."""
+        """Whether ACL allows the script's user to run the command. Raises RespError for an unknown command."""
 
     def check(self) -> None:
         """Called periodically while the script runs. Any exception aborts the script."""
@@ -98,7 +103,7 @@ _FAILED: Final = _Failed()
 class _Loading:
     """The `Host` that is used while FUNCTION LOAD runs a library's code.
 
-    It rejects all calls, and aborts when the clock `now` passes `until`.
+    It rejects all commands, and aborts the load once `now()` exceeds the deadline `until`.
     """
 
     def __init__(self, now: Callable[[], float], until: float) -> None:
@@ -156,7 +161,8 @@ class Engine:
         self._is_interruptible = False  # whether Lua runs a script, as opposed to the engine's own code
         self._protocol = 2
         self._error: tuple[bytes, bool, bool] = b"", False, False
-        """The last error: its text, whether Lua sees a plain string, and whether it is a command's reply."""
+        """The error of the last failed call from Lua: its text, whether the script gets it as a string instead of an
+        `{err = ...}` table, and whether it is a command's error reply."""
         self._abort_cause: BaseException | None = None
         self._registered: dict[bytes, Function] | None = None  # by the library that is being loaded
         self._seed = random.getrandbits(48)  # the state of math.random, which is drand48 in Redis
@@ -289,9 +295,9 @@ class Engine:
         self._is_interruptible = True
 
     def _enter(self, size: int, function: Callable[..., Any], *args: Any) -> Any:
-        """Calls a function of `prelude.lua`, after checking that its `size` bytes of arguments fit the memory limit.
+        """Calls `function`, an entry point of the prelude, after checking that `size` bytes of arguments fit in memory.
 
-        The result is invalid if `_abort_cause` gets set.
+        If the call is aborted, `_abort_cause` is set and the result is invalid.
         """
         try:
             self._memory.require(size)
@@ -303,8 +309,11 @@ class Engine:
         return result
 
     def _recover(self, cause: BaseException | None) -> None:
-        """Resets the runtime after a script that was aborted with `cause`, or for which the memory limit was raised to
-        fit its arguments."""
+        """Resets the runtime after a script, collects garbage and restores the normal memory limit.
+
+        `cause` is the exception that aborted the script. It is None if the script was not aborted, but the limit had
+        been raised to fit its arguments.
+        """
         memory = self._memory
         self._abort_cause, self._error = None, (b"", False, False)
         self._is_interruptible = False
@@ -316,9 +325,9 @@ class Engine:
             self.is_exhausted = not memory.fits(memory.limit_bytes // 2)
 
     def _outcome(self, result: Any, name: bytes) -> Reply:
-        """Converts a script's result, as `prelude.lua` returns it, to a reply.
+        """Converts `result`, which the prelude returned for the script `name`, to a reply.
 
-        Raises the exception that aborted the script, if any.
+        If the script was aborted, raises the exception that caused it, or returns an error if it ran out of memory.
         """
         cause = self._abort_cause
         if cause is None:
@@ -329,9 +338,9 @@ class Engine:
         raise cause
 
     def _reply(self, result: tuple[Any, ...], name: bytes) -> Reply:
-        """Converts a script's error or table result, which `prelude.lua` returns as a flat tuple, to a reply.
+        """Converts the error or table result of the script `name`, which the prelude returns as a tuple, to a reply.
 
-        Raises `Ended` at the reply size limit.
+        If the reply would exceed the size limit, raises `Ended`, the exception for a script that the server aborts.
         """
         kind = result[1]
         if kind == b"too large":
@@ -357,7 +366,10 @@ class Engine:
     # --- called by Lua
 
     def _tick(self) -> bool:
-        """Polls the host and the memory limit. Returns whether the script must be aborted."""
+        """Checks the memory limit and calls `Host.check`. Returns whether the script must be aborted.
+
+        The prelude's debug hook calls this periodically.
+        """
         if self._abort_cause is None and self._is_interruptible:
             self._watchdog.transitions += 1
             try:
@@ -369,7 +381,7 @@ class Engine:
         return self._abort_cause is not None
 
     def _last_error(self) -> tuple[bytes, bool, bool] | None:
-        """Returns why the last call raised `_FAILED`, or None if the script must be aborted."""
+        """Returns `_error`, the reason why the last call raised `_FAILED`, or None if the script must be aborted."""
         if self._abort_cause is None:
             try:
                 self._memory.require(len(self._error[0]))
@@ -423,10 +435,9 @@ class Engine:
         return location
 
     def _bind(self) -> Callable[..., Any]:
-        """Returns a Python wrapper of the Lua function that `prelude.lua` has just left in `_exchange`, a one-value
-        slot through which it hands objects to Python.
+        """Returns a Python wrapper of the Lua function that the prelude has just stored with `_exchange`.
 
-        That function returns true and its results, or false and an error, which the wrapper raises.
+        Like `pcall`, that function returns true and its results, or false and an error, which the wrapper raises.
         """
         function = self._exchange()
         self._memory.note_reference()

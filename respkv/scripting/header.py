@@ -28,7 +28,13 @@ def require_name(name: bytes) -> None:
 
 
 class Header(NamedTuple):
-    """A parsed shebang line. `code` is the rest of the script, including the newline, which preserves line numbers."""
+    """A parsed shebang line.
+
+    Attributes:
+        engine: the first word, such as `#!lua`.
+        options: the other words, such as `name=mylib`.
+        code: the rest of the script. It starts with the shebang line's newline, which preserves line numbers.
+    """
 
     engine: bytes
     options: list[bytes]
@@ -36,8 +42,10 @@ class Header(NamedTuple):
 
 
 def split_header(body: bytes) -> Header | None:
-    """Parses the shebang line of the script `body`; None if it has none. If the line has no newline, all fields of the
-    result are empty."""
+    """Parses the shebang line of the script `body`, or returns None if it has none.
+
+    If no newline ends that line, all fields of the result are empty.
+    """
     if not body.startswith(b"#!"):
         return None
     end = body.find(b"\n")

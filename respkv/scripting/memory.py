@@ -1,14 +1,15 @@
-"""The memory limit of a Lua runtime, enforced so that no allocation fails while lupa, the binding, converts values.
+"""Limits the memory of a Lua runtime without ever failing an allocation inside lupa, the Python binding of Lua.
 
 Lua reports a failed allocation with `longjmp`. If that happens while lupa converts an argument or a result, the jump
 skips the code that releases the GIL, and the process deadlocks. There are therefore two limits:
 
 - The *limit* is checked at every call from Lua into Python, and periodically in between. Exceeding it ends the script.
-- The *ceiling* is enforced by the allocator and stops allocations between two checks.
+- The *ceiling*, which is higher, is enforced by the allocator and stops allocations between two checks.
 
-Python hands values to Lua only below the limit. The headroom above it covers what Lua allocates as a side effect, such
-as a larger string table or stack. Arguments are converted before Python can check anything, but that only takes slots
-in Lua's registry, which are allocated in advance.
+Python passes values to Lua only below the limit. The *headroom* between the limit and the ceiling covers what Lua
+allocates as a side effect, such as a larger string table or stack. The arguments of a call from Lua are converted
+before Python can check anything. That only takes slots in the Lua registry, the table in which lupa keeps the objects
+that Python references, and those slots are allocated in advance.
 """
 
 from __future__ import annotations
@@ -41,10 +42,12 @@ def string_bytes(values: Iterable[object]) -> int:
 
 
 class Memory:
-    """Limits the memory of `lua`, a runtime that was created with `max_memory=0`.
+    """Limits the memory of `lua`, a lupa runtime, to `limit_bytes`.
+
+    The runtime must have been created with `max_memory=0`, which makes lupa count allocations without limiting them.
 
     Attributes:
-        before_large_value: called before Python hands Lua more than `SMALL_BYTES` at once.
+        before_large_value: called before Python passes Lua more than `SMALL_BYTES` at once.
     """
 
     def __init__(self, lua: Any, limit_bytes: int) -> None:
@@ -57,7 +60,7 @@ class Memory:
         self.note_reference()
 
     def allow_extra(self, extra_bytes: int) -> None:
-        """Sets the limit to the configured one plus `extra_bytes`; 0 restores it."""
+        """Sets the limit to the constructor's `limit_bytes` plus `extra_bytes`. Passing 0 restores the original."""
         self.limit_bytes = self._configured_bytes + extra_bytes
         self._set_ceiling()
 

@@ -1,6 +1,8 @@
 """Converts values between Lua and Python: function arguments, command replies and script results.
 
-A Lua string is `bytes`, a number is `int` or `float`, and nil is `None`. Tables and functions are lupa objects.
+In Python, a Lua string is `bytes`, a number is `int` or `float`, and nil is `None`. Tables and functions are proxy
+objects of lupa, the Python binding of Lua. `protocol` is the RESP version, 2 or 3, that the script has selected with
+`redis.setresp`. RespError is a Redis error reply.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ def _type_of(args: tuple[Any, ...], at: int) -> str:
 
 
 def number_of(name: str, args: tuple[Any, ...], at: int) -> float:
-    """Returns argument `at` of the function `name` as a number.
+    """Returns `args[at]` as a number. `args` are the arguments of a call to the Lua function `name`.
 
-    Raises LuaError if it is missing or of the wrong type.
+    Raises LuaError if the argument is missing or of the wrong type.
     """
     value = args[at] if at < len(args) else None
     if type(value) is int or type(value) is float:
@@ -50,9 +52,9 @@ def number_of(name: str, args: tuple[Any, ...], at: int) -> float:
 
 
 def text_of(name: str, args: tuple[Any, ...], at: int) -> bytes:
-    """Returns argument `at` of the function `name` as a string.
+    """Returns `args[at]` as a string. `args` are the arguments of a call to the Lua function `name`.
 
-    Raises LuaError if it is missing or of the wrong type.
+    Raises LuaError if the argument is missing or of the wrong type.
     """
     value = args[at] if at < len(args) else None
     if type(value) is bytes:
@@ -72,7 +74,7 @@ def integer_of(number: float) -> int:
 
 
 def words_of(args: tuple[Any, ...]) -> list[bytes]:
-    """Converts the arguments of `redis.call` to a command. Raises RespError."""
+    """Converts the arguments of `redis.call` to a command's name and arguments, as strings. Raises RespError."""
     if not args:
         raise RespError("ERR Please specify at least one argument for this redis lib call")
     words = []
@@ -103,7 +105,10 @@ def error_of(text: bytes, *, is_counted: bool = False) -> RespError:
 
 
 def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
-    """Converts a command's reply to a Lua value, by the rules of RESP `protocol`. `lua.table_from` creates tables."""
+    """Converts a command's reply to a Lua value, by Redis's rules for the RESP version `protocol`.
+
+    `lua` is any object whose `table_from` method creates a Lua table from a list or dict.
+    """
     kind = type(reply)
     if kind is bytes or kind is int:
         return reply
@@ -186,8 +191,12 @@ def reply_of(value: Any, protocol: int) -> Reply:
 def reply_from(value: Any, items: Iterator[Any], protocol: int) -> Any:
     """Builds one reply from a flattened script result: `value` is its first item, and `items` yields the rest.
 
-    `prelude.lua` flattens a script's result table into one sequence. A string, number or boolean stands for itself. Any
-    other value is None followed by a type byte, mostly that of RESP, and its content; nil is None twice.
+    The Lua code that runs scripts, `prelude.lua`, flattens a result table into one sequence of items:
+
+    - A string, number or boolean is one item.
+    - nil is two items, both None.
+    - A table is None, a RESP3 type byte, and then its content: for an array, set or map, an item count and the
+      elements. The type byte `!` is an error like `-`, but one that the error statistics already include.
     """
     if value is not None:
         return reply_of(value, protocol)
@@ -214,7 +223,7 @@ def reply_from(value: Any, items: Iterator[Any], protocol: int) -> Any:
 
 
 def _elements(count: int, items: Iterator[Any], protocol: int) -> list[Any]:
-    """Builds the next `count` replies. A nested table takes its own elements from `items` too."""
+    """Builds `count` replies from `items`, a flattened script result. Nested tables consume further items."""
     return [item if type(item) is bytes else reply_from(item, items, protocol) for item in islice(items, count)]
 
 
@@ -223,8 +232,11 @@ _TABLE_KEY_BYTES_MAX: Final = 1024
 
 
 def _hashable(key: Any) -> Any:
-    """Makes a map key hashable. A table becomes its `repr`, truncated because the escaping in it doubles with each
-    level of tables that are used as keys."""
+    """Makes a key of a map that a script returned hashable.
+
+    A key that was a Lua table becomes its `repr`. That is truncated, because the escaping in it doubles with each level
+    of tables that are used as keys.
+    """
     if type(key) not in (list, dict, OrderedSet):
         return key
     if is_large(size_of(key)):  # its `repr` could be four times as large

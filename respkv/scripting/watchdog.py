@@ -1,7 +1,8 @@
-"""Terminates the process if a script hangs.
+"""Terminates the process if a Lua script hangs.
 
-Lua polls whether a script must be aborted, but not while one of its C functions runs. The slow ones are wrapped or
-replaced (`prelude.lua`, `patterns.lua`). The watchdog is the last resort for any that were overlooked.
+A debug hook periodically checks whether a running script must be aborted, but it cannot fire inside Lua's built-in C
+functions. The slow ones are therefore wrapped or replaced with interruptible versions (in `prelude.lua` and
+`patterns.lua`). The watchdog is the last resort for any that were overlooked.
 """
 
 from __future__ import annotations
