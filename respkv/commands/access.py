@@ -1,4 +1,8 @@
-"""Finds the keys and channels of a command and how it accesses them, for ACL and COMMAND GETKEYSANDFLAGS."""
+"""Finds the keys and channels of a command and how it accesses them, for ACL and COMMAND GETKEYSANDFLAGS.
+
+`spec` is the command's metadata from the command table, and `args` is the command's name followed by its arguments. As
+in COMMAND INFO, a *key spec* locates some of the keys, and its flags, such as `("RW", "update")`, describe the access.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,7 @@ def _delex_access(args: Sequence[bytes]) -> Access:
 
 
 def _bitfield_access(args: Sequence[bytes]) -> Access:
-    """Returns BITFIELD's access flags (Redis: bitfieldGetKeys). It is read-only if all its operations parse as GET."""
+    """Returns BITFIELD's access flags (Redis: bitfieldGetKeys): read-only if it has only GET and OVERFLOW clauses."""
     at = 2
     while at < len(args):
         left, word = len(args) - at - 1, args[at].upper()

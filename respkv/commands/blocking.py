@@ -1,7 +1,7 @@
 """The blocking list and sorted set commands, such as BLPOP.
 
-These functions never block: they return null if there is no data, and the server does the waiting
-(`respkv.commands.waiting`).
+These functions never block: they return null if there is no data. The server then blocks the client and retries the
+command when one of its keys has data.
 """
 
 from __future__ import annotations

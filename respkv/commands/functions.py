@@ -1,4 +1,7 @@
-"""FUNCTION and FCALL. Every shard stores all function libraries and runs them in its script runner, `ctx.scripts`."""
+"""FUNCTION and FCALL.
+
+Every shard stores a copy of all function libraries. `ctx.scripts` is the shard's object that holds and runs them.
+"""
 
 from __future__ import annotations
 

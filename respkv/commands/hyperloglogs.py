@@ -32,9 +32,9 @@ def _value(db: Db, key: bytes) -> bytes | None:
 
 
 def _write(db: Db, key: bytes, value: bytes | None, found: Dense | Sparse) -> None:
-    """Replaces the HyperLogLog `value` at `key` with its updated form, `found`.
+    """Stores the updated HyperLogLog `found` at `key`. `value` is the old string, or None to force a full rewrite.
 
-    If `value` was dense and few registers have changed, only their bytes are written.
+    If `value` has the dense encoding and few registers have changed, only their bytes are written.
     """
     was_dense = value is not None and hyperloglog.is_dense(value)
     if was_dense and len(found.changed) < _PARTS_MAX:
@@ -95,12 +95,12 @@ def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _count(db: Db, key: bytes, value: bytes) -> int:
-    """Returns the cardinality cached in the HyperLogLog `value`, or computes and caches it.
+    """Returns the cardinality cached in `value`, the HyperLogLog at `key`, or computes and caches it.
 
-    Raises Corrupted if its registers are invalid.
+    Raises Corrupted if the registers are invalid.
 
-    Caching the cardinality is a write. If the command is being served as a read, this raises ReadNeedsLog instead, and
-    the command is executed again through the Raft log.
+    Caching the cardinality is a write. If the command is being served as a read, outside the Raft log, this raises
+    ReadNeedsLog instead, which makes the server execute the command again through the log.
     """
     count = hyperloglog.cached_estimate(value)
     if count is None:
@@ -186,7 +186,10 @@ def pfdebug(db: Db, args: list[bytes], ctx: Context) -> Reply:
     doc_flags="syscmd",
 )
 def pfselftest(call: object) -> Reply:
-    """Tests the HyperLogLog encodings and estimator, with fewer elements than Redis: it blocks the event loop."""
+    """Tests the HyperLogLog encodings and estimator.
+
+    It uses fewer elements than Redis's PFSELFTEST, because it blocks the event loop while it runs.
+    """
     registers = bytes(random.choices(range(64), k=hyperloglog.REGISTERS))
     if hyperloglog.registers_of(hyperloglog.pack(EMPTY[:HEADER_BYTES], registers)) != registers:
         raise errors.generic("TESTFAILED registers changed when packed and unpacked")

@@ -1,7 +1,10 @@
 """Describes blocking commands, such as BLPOP, to the rest of the server.
 
-The command functions never block: they return null if there is no data, which is the final reply in MULTI and in
-scripts. Otherwise the server blocks the client, and the shard's leader retries the command when a key has data.
+The functions that implement those commands never block: they return null if there is no data, which is the final reply
+in MULTI and in scripts. Otherwise the server blocks the client, and the Raft leader of the key's shard retries the
+command when the key has data.
+
+`args` is always a command's name followed by its arguments. RespError is a Redis error reply.
 """
 
 from __future__ import annotations
@@ -72,9 +75,9 @@ class Condition(NamedTuple):
     claim_ms: int | None = None
 
     def may_hold(self, db: Db, key: bytes) -> bool:
-        """Whether `key` may now have data for the blocked command. This check is much cheaper than executing it.
+        """Whether `key` may now have data for the blocked command. This is much cheaper than executing the command.
 
-        XREADGROUP is also retried if its stream or group is gone, because it must then fail.
+        It is also true for an XREADGROUP whose stream or group is gone, so that the command is retried and fails.
         """
         if db.type_of(key) != self.type:
             return self.group is not None
@@ -88,7 +91,7 @@ class Condition(NamedTuple):
         return group is None or stream.last_id > group.last_id
 
     def holds(self, db: Db, key: bytes) -> bool:
-        """Whether the command would get an element, a new stream entry or an error from `key`."""
+        """Whether the blocked command would get an element, a new stream entry or an error from `key`."""
         found = db.type_of(key)
         if found != self.type:
             return bool(found) or self.group is not None
@@ -106,7 +109,7 @@ class Condition(NamedTuple):
 
 
 def conditions_of(args: Sequence[bytes], wait: Wait) -> dict[bytes, Condition]:
-    """Returns the condition for each key that a blocked command waits for.
+    """Returns the condition for each key that the blocked command `args` waits for. `wait` is `wait_of(args)`.
 
     XREAD's `$` and `+` must already be replaced with explicit IDs (`resolve_stream_ids`).
     """
@@ -154,7 +157,7 @@ def for_key(args: Sequence[bytes], key: bytes) -> list[bytes]:
 
 
 def with_keys(args: Sequence[bytes], keys: Sequence[bytes]) -> list[bytes]:
-    """Rewrites a pop from the first non-empty key, such as BLPOP or ZMPOP, so that it names only `keys`."""
+    """Rewrites a command that pops from the first non-empty key, such as BLPOP or ZMPOP, to name only `keys`."""
     count_at = _KEY_COUNT_AT.get(resolve(args).name)
     if count_at is None:
         return [args[0], *keys, args[-1]]

@@ -1,10 +1,10 @@
 """The hash field expiration commands of Redis 7.4 and 8.0.
 
-An expired field is invisible to all commands, even before it is removed (`respkv.keyspace.collections.timers`).
+An expired field is invisible to all commands, even before it is physically removed.
 
-Expiry times are in ms on the shard's clock, `db.now_ms`. It never goes backwards, so it can be ahead of Unix time, by
-`db.ahead_ms`. `base_ms` is the origin of a time argument or reply on that clock: `db.now_ms` for a TTL, `db.ahead_ms`
-for a Unix time.
+Expiry times are stored in ms on the shard's clock, `db.now_ms`. That clock never goes backwards, so it can be ahead of
+Unix time, by `db.ahead_ms`. A time in an argument or reply counts units of `unit_ms` (1000 or 1) from `base_ms` on that
+clock. `base_ms` is `db.now_ms` for a TTL, and `db.ahead_ms` for a Unix time.
 """
 
 from __future__ import annotations
@@ -78,7 +78,10 @@ def _missing_fields() -> RespError:
 
 
 def _expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
-    """Parses a time in units of `unit_ms` after `base_ms`, and returns the expiry in ms. Raises RespError."""
+    """Parses a time in units of `unit_ms` after `base_ms`, and returns the expiry time in ms on the shard's clock.
+
+    Raises RespError. `name` is the command's name, for the error message.
+    """
     value = integer(text)
     if value < 0:
         raise errors.generic("invalid expire time, must be >= 0")
@@ -106,7 +109,10 @@ def _expire(db: Db, args: list[bytes], name: str, unit_ms: int, base_ms: int) ->
 
 
 def _names_and_condition(args: list[bytes]) -> tuple[list[bytes], bytes]:
-    """Parses the fields and the condition, which follow the time in any order. Raises RespError."""
+    """Parses the FIELDS clause and the condition of HEXPIRE and its variants, which follow the time in any order.
+
+    Returns the field names and the condition: NX, XX, GT, LT or empty. Raises RespError.
+    """
     names: list[bytes] = []
     conditions: set[bytes] = set()
     at = 3
@@ -247,7 +253,10 @@ def _persist_field(value: HashValue, name: bytes) -> int:
 
 
 def _times(db: Db, args: list[bytes], unit_ms: int, base_ms: int) -> Reply:
-    """Returns each field's expiry relative to `base_ms`, rounded up to units of `unit_ms`."""
+    """Implements HTTL and its variants: returns each field's expiry relative to `base_ms`, in units of `unit_ms`.
+
+    Times are rounded up. The result is -1 for a field without an expiry, and -2 for a missing field.
+    """
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)
     found: list[int] = []
@@ -341,7 +350,10 @@ class _Options:
 
 
 def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Options:
-    """Parses the options of HGETEX or HSETEX. `other_expiry` is PERSIST or KEEPTTL. Raises RespError."""
+    """Parses the options of the command `name`, HGETEX or HSETEX. Raises RespError.
+
+    `other_expiry` is the command's expiry option that takes no time: PERSIST for HGETEX, KEEPTTL for HSETEX.
+    """
     found, sets = _Options(), name == "hsetex"
     units = {b"EX": (1000, db.now_ms), b"PX": (1, db.now_ms), b"EXAT": (1000, db.ahead_ms), b"PXAT": (1, db.ahead_ms)}
     at = 2

@@ -201,7 +201,7 @@ def rpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
-    """Implements LMPOP, which pops from the first non-empty list. `args` starts at `numkeys`."""
+    """Implements LMPOP, which pops from the first non-empty list. `args` are the arguments from `numkeys` on."""
     keys_count = at_least(1, args[0], "numkeys should be greater than 0")
     if keys_count + 1 >= len(args):
         raise errors.syntax()

@@ -274,7 +274,10 @@ def _set_reply(db: Db, members: Iterable[bytes]) -> OrderedSet:
 
 
 def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Iterable[bytes]], event: bytes) -> int:
-    """Stores the set that `combine` computes from the keys `args[2:]` at `args[1]`, and returns its cardinality."""
+    """Implements SINTERSTORE, SUNIONSTORE and SDIFFSTORE, and returns the cardinality of the result.
+
+    `combine` computes the members from the source keys. `event` is the name of the keyspace notification to emit.
+    """
     return store(db, SetValue, event, args[1], list(Meter().each(combine(db, args[2:]))))
 
 

@@ -1,8 +1,8 @@
 """OBJECT and MEMORY USAGE.
 
-The reported encodings are those that Redis would choose (`respkv.keyspace.strings`,
-`respkv.keyspace.collections.encodings`). respkv shares no values between keys, but reports Redis's reference count for
-small integers because clients expect it. `respkv.keyspace.idle` tracks idle times.
+OBJECT ENCODING reports the encoding that Redis would choose, not how respkv stores the value. respkv shares no values
+between keys, but OBJECT REFCOUNT reports Redis's reference count for small integers because clients expect it. Idle
+times are estimates.
 """
 
 from __future__ import annotations

@@ -35,7 +35,10 @@ _SHORT_DIGITS: Final = 300  # a number with fewer digits cannot overflow a doubl
 
 
 def _options(args: Sequence[bytes], *, may_store: bool) -> Iterator[tuple[bytes, Any]]:
-    """Yields each option with its argument (two integers for LIMIT). Raises RespError on reaching an invalid one."""
+    """Yields each option of a SORT command with its argument (two integers for LIMIT).
+
+    Raises RespError on reaching an invalid option. STORE is valid only with `may_store`.
+    """
     at = 2
     while at < len(args):
         name = args[at].upper()
@@ -66,7 +69,11 @@ def indirect_key_option(command_name: str, args: Sequence[bytes]) -> str | None:
 
 
 class _Order:
-    """The parsed options of SORT. `by` is None if the elements themselves are compared."""
+    """The parsed options of SORT.
+
+    `by` is the BY pattern, or None if the elements themselves are compared. `sorts` is false if that pattern has no
+    `*`, which disables sorting. `gets` holds the GET patterns, and `target` is the STORE key.
+    """
 
     def __init__(self, args: Sequence[bytes], *, may_store: bool) -> None:
         self.descends = self.alpha = False
@@ -155,9 +162,10 @@ def _number(text: bytes | None) -> float:
 
 
 def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) -> Sequence[bytes | None]:
-    """Substitutes each element for the `*` in `pattern`, and returns the values of the resulting keys.
+    """Substitutes each element for the `*` in a BY or GET `pattern`, and returns the values of the resulting keys.
 
-    A `->field` suffix selects a hash field, and `#` is the element itself. Raises RespError at the reply size limit.
+    A `->field` suffix selects a hash field, and `#` is the element itself. `meter` adds up the size of the values, and
+    raises RespError at the reply size limit.
     """
     db.pages.check()
     if pattern == b"#":
@@ -174,7 +182,10 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
 
 
 def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """Returns the text before and after the `*` of a key pattern, and its hash field. None if it matches no key."""
+    """Splits a BY or GET pattern into the text before its `*`, the text after it, and its `->` hash field, if any.
+
+    Returns None if the pattern cannot name a key, because it has no `*` or is too long.
+    """
     before, star, rest = pattern.partition(b"*")
     after, _, field = rest.partition(b"->")
     if not field:
@@ -213,7 +224,7 @@ def _sort(db: Db, key: bytes, order: _Order) -> list[bytes | None]:
 
 
 def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
-    """Returns the source key and the destination of the last STORE option."""
+    """Returns the keys of a SORT command: the source, and the destination of the last STORE option, if any."""
     keys = list(args[1:2])
     at, target = 2, None
     while at < len(args):

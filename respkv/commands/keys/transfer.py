@@ -1,6 +1,6 @@
 """The commands that move or serialize keys: RENAME, RENAMENX, MOVE, COPY, SWAPDB, DUMP and RESTORE.
 
-DUMP payloads (`respkv.keyspace.rdb`) are interchangeable with Redis's. The idle time that RESTORE's IDLETIME sets is
+DUMP payloads use the RDB format and are interchangeable with Redis's. The idle time that RESTORE's IDLETIME sets is
 kept until the node stops, and the access frequency that FREQ sets is kept while `maxmemory-policy` is an LFU policy.
 """
 
@@ -102,7 +102,7 @@ def move(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def check_swappable(key_count: int) -> None:
-    """Raises RespError if two databases with `key_count` keys together on one shard are too large for SWAPDB."""
+    """Raises RespError if `key_count`, the number of keys that SWAPDB would move on one shard, is too large."""
     if key_count > SWAPPED_MAX:
         raise errors.generic(f"SWAPDB rewrites every key and is limited to {SWAPPED_MAX} keys")
 
@@ -202,7 +202,10 @@ def payload_of(db: Db, key: bytes) -> bytes | None:
 
 
 def store_value(db: Db, key: bytes, value: rdb.Value, expire_at_ms: int) -> None:
-    """Sets `key` to the decoded DUMP payload `value`."""
+    """Sets `key` to the decoded DUMP payload `value`, including the expiries of its hash fields.
+
+    `expire_at_ms` is the key's expiry time on the clock of `db.now_ms`, or `NO_EXPIRY`.
+    """
     if value.type == STRING:
         db.set_string(key, value.content, expire_at_ms)
     else:
@@ -212,7 +215,7 @@ def store_value(db: Db, key: bytes, value: rdb.Value, expire_at_ms: int) -> None
 
 
 class _Options(NamedTuple):
-    """The options of RESTORE. `idle_s` and `frequency` are -1 if they are not given."""
+    """The options of RESTORE. `absolute` is ABSTTL. `idle_s` (IDLETIME) and `frequency` (FREQ) are -1 if absent."""
 
     replace: bool = False
     absolute: bool = False
@@ -245,7 +248,7 @@ def _restore_options(args: list[bytes]) -> _Options:
 
 
 def _load(db: Db, payload: bytes, value_bytes_max: int) -> rdb.Value:
-    """Decodes the payload of RESTORE. Raises RespError."""
+    """Decodes the payload of RESTORE. Raises RespError if it is invalid or expands beyond `value_bytes_max`."""
     items_max = max(RESTORED_ITEMS_MAX, len(payload))
     try:
         return rdb.load(payload, value_bytes_max, items_max, db.suspender.check)

@@ -1,4 +1,7 @@
-"""The commands that change the owner of pending entries: XCLAIM, XAUTOCLAIM and XNACK."""
+"""XCLAIM, XAUTOCLAIM and XNACK, which change the consumer that owns a pending stream entry.
+
+An entry is *pending* in a consumer group if it has been delivered but not yet acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -170,7 +173,7 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 class _Release(NamedTuple):
-    """The IDS, RETRYCOUNT and FORCE arguments of XNACK."""
+    """The arguments of XNACK: the entry IDs, the new delivery count (RETRYCOUNT, or None if absent), and FORCE."""
 
     ids: list[bytes]
     deliveries: int | None

@@ -16,10 +16,10 @@ from respkv.keyspace.events import STREAM
 from respkv.reply import Reply
 
 REFERENCES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
-"""The policies for deleting entries that groups still reference.
+"""The policies for deleting stream entries that consumer groups still reference.
 
-KEEPREF leaves them pending, DELREF removes them from the pending lists, and ACKED deletes only entries that every group
-has read and acknowledged.
+KEEPREF leaves their IDs in the groups' pending entries lists (PELs), DELREF removes them from those lists, and ACKED
+deletes only entries that every group has read and acknowledged.
 """
 REFERENCES_SYNTAX: Final = "[condition: KEEPREF | DELREF | ACKED]@8.2.0"
 
@@ -47,8 +47,10 @@ def xdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _ids_of(args: Sequence[bytes], at: int) -> tuple[bytes, Sequence[bytes]]:
-    """Parses the reference policy (KEEPREF, DELREF or ACKED) and the IDs of XDELEX or XACKDEL, from `args[at:]`. Raises
-    RespError."""
+    """Parses the arguments of XDELEX or XACKDEL from index `at` on. Raises RespError.
+
+    Returns the policy (KEEPREF, DELREF, ACKED, or empty if none is given) and the entry IDs as text.
+    """
     references, ids = b"", args[:0]
     while at < len(args):
         name, left = args[at].upper(), len(args) - at - 1

@@ -1,4 +1,10 @@
-"""The consumer group commands: XREADGROUP, XACK, XPENDING and XGROUP."""
+"""The consumer group commands: XREADGROUP, XACK, XPENDING and XGROUP.
+
+Stream entry IDs are passed in a 16-byte big-endian form, which compares in ID order. An entry is *pending* in a group
+if it has been delivered but not yet acknowledged. A `Pending` holds its ID, consumer, last delivery time and delivery
+count. A `Reading` holds the parsed arguments of XREADGROUP. A `Meter` adds up the size of a reply, and raises
+RespError, a Redis error reply, at the size limit.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +41,10 @@ def _no_group(key: bytes, group: bytes, suffix: str = "") -> RespError:
 
 
 def find_group(db: Db, key: bytes, name: bytes, suffix: str = "") -> tuple[StreamValue, Group]:
-    """Returns the stream at `key` and its group `name`. Raises RespError (NOGROUP, WRONGTYPE)."""
+    """Returns the stream at `key` and its consumer group `name`.
+
+    Raises RespError: WRONGTYPE, or NOGROUP with `suffix` appended to the message.
+    """
     stream = db.collection(StreamValue, key)
     group = None if stream is None else stream.group(name)
     if stream is None or group is None:
@@ -80,9 +89,9 @@ def lag(stream: StreamValue, group: Group) -> int | None:
 
 
 def _advance(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -> Group:
-    """Returns `group` with its last-delivered ID and `entries-read` advanced to `entry_id`, its next entry.
+    """Returns `group` with its last-delivered ID and `entries-read` counter updated for one more delivered entry.
 
-    `first` is the ID of the stream's first entry.
+    `entry_id` is the ID of that entry, and `first` is the ID of the stream's first entry.
     """
     if group.entries_read is not None and group.last_id >= first and not has_gaps(stream, group.last_id):
         read: int | None = min(group.entries_read + 1, INT_MAX)
@@ -94,7 +103,7 @@ def _advance(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -
 def touch_consumer(
     db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes, *, refresh: bool = True, active: bool = False
 ) -> bool:
-    """Creates the consumer if necessary, and returns whether it is new.
+    """Creates the consumer `name` in `group` if necessary, and returns whether it is new. `key` is the stream's key.
 
     `refresh` updates an existing consumer's `seen-time` (as in XINFO), and `active` also its `active-time`.
     """
@@ -147,7 +156,10 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def group_read_starts(db: Db, reading: Reading) -> list[bytes | None]:
-    """Validates the streams of an XREADGROUP, and returns the ID of each, or None for `>`. Raises RespError."""
+    """Returns, for each stream of an XREADGROUP, the ID after which to read, or None for `>` (new entries).
+
+    Raises RespError if a stream or group does not exist, or if an ID is invalid.
+    """
     starts: list[bytes | None] = []
     for key, text in zip(reading.keys, reading.ids, strict=True):
         find_group(db, key, reading.group or b"", " in XREADGROUP with GROUP option")
@@ -179,7 +191,10 @@ def _idle_entries(
 
 
 def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: Entry, pending: Pending) -> Reply:
-    """Transfers a pending entry to `consumer`. Returns the entry with its idle time and previous delivery count."""
+    """Transfers a pending entry to `consumer`, for XREADGROUP's CLAIM option.
+
+    Returns its part of the reply: its ID, fields, idle time and previous delivery count.
+    """
     now_ms = now_ms_of(db)
     stream.set_pending(group, Pending(entry.id, consumer, now_ms, pending.deliveries + 1))
     return [*entry_reply(entry), max(0, now_ms - pending.delivered_ms), pending.deliveries]
@@ -199,7 +214,10 @@ def _deliver(
 def _history(
     db: Db, stream: StreamValue, group: Group, reading: Reading, start: bytes | None, meter: Meter
 ) -> list[Reply]:
-    """Returns the consumer's unacknowledged entries from `start` on. Deleted entries have null instead of fields."""
+    """Redelivers the consumer's pending entries from the ID `start` on, for an XREADGROUP with an explicit ID.
+
+    Deleted entries have null instead of fields. `start` is None if the given ID was the maximum, so nothing follows it.
+    """
     if start is None:
         return []
     consumer, limit = reading.consumer, reading.limit
@@ -324,7 +342,10 @@ def no_such_group(key: bytes, name: bytes) -> RespError:
 
 
 def _entries_read(args: Sequence[bytes], *, may_create: bool) -> tuple[int | None, bool]:
-    """Parses the ENTRIESREAD value and whether MKSTREAM is given. Raises RespError."""
+    """Parses the options of XGROUP CREATE (`may_create`) or XGROUP SETID. Raises RespError.
+
+    Returns the ENTRIESREAD value (None if it is absent or -1), and whether MKSTREAM is given.
+    """
     read, creates, rest = None, False, iter(args[5:])
     for word in rest:
         number = None

@@ -83,7 +83,10 @@ class NewId(NamedTuple):
         return cls(_half(ms), _half(rest) if dash else 0)
 
     def following(self, last: bytes, now_ms: int) -> bytes | None:
-        """Returns the ID for a new entry after `last`, or None if this argument allows no ID above `last`."""
+        """Returns the ID for a new entry in a stream whose last ID is `last`, or None if no higher ID matches.
+
+        `now_ms` is the current Unix time, from which `*` generates the ID.
+        """
         last_ms, last_sequence = _ID.unpack(last)
         if self.ms is None:
             return _ID.pack(now_ms, 0) if now_ms > last_ms else after(last)

@@ -59,11 +59,15 @@ def first_id(stream: StreamValue) -> bytes:
 
 
 class _Trim(msgspec.Struct, frozen=True, gc=False):
-    """A trim request: keep the last `length_max` entries or, if that is None, the entries from `least_id` on.
+    """The trimming options of XADD or XTRIM.
 
-    With `is_approximate` (`~`), entries are removed only in whole *nodes*, blocks of `stream-node-max-entries` entries
-    that emulate Redis's radix tree nodes, and at most `limit` entries (0 means no limit, None means `_NODES_MAX`
-    nodes). `references` is KEEPREF, DELREF, ACKED or empty.
+    Attributes:
+        length_max: the number of entries to keep (MAXLEN), or None for MINID.
+        least_id: the lowest ID to keep (MINID).
+        is_approximate: `~` is given, so entries are removed only in whole *nodes*: blocks of `stream-node-max-entries`
+            entries that emulate Redis's radix tree nodes.
+        limit: with `~`, the most entries to remove (LIMIT). 0 means no limit, and None means `_NODES_MAX` nodes.
+        references: the policy for entries that consumer groups still reference: KEEPREF, DELREF, ACKED or empty.
     """
 
     length_max: int | None
@@ -108,9 +112,10 @@ def _threshold(strategy: bytes, text: bytes) -> tuple[int | None, bytes]:
 
 
 def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, bool]:
-    """Parses the options of XADD (`adds`) or XTRIM. Raises RespError.
+    """Parses the options of XADD (if `adds` is set) or XTRIM. Raises RespError.
 
-    Returns the index after the options, the trim request, and whether NOMKSTREAM is given.
+    Returns the index of the first argument after the options, the trimming options (None if there are none), and
+    whether NOMKSTREAM is given.
     """
     at, must_exist = 2, False
     strategy, is_approximate, limit, references = b"", False, None, b""
@@ -436,7 +441,10 @@ def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def read_from(db: Db, key: bytes, text: bytes) -> bytes:
-    """Returns the ID after which XREAD starts reading, resolving `$` and `+`. Raises RespError."""
+    """Returns the ID after which XREAD reads `key`, given its ID argument `text`, which may be `$` or `+`.
+
+    Raises RespError.
+    """
     stream = db.collection(StreamValue, key)
     if text in (b"$", b"+"):
         last = None if stream is None or text == b"$" else next(stream.entries_backwards(), None)

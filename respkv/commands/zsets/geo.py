@@ -206,7 +206,10 @@ class _Search:
         self.stores_distance = False
 
     def member_point(self, member: bytes) -> Point:
-        """Returns a member's position, or an arbitrary one if the key does not exist. Raises RespError."""
+        """Returns a member's position. Raises RespError if the sorted set has no such member.
+
+        If the key does not exist, the search finds nothing anyway, so this returns an arbitrary position.
+        """
         if self.value is None:
             return Point(0.0, 0.0)
         score = self.value.get(member)
@@ -274,7 +277,10 @@ class _Search:
                 yield _Found(distance, member, score, point)
 
     def execute(self, db: Db, event: bytes) -> Reply:
-        """Runs the search, and either stores the result or returns it as the reply."""
+        """Runs the search and returns the reply: the matches or, if they are stored at a key, their number.
+
+        `event` is the name of the keyspace notification for storing them.
+        """
         found = self.found()
         if self.target is not None:
             metres = self.metres if self.stores_distance else 0
@@ -305,8 +311,10 @@ def _between(value: SortedSetValue, ranges: Iterable[tuple[int, int]]) -> Iterat
 
 
 def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
-    """Implements GEOSEARCH and GEOSEARCHSTORE. The source key is `args[at]`, and `target` is the destination key, if
-    any."""
+    """Implements GEOSEARCH and GEOSEARCHSTORE.
+
+    The source key is `args[at]`. `target` is the destination key, or None for GEOSEARCH.
+    """
     search, words = _Search(db, args[at]), args[at + 1 :]
     search.target = target
     at = from_member = 0
@@ -418,7 +426,7 @@ def _radius(db: Db, args: list[bytes], *, by_member: bool, stores: bool) -> Repl
 
 
 def _radius_keys(args: Sequence[bytes]) -> list[bytes]:
-    """Returns the source key and the destination of the last STORE or STOREDIST option."""
+    """Returns the keys of a GEORADIUS: the source, and the destination of the last STORE or STOREDIST, if any."""
     at, targets = 5, []
     while at + 1 < len(args):
         if args[at].upper() in (b"STORE", b"STOREDIST"):

@@ -168,9 +168,9 @@ def point_of(score: float) -> Point:
 
 
 def text_of(score: float) -> str:
-    """Converts `score` to a standard geohash string, whose latitude range is 90 degrees instead of 85.05.
+    """Converts `score` to a standard geohash string, whose latitudes extend to 90 degrees instead of 85.05.
 
-    The last of its 11 characters is always 0.
+    As in Redis, the last of its 11 characters is always 0, because a score has too few bits for it.
     """
     number = _interleave(*_cell(point_of(score), _LEVELS, 90.0))
     return "".join(_ALPHABET[number >> shift & 31] for shift in range(47, 0, -5)) + "0"
@@ -180,7 +180,7 @@ def text_of(score: float) -> str:
 
 
 def _levels(center: Point, reach: float) -> int:
-    """Estimates the finest grid level at which nine cells cover a search of radius `reach`."""
+    """Estimates the finest grid level at which a 3x3 block of cells covers `reach` metres around `center`."""
     levels = -1
     while levels < _LEVELS + 2 and reach < _HALF_EQUATOR_M:
         reach *= 2
@@ -215,7 +215,11 @@ def ranges(center: Point, shape: Shape) -> list[tuple[int, int]]:
 
 
 def _neighbours_cover(number: int, levels: int, end: float, middle: float, reach: float) -> bool:
-    """Whether column or row `number` and its two neighbours cover everything within `reach` degrees of `middle`."""
+    """Whether column or row `number` and its two neighbours cover everything within `reach` degrees of `middle`.
+
+    The axis runs from `-end` to `end` degrees and has 2**levels columns or rows. `middle` is the coordinate of the
+    search's centre on it.
+    """
     size = 1 << levels
     first, last = (number - 1) % size, (number + 1) % size
     return _border(first, levels, end) <= middle - reach and _border(last + 1, levels, end) >= middle + reach
@@ -224,7 +228,10 @@ def _neighbours_cover(number: int, levels: int, end: float, middle: float, reach
 def _needed_neighbours(
     number: int, levels: int, end: float, middle: float, reach: float
 ) -> tuple[int | None, int | None]:
-    """Returns the columns or rows after and before `number`, each None if it is beyond `reach` degrees of `middle`."""
+    """Returns the columns or rows after and before `number`, each None if it is beyond `reach` degrees of `middle`.
+
+    The parameters are those of `_neighbours_cover`.
+    """
     size = 1 << levels
     following, previous = (number + 1) % size, (number - 1) % size
     if levels == 1:

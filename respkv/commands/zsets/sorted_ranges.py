@@ -110,12 +110,20 @@ def _range(by: bytes, low: bytes, high: bytes) -> _ByIndex | _ByOrder:
 
 
 class _Options:
-    """The options of ZRANGE. `by` is empty for a range by index, and `count` is negative if there is no limit."""
+    """The options of ZRANGE and its variants.
+
+    `by` is BYSCORE, BYLEX, or empty for a range by index. `offset` and `count` are the arguments of LIMIT, and `count`
+    is negative if there is no limit.
+    """
 
     __slots__ = ("by", "count", "offset", "reverse", "with_scores")
 
     def __init__(self, words: Sequence[bytes], by: bytes | None, reverse: bool | None, *, stores: bool) -> None:
-        """Parses the options. `by` and `reverse` are None unless the command implies them. Raises RespError."""
+        """Parses the options in `words`. Raises RespError.
+
+        `by` and `reverse` are None if options may set them, and otherwise fixed by the command, as by ZREVRANGEBYSCORE.
+        `stores` is set for ZRANGESTORE, which rejects WITHSCORES.
+        """
         self.with_scores = False
         self.offset, self.count = 0, -1
         at = 0
@@ -311,7 +319,10 @@ def zrangestore(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _ranks(db: Db, args: list[bytes], by: bytes) -> tuple[SortedSetValue | None, int, int]:
-    """Returns the sorted set and the half-open range of ranks that `args` selects. Raises RespError."""
+    """Returns the sorted set (None if missing) and the half-open range of ranks for a `COMMAND key min max` call.
+
+    `by` is BYSCORE, BYLEX, or empty if the bounds are indexes. Raises RespError.
+    """
     bounds = _range(by, args[2], args[3])
     value = db.collection(SortedSetValue, args[1])
     if value is None:

@@ -1,6 +1,7 @@
 """The sorted set commands for individual members: scores, ranks, pops, random picks and scans.
 
-Range commands are in `sorted_ranges`, and set operations in `sorted_unions`. The blocking commands also use `pop`.
+Range commands such as ZRANGE are in the module `sorted_ranges`, and set operations such as ZUNION in `sorted_unions`.
+The blocking commands, such as BZPOPMIN, also use this module's `pop`.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ def _add(db: Db, key: bytes, options: set[bytes], words: Sequence[bytes]) -> int
 
 
 def _increase(db: Db, key: bytes, options: set[bytes], text: bytes, member: bytes) -> float | None:
-    """Increments a member's score and returns the result, or None if the options prevent the change."""
+    """Increments a member's score by the number in `text`, for ZINCRBY and ZADD INCR.
+
+    Returns the new score, or None if ZADD's `options` prevent the change.
+    """
     score = double(text)
     value = db.changing(SortedSetValue, key)
     before = value.get(member)
@@ -321,7 +325,7 @@ def zpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
-    """Implements ZMPOP, which pops from the first non-empty sorted set. `args` starts at `numkeys`."""
+    """Implements ZMPOP, which pops from the first non-empty sorted set. `args` are the arguments from `numkeys` on."""
     keys_count = at_least(1, args[0], "numkeys should be greater than 0")
     if keys_count + 1 >= len(args):
         raise errors.syntax()

@@ -26,8 +26,8 @@ Aggregate = Callable[[float, float], float]
 Scores = dict[bytes, float]
 
 _SOURCES_UNCHECKED: Final = 16
-"""With more input sets than this, looking up one member in all of them is slow, so an intersection checks for each
-member whether it should yield to the event loop."""
+"""With more input sets than this, looking up one member in all of them is slow. An intersection then checks before
+each member whether it has run long enough that it must yield to the event loop."""
 
 
 def _number(value: float) -> float:
@@ -42,10 +42,10 @@ _AGGREGATES: Final[dict[bytes, Aggregate]] = {b"SUM": _sum, b"MIN": min, b"MAX":
 
 
 class _Operands(NamedTuple):
-    """The parsed arguments of a set operation.
+    """The parsed arguments of ZUNION, ZINTER, ZDIFF or their STORE variants.
 
-    `sources` and `weights` are in key order, with None for a missing key. With `counts` (AGGREGATE COUNT), scores are
-    ignored and only the weights are summed.
+    `sources` and `weights` are in the order of the input keys, and a missing key's source is None. With `counts`
+    (AGGREGATE COUNT), scores are ignored and only the weights are summed.
     """
 
     sources: list[Source | None]
@@ -55,16 +55,19 @@ class _Operands(NamedTuple):
     with_scores: bool
 
     def weighted(self, score: float, weight: float) -> float:
-        """Returns the weighted score.
+        """Returns `score` times `weight`, or just `weight` for AGGREGATE COUNT.
 
-        Infinity times zero is NaN. ZUNION replaces it with 0 for every source, ZINTER only for the one with the fewest
-        members.
+        Infinity times zero is NaN. ZUNION replaces that NaN with 0 for every source, but ZINTER only for the source
+        with the fewest members.
         """
         return weight if self.counts else score * weight
 
 
 def _sources(db: Db, args: Sequence[bytes], at: int, name: str) -> tuple[list[Source | None], Sequence[bytes]]:
-    """Returns the sources, whose count is at index `at`, and the arguments after their keys. Raises RespError."""
+    """Parses `numkeys key...` at `args[at]`, and returns the sources and the arguments that follow the keys.
+
+    Raises RespError. `name` is the command's name, for the error message.
+    """
     count = integer(args[at])
     if count < 1:
         raise errors.generic(f"at least 1 input key is needed for '{name}' command")
@@ -84,7 +87,7 @@ def _source(db: Db, key: bytes) -> Source | None:
 
 
 def _operands(db: Db, args: Sequence[bytes], at: int, name: str) -> _Operands:
-    """Parses the sources and the options that the command `name` accepts. Raises RespError."""
+    """Parses the arguments of the command `name`, starting with `numkeys` at `args[at]`. Raises RespError."""
     sources, words = _sources(db, args, at, name)
     weights, aggregate, with_scores = [1.0] * len(sources), b"SUM", False
     has_weights, stores = not name.startswith("zdiff"), at == 2
