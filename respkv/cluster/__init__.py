@@ -1,1 +1,1 @@
-"""The cluster: the mapping from keys to slots, shards and nodes, and the links between nodes."""
+"""The cluster: the mapping from keys to hash slots, shards and nodes, and the links between nodes."""

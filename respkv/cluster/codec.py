@@ -6,13 +6,14 @@
 | 2         | `RespError`  | the text                                             |
 | 3         | `Verbatim`   | the three-letter format, then the text               |
 | 4         | `NullArray`  | empty                                                |
-| 5         | `LargeBulk`   | its length (u64); the content is sent as raw parts   |
+| 5         | `LargeBulk`  | its length (u64); the bytes are sent separately      |
 | 6         | `Pairs`      | the encoded list of its elements                     |
 | 7         | `OrderedSet` | the encoded list of its items                        |
 | 8         | `BigNumber`  | the digits                                           |
 | 9         | `PairMap`    | the encoded list of its pairs                        |
 | 10        | `Decimal`    | the digits                                           |
 
+The classes are those of `respkv.reply`, for RESP replies such as simple strings, errors and RESP3 sets and maps.
 Decoding produces only these types and MessagePack's own. A Python set arrives as a list.
 """
 

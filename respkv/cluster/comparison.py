@@ -41,8 +41,8 @@ class Comparison(Struct, frozen=True):
     """One pass over all buckets of a shard.
 
     Attributes:
-        request: the id of the request that started it; 0 for a background comparison.
-        replicas: the voters that have taken part in every bucket range so far.
+        request: the id of the CLUSTER VERIFY START request that started it; 0 for a background comparison.
+        replicas: the Raft voters that have taken part in every bucket range so far.
         skipped: the other voters, each with the reason.
         keys, keys_total: the stored keys compared so far, and their total at the start. Both include internal keys.
         finished_ms: Unix time; 0 while it runs.
@@ -59,10 +59,12 @@ class Comparison(Struct, frozen=True):
 
 
 class ComparisonReport(Struct, frozen=True):
-    """What is known about the comparisons of a shard. Its leader writes it; the highest `(term, sequence)` is current.
+    """What is known about the comparisons of a shard. Its leader writes it.
+
+    Of two reports, the newer has the higher `(term, sequence)`: the leader's Raft term, and a counter of its updates.
 
     Attributes:
-        mismatch: the difference that is known to exist. A comparison that skips a suspect does not clear it.
+        mismatch: the difference that is known to exist. It stays until all suspects that still vote are compared again.
         compared_ms: the Unix time at which the last comparison that skipped no replica finished; 0 if there was none.
     """
 

@@ -1,11 +1,12 @@
 """Opens the connections for peer links: the peer listener, and a dialing task for each other node of the cluster map.
 
-A node dials a peer whenever it has no link to it, alternating between the address in the map and the configured one.
-The node with the higher id waits before dialing, so that two nodes rarely dial at once. At cluster version 1 (the
-oldest peer protocol) the wait is long, because a peer of that version cannot choose between two links.
+A node dials a peer whenever it has no link to it, alternating between the peer's address in the map and the one in this
+node's configuration. The node with the higher id waits before dialing, so that two nodes rarely dial at once. At
+cluster version 1 (the oldest peer protocol) the wait is long, because a peer of that version cannot choose between two
+links.
 
-A single node listens too, in case it is a cluster member that has lost its disk (`respkv.node.standalone`). Unless it
-has had a peer before, it starts even if its peer port is taken.
+A single node listens too, in case it is a cluster member that has lost its disk: the other members then dial it and
+tell it so (`respkv.node.standalone`). Unless it has had a peer before, it starts even if its peer port is taken.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
@@ -43,7 +44,7 @@ class Connector:
 
     Args:
         configured: the nodes of the configuration, whose addresses are dialed as well as those in the map.
-        make_link: creates the protocol of a connection, given the id of the dialed node or None for an accepted one.
+        make_link: creates a connection's asyncio protocol, given the id of the dialed node or None for an accepted one.
         link_to: returns the current link to a node, or None.
     """
 
@@ -121,7 +122,10 @@ class Connector:
                     raise cannot_listen("peer-port", f"{port} at {host}", error) from None
 
     def _needs_listener(self) -> bool:
-        """Whether the node cannot start without its listener. Former members dial too, and must be told to stop."""
+        """Whether the node cannot start without its listener: it has, or has had, other members in its cluster.
+
+        Former members may still dial it, and must be told to stop.
+        """
         return bool(len(self._map.topology.nodes) > 1 or self._map.removed or self._map.former_clusters)
 
     def _accept(self) -> Link:
@@ -170,7 +174,7 @@ class Connector:
         return list(dict.fromkeys((entry.host, entry.peer_port) for entry in entries))
 
     async def _dial(self, name: str, host: str, port: int) -> None:
-        """Dials node `name` once, and returns when the link has been accepted or has failed."""
+        """Dials node `name` once, and returns when the handshake has succeeded or failed."""
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(HANDSHAKE_S):
                 sock = await connect(self._loop, host, port)

@@ -1,4 +1,4 @@
-"""The framing of peer messages: encoding and incremental decoding, without I/O.
+"""The framing of messages between nodes: encoding and incremental decoding, without I/O.
 
 | bytes | content                                                                             |
 | ----- | ----------------------------------------------------------------------------------- |
@@ -8,8 +8,8 @@
 
 A message of `LARGE_BYTES` or more is sent as fragments of `FRAGMENT_BYTES`. Each is a frame with FRAGMENT set, and the
 last also has LAST. If a message's last field is `Parts`, its other fields are sent first as a MessagePack array, and
-the parts follow unencoded in fragments with RAW set. They arrive as a list of smaller byte strings and are copied only
-once.
+the parts follow unencoded in fragments with RAW set. The parts arrive as a list of smaller byte strings and are copied
+only once.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ def shard_of(message: Message) -> int | None:
 
 
 def is_large(message: Message) -> bool:
-    """Returns whether a message is sent in fragments, so that others can overtake it. Only its last field counts."""
+    """Returns whether a message is sent in fragments, so that other messages can overtake it.
+
+    Only the size of its last field is considered.
+    """
     content = message[-1]
     if type(content) is Parts:
         return True

@@ -41,6 +41,6 @@ def sign_request(secret: str, request: bytes) -> bytes:
 
 
 def sign_response(secret: str, request: bytes, cluster_map: bytes) -> bytes:
-    """Returns the signature of the encoded map that answers `request`."""
+    """Returns the signature of the response to `request`. The response is the encoded `cluster_map`."""
     signed = b"join response" + hashlib.sha256(request).digest() + cluster_map
     return hmac.digest(secret.encode(), signed, hashlib.sha256)

@@ -5,11 +5,13 @@ Sending: the messages queued in one iteration are sent as one frame. Large messa
 drains, so that heartbeats and other shards' messages can pass them. The link is closed if the peer sends nothing or
 reads nothing for `DEAD_AFTER_S`, or if more output arrives while over `SEND_BUFFER_BYTES_MAX` is already buffered.
 
-Receiving: a peer may use `ITERATION_BUDGET` per loop iteration, counted in messages plus KiB. Anything beyond that
-waits for the next iteration, and the socket is not read meanwhile. Any invalid input closes the link.
+Receiving: each message costs one unit, and so does each KiB. A peer may use `ITERATION_BUDGET` units per loop
+iteration; further input waits for the next iteration, and the socket is not read meanwhile. Any invalid input closes
+the link.
 
-A *claim* is a node's description of its data directory, carried in a `PING`. A link is *blocked*, and delivers only
-pings and control messages, until the two ends have accepted each other's cluster maps and claims.
+A new link is *blocked*, and delivers only pings and control messages, until the two ends have accepted each other's
+cluster map (the record of members and replica placement) and claim. A *claim* is a node's description of its data
+directory, carried in a `PING`, from which the peer can tell a stale or foreign directory.
 """
 
 from __future__ import annotations
@@ -77,10 +79,13 @@ class LinkOwner(Protocol):
         """Reports a new connection that has not authenticated yet."""
 
     def on_hello(self, link: Link, hello: Hello) -> str | None:
-        """Reports the peer's `HELLO`, of which only the node id is validated. Returns a reason to close the link."""
+        """Reports the peer's first message, `HELLO`. Returns a reason to close the link, or None to keep it.
+
+        Of its fields, the link has checked only that the node id is a string.
+        """
 
     def control(self, link: Link, message: Message) -> None:
-        """Reports a control message, such as the peer's copy of the cluster topology.
+        """Reports a control message, such as the peer's copy of the cluster map.
 
         These are delivered even on a blocked link.
         """
@@ -104,7 +109,7 @@ class Link(asyncio.Protocol):
     Attributes:
         name: the peer's node id; None until its `HELLO` has been accepted.
         dialed: the id of the node that this end meant to reach; None if it accepted the connection.
-        greeting: the peer's protocol version and process token, which arrive with `HELLO`, its first message.
+        greeting: the peer's protocol version and the random id of its process, sent with `HELLO`, its first message.
         handshake_done: set when the peer's `HELLO` has been handled or the connection is closed.
         is_leaving: whether the peer has announced its shutdown with `LEAVING`.
         out: the messages queued for the next `flush`.

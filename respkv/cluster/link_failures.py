@@ -40,5 +40,5 @@ class FailureLog:
             self._broken[peer] = reason, now
 
     def connected(self, peer: str) -> None:
-        """Lets the next failure of `peer` be logged immediately."""
+        """Notes that `peer` has connected, so that its next failure is logged immediately."""
         self._broken.pop(peer, None)

@@ -5,8 +5,8 @@ The authoritative copy is an internal record that shard 0 replicates, and every 
 each shard's own Raft log.
 
 The *topology* lists the nodes and each shard's replicas, and its *epoch* is its version number. Until the first
-membership change, the topology has epoch 1 and each node derives it from its configured options, as nodes of cluster
-version 1 do. From then on those options only supply additional addresses to dial.
+membership change, the topology has epoch 1 and each node derives it from its configured `cluster.*` options, as nodes
+of cluster version 1 always do. From then on those options only supply additional addresses to dial.
 
 The *cluster version* selects the peer messages and file formats that nodes may use.
 """
@@ -28,7 +28,9 @@ Placement = tuple[tuple[str, ...], ...]
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """A membership change. It moves one shard at a time to its goal, and then removes the nodes that are leaving.
+    """A membership change.
+
+    Each *step* moves one shard's replicas to their `goal`. After the last step, the `leaving` nodes are removed.
 
     Attributes:
         id: the revision of the map that began the change.
@@ -58,7 +60,8 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
         revision: the version number of the authoritative copy; 0 until it is first written.
         version: the cluster version, which selects the peer messages and file formats that nodes may use.
         cluster: the cluster's random id, which every data directory records too; empty while the revision is 0.
-        former_clusters: the cluster's id before each `respkv recover`. Nodes that still have one are refused.
+        former_clusters: the cluster's earlier ids. `respkv recover` assigns a new id when it rebuilds a cluster that
+            has lost its majority. Nodes that still have one of them are refused.
         founding: the hash of the initial topology (the last one of epoch 1), which nodes present when they connect.
         zones: the failure domain of each node that has named one.
         removed: the ids of former nodes, which are never used again.
@@ -83,7 +86,7 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_changed(self) -> bool:
-        """Whether nodes, addresses or replicas have been changed online, so that the configuration is outdated."""
+        """Whether nodes, addresses or replicas have been changed online, which outdates the configuration files."""
         return self.topology.epoch > 1
 
     @property
@@ -100,7 +103,7 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(shard.replicas for shard in self.topology.shards)
 
     def zone_of(self, node: str) -> str:
-        """Returns the node's zone, which defaults to its host."""
+        """Returns the node's zone (failure domain), which defaults to its host."""
         return self.zones.get(node) or self.topology.node(node).host
 
     def established_shards(self, node: str) -> tuple[int, ...]:

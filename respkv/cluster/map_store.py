@@ -1,4 +1,4 @@
-"""This node's copy of the cluster map, and the file `journal/map` (`respkv.fileio.checkedfile`) that caches it.
+"""This node's copy of the cluster map, and the checksummed JSON file `journal/map` that caches it.
 
 A map is stored before it takes effect, so a node never restarts with an older map than it has acted on. The file lies
 in `journal/` so that every copy of the journal (the node's Raft logs) includes it.
@@ -29,10 +29,11 @@ class StoredMap(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
     Attributes:
-        is_new: this release created the data directory, and no peer seen so far has an older one. A cluster in which
-            that holds for all nodes raises its cluster version automatically.
-        before_removal: if `map` has removed this node, the last map that it knew as a member. `respkv recover` needs
-            it when the directory is a backup that has been started by mistake.
+        is_new: this release of respkv created the data directory, and no peer seen so far has a directory from an
+            earlier release. A cluster in which that holds for all nodes raises its cluster version automatically.
+        before_removal: if `map` has removed this node, the last map in which the node was a member. `respkv recover`,
+            which rebuilds a cluster from data directories, needs it if this directory is a backup and a node was
+            started on it by mistake.
     """
 
     map: ClusterMap
@@ -56,7 +57,7 @@ def write(directory: Path, stored: StoredMap, disk: Disk) -> None:
 
 
 def effective(cluster_map: ClusterMap, configured: Topology) -> ClusterMap:
-    """Returns `cluster_map`, with the topology from the node's configuration if membership has never changed."""
+    """Returns `cluster_map`, with the `configured` nodes and replica placement if membership has never changed."""
     if cluster_map.has_changed:
         return cluster_map
     return replace(cluster_map, founding=configured.fingerprint, topology=configured)
@@ -65,17 +66,18 @@ def effective(cluster_map: ClusterMap, configured: Topology) -> ClusterMap:
 class MapStore:
     """Holds the newest cluster map that this node knows, and tells the node's components when it changes.
 
-    The directory must be locked. Creating the store writes the file if necessary, and may raise OSError.
+    The caller must hold the lock of the data `directory`. Creating the store writes the map file if necessary, and may
+    raise OSError.
 
     Args:
         stored: the map to start with.
-        configured: the topology of the node's configuration.
-        mark: makes releases that know only cluster version 1 refuse the directory. Raises OSError.
+        configured: the topology (nodes and replica placement) that the node's configuration describes.
+        mark: marks the directory so that releases that know only cluster version 1 refuse to open it. Raises OSError.
         node: this node's id.
 
     Attributes:
         current: the map in effect.
-        is_new: this release created the data directory, and no peer seen so far has an older one.
+        is_new: this release created the data directory, and no peer seen so far has one from an earlier release.
         is_marked: `mark` has succeeded since the node started.
     """
 
@@ -131,13 +133,19 @@ class MapStore:
         return self._store(StoredMap(map=cluster_map))
 
     def mark(self) -> bool:
-        """Makes older releases refuse the directory. Returns false if the disk is full. Raises OSError."""
+        """Marks the data directory so that releases that know only cluster version 1 refuse to open it.
+
+        Returns false if the disk is full. Raises OSError.
+        """
         if not self.is_marked and self._attempt(self._mark):
             self.is_marked = self._store(StoredMap(map=self.current, is_new=self.is_new))
         return self.is_marked
 
     def note_older_directory(self) -> None:
-        """Clears `is_new` because a peer has an older directory. The cluster version is then raised manually."""
+        """Clears `is_new` because a peer's data directory is from an earlier release.
+
+        The cluster version is then no longer raised automatically, but only by the operator.
+        """
         if self.is_new:
             self.is_new = False
             self._store(StoredMap(map=self.current))

@@ -1,8 +1,8 @@
-"""The control messages of a peer link. Unlike all other peer messages, they carry no shard number.
+"""The control messages of a link (a connection between two nodes). Unlike other messages, they have no shard number.
 
 The *cluster version* selects the peer messages and file formats that nodes may use.
 
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas (its *topology*).
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ class Status(msgspec.Struct, frozen=True):
     Attributes:
         revision, founding: the map's version number, and its hash of the cluster's initial topology.
         cluster: the cluster id of the sender's data directory; empty if it has none yet.
-        is_new: this release created the sender's data directory, and none of its peers so far has had an older one.
+        is_new: this release of respkv created the sender's data directory, and no peer that the sender has seen so far
+            has a directory from an earlier release.
         is_standalone: the sender is a single node that no other has joined. It needs the receiver's map to find out
             whether it is in fact a member that has lost its disk.
     """

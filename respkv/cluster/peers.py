@@ -1,10 +1,10 @@
 """The links between nodes: one connection per pair of nodes, shared by all shards (`respkv.cluster.link`).
 
 Either node may dial (`respkv.cluster.connector`). Both ends prove that they know the cluster secret (`handshake`), and
-the first frame names the sender, its cluster and the hash of the initial topology. At most `HANDSHAKES_MAX`
-connections may be in this phase; beyond that the oldest is closed.
+the first frame names the sender, its cluster and the hash of the initial topology (the nodes and replica placement). At
+most `HANDSHAKES_MAX` connections may be in this phase; beyond that the oldest is closed.
 
-Of two links to one process, the one dialed by the lower node id is kept. A link that carries traffic is never replaced
+If both nodes dial at once, the link dialed by the lower node id is kept. A link that carries traffic is never replaced
 by one to a second process with the same node id.
 
 With a `Gate`, which decides whether to accept a peer, a new link is *blocked*: it carries only pings and control
@@ -69,7 +69,7 @@ class Peers:
     """All links of this node.
 
     Args:
-        topology: the topology until `use` is called.
+        topology: the nodes and replica placement, until `use` supplies a cluster map.
         agreement: the settings that all nodes must share, as text. A node with different ones is refused.
         deliver: called as `deliver(node_id, message)` for each message received, a list that starts with an int. If it
             raises `BadMessage`, the link is closed.
@@ -172,7 +172,7 @@ class Peers:
             await asyncio.gather(self._watcher, return_exceptions=True)
 
     def send(self, name: str, message: Message) -> bool:
-        """Queues a message for this iteration's frame to node `name`.
+        """Queues a message for node `name`. The messages of one event loop iteration are sent together, as one frame.
 
         Returns False and drops the message if there is no link or that node is shutting down.
         """

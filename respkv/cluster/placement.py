@@ -1,7 +1,8 @@
-"""Chooses replicas and preferred leaders for a membership change. `Topology.build` places those of a new cluster.
+"""Chooses replicas and preferred leaders for a membership change. It is not used for a new cluster.
 
 A choice prefers live nodes, then zones (failure domains) that the shard does not use yet, then the nodes that hold the
-fewest replicas. Replicas that a change does not have to move stay where they are.
+fewest replicas. Replicas that a change does not have to move stay where they are. A `Placement` has the node ids of
+each shard's replicas. The first is the shard's *preferred leader*, the node that should lead it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class Choice:
 def choose_replicas(
     choices: Sequence[Choice], zone_of: Callable[[str], str], is_alive: Callable[[str], bool]
 ) -> Placement:
-    """Picks each shard's replicas from its `Choice`, and revises the picks while that balances the replica counts."""
+    """Picks each shard's replicas from its `Choice`, and revises them while that evens out the replicas per node."""
     load = Counter(node for choice in choices for node in choice.kept)
 
     def best(choice: Choice) -> list[str]:

@@ -3,7 +3,8 @@
 The functions are pure. They take the current map and a `ClusterView`, which says which nodes are alive.
 
 Every request is idempotent: one that is running or already satisfied yields a plan that changes nothing. A request
-that is invalid or unsafe raises `Refused`. `respkv.cluster.steps` carries out the plans that move replicas.
+that is invalid or unsafe raises `Refused`. `respkv.cluster.steps` carries out the plans that move replicas, in one
+*step* per shard.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
@@ -65,10 +66,11 @@ Request = Callable[[ClusterMap, ClusterView], Decision]
 
 
 def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, first_host: str = "") -> Decision:
-    """Adds a node that holds no replica yet. This is allowed during a change.
+    """Adds a node that holds no replica yet. This is allowed while another membership change is running.
 
-    A member that is not connected may join again at its address: it has lost its disk, or is retrying. `first_host` is
-    the address at which the new node reached a single node that has none configured, and becomes its host.
+    A member that is not connected may join again at its address: it has lost its disk, or is retrying. `zone` is the
+    new node's failure domain. `first_host` applies if the cluster is a single node without a configured address: it is
+    the address at which the new node reached that node, and becomes that node's host in the map.
     """
     title = f"join {node.id}"
     _require_version(cluster_map)
@@ -112,7 +114,10 @@ def remove(cluster_map: ClusterMap, view: ClusterView, *, node: str) -> Decision
 
 
 def replace_node(cluster_map: ClusterMap, view: ClusterView, *, old: str, new: str) -> Decision:
-    """Moves the replicas of `old` to `new`, and then removes `old`. Shards that are on both go to other nodes."""
+    """Moves the replicas of node `old` to node `new`, and then removes `old`.
+
+    If `new` already has a replica of a shard, the replica on `old` moves to a third node.
+    """
     title = f"node replace {old} {new}"
     if old in cluster_map.removed and new in cluster_map.node_ids:
         return _done(cluster_map, title, f"node {old} has already been removed, and {new} is a member")
@@ -155,7 +160,10 @@ def set_replicas(cluster_map: ClusterMap, view: ClusterView, *, count: int) -> D
 
 
 def move(cluster_map: ClusterMap, view: ClusterView, *, shard: int, source: str, target: str) -> Decision:
-    """Moves one replica. If the source is the shard's preferred leader, the target takes over that role."""
+    """Moves the replica of `shard` from node `source` to node `target`.
+
+    If `source` is the shard's preferred leader (the first of its replicas), `target` takes over that role.
+    """
     title = f"shard move {shard} {source} {target}"
     placement = cluster_map.placement
     if not 0 <= shard < len(placement):
@@ -217,7 +225,8 @@ def cancel(cluster_map: ClusterMap, _view: ClusterView, *, rolls_back: bool) -> 
 def upgrade(cluster_map: ClusterMap, view: ClusterView, *, dead: Collection[str] = ()) -> Decision:
     """Raises the cluster version, which selects the peer messages and file formats that nodes may use.
 
-    Before that is committed, all nodes except the `dead` must *mark* their directories, which locks out older releases.
+    Before that is committed, all nodes except those that the operator has declared `dead` must mark their data
+    directories, so that older releases refuse to open them.
     """
     title = "change upgrade"
     if cluster_map.version >= NEWEST_VERSION:
@@ -263,7 +272,10 @@ def _require_version(cluster_map: ClusterMap) -> None:
 
 
 def _require_coordinator(cluster_map: ClusterMap, view: ClusterView) -> None:
-    """Checks that shard 0, which stores the map, has a quorum. Call it before any check whose remedy needs one."""
+    """Raises `Refused` unless shard 0, which stores the map, has a quorum.
+
+    Call it before any check whose error message suggests a remedy that needs this quorum.
+    """
     replicas = cluster_map.placement[0]
     if reason := unsafe_reason(0, replicas, replicas, view):
         raise Refused(f"{reason}; {_remedy(replicas, view)}")
@@ -294,7 +306,10 @@ def _require_free_address(cluster_map: ClusterMap, node: Node) -> None:
 
 
 def _admit(cluster_map: ClusterMap, title: str, *nodes: str) -> Decision | None:
-    """Raises `Refused` unless the change `title` of `nodes` may begin. Returns a decision if it is already running."""
+    """Checks that the request `title`, which names the members `nodes`, may begin; raises `Refused` if not.
+
+    Returns a decision that changes nothing if the same request is already running, and otherwise None.
+    """
     _require_version(cluster_map)
     change = cluster_map.change
     if change is None:

@@ -18,7 +18,7 @@ class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
     """A shard's Raft membership, as reported by its leader.
 
     Attributes:
-        voters, non_voters: the committed configuration.
+        voters, non_voters: the committed Raft configuration, as node ids.
         is_at_target: the committed configuration equals the *target*, the replicas that the leader's map assigns.
         copied_percent: how much of the data the new replica that is furthest behind has received.
         waiting_for: what keeps the shard from reaching the target, as a sentence.
@@ -38,14 +38,15 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         is_marked: its data directory is marked so that releases that know only cluster version 1 refuse it.
-        is_new: this release created its data directory, and none of its peers so far has had an older one.
-        zone: the node's `zone` option, which may be empty.
+        is_new: this release created its data directory, and no peer seen so far has one from an earlier release.
+        zone: the node's failure domain, from its `zone` option; may be empty.
         tls_port: its TLS port for clients that do not use the Redis Cluster protocol, or 0.
-        revision, epoch: the version numbers of the node's cluster map and of the topology in it.
+        revision, epoch: the version numbers of the node's cluster map and of the map's topology (its nodes and replica
+            placement).
         synced_revision: the latest map revision that its replica of shard 0, which stores the map, has applied and
             synced to disk.
         shards: the shards that it leads.
-        refilling: the shards that its map places on it, but in which it does not vote yet.
+        refilling: the shards that its map places on it, but in which it is not a Raft voter yet.
     """
 
     is_marked: bool = False
@@ -77,6 +78,6 @@ class ClusterView:
 
     @cached_property
     def leaders(self) -> dict[int, tuple[str, ShardReport]]:
-        """The leader of each shard that has one, with its report. Of two reported leaders, the later term wins."""
+        """The leader of each shard that has one, with its report. If two nodes claim a shard, the higher term wins."""
         claims = [(node, shard) for node, report in self.reports.items() for shard in report.shards]
         return {shard.shard: (node, shard) for node, shard in sorted(claims, key=lambda claim: claim[1].term)}

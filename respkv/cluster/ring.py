@@ -1,4 +1,4 @@
-"""Consistent hashing of slots to shards.
+"""Consistent hashing of Redis Cluster hash slots to shards.
 
 The 16384 slots form a ring. A shard places *tokens* on it, each of which is a slot number. A slot belongs to the shard
 with the next token clockwise, counting a token on the slot itself and wrapping around at the end. The range of slots

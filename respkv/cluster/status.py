@@ -19,10 +19,11 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The addresses and state of one node.
 
     Attributes:
-        tls_port: 0 if the node has none or is down.
+        tls_port: its TLS port for clients; 0 if the node has none or is down.
         version: the highest cluster version (of the peer protocol and file formats) that its release supports; None if
             it is down.
-        since_ms: the Unix time at which the reporting node last saw it connect or disconnect, or else its own start.
+        since_ms: the Unix time at which the reporting node last saw it connect or disconnect. If it has seen neither,
+            the time at which the reporting node started.
     """
 
     id: str
@@ -41,7 +42,8 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One shard. `replicas` is its *target*: the nodes that the cluster map assigns to it.
 
-    `voters` and `non_voters` come from the leader, else from the reporting node's replica, else from the target.
+    `voters` and `non_voters` are its Raft configuration, taken from the first available source: the leader's report,
+    the reporting node's own replica, or `replicas`.
     """
 
     id: int
@@ -80,6 +82,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The whole status. `node` is the reporting node, and a node is alive if it is connected to that one.
 
     `history_id` is the random cluster id in the reporting node's data directory, or "" until the nodes agree on one.
+    `revision` counts all updates of the cluster map, and `epoch` only those of nodes or replicas. `version` is the
+    cluster version, which selects the peer protocol and file formats.
     """
 
     node: str

@@ -1,7 +1,8 @@
-"""Converts a `ClusterStatus` to the fields of `INFO membership`, and back for the monitoring tools.
+"""Converts a `ClusterStatus` (members, shards and any membership change) to the fields of `INFO membership`, and back.
 
-Those tools use INFO instead of `CLUSTER CHANGE STATUS` so that they need no admin rights. Lists of node ids are joined
-by `+`. No value needs escaping: ids, zones and hosts contain none of `,=+`, and sentences have a field of their own.
+Monitoring tools such as `respkv status` use INFO instead of `CLUSTER CHANGE STATUS` so that they need no admin rights.
+Lists of node ids are joined by `+`. No value needs escaping: ids, zones and hosts contain none of `,=+`, and free text
+always has a field of its own.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
 def from_info(info: Mapping[str, str]) -> ClusterStatus | None:
     """Parses the INFO sections `respkv` and `membership`. Returns None if they are absent (older releases) or invalid.
 
-    INFO has neither `last_change` nor `warnings`, so the result leaves them empty.
+    INFO reports neither the last finished change nor warnings, so the result's `last_change` and `warnings` are empty.
     """
     try:
         return ClusterStatus(

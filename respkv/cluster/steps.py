@@ -1,13 +1,14 @@
 """Derives the next step of a membership change from the cluster map and the nodes' reports, as a pure function.
 
-A step sets one shard's replicas in the topology to their goal. The shard's leader then changes its Raft configuration
-to match, and reports when it has. All progress is in the map, which shard 0 stores, so any leader of shard 0 can
-continue a change.
+A change has a *goal*, the nodes that should hold each shard. A *step* sets one shard's replicas in the map to that
+goal. The shard's leader then changes its Raft configuration to match, and reports when it has. All progress is in the
+map, which shard 0 stores, so any leader of shard 0 can continue a change.
 
 A change completes only when no connected node is still *refilling* a replica of any shard (copying its data from the
 leader), because operators and scripts take its completion as the signal to stop the next node.
 
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. A `view` says which
+nodes are alive, and has their latest reports.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def pending_shards(cluster_map: ClusterMap) -> list[int]:
 
 
 def unsafe_reason(shard: int, before: Sequence[str], after: Sequence[str], view: ClusterView) -> str:
-    """Returns why a shard cannot change its replicas with the nodes that are alive, or "" if it can."""
+    """Returns why too few nodes are alive for a shard to move from the nodes `before` to `after`, or "" if it can."""
 
     def down(nodes: Sequence[str]) -> str:
         names = [node for node in nodes if not view.is_alive(node)]
@@ -69,7 +70,7 @@ def _has_quorum(voters: Sequence[str], view: ClusterView) -> bool:
 
 
 def why_not_at_target(cluster_map: ClusterMap, view: ClusterView, shard: int) -> str:
-    """Returns what keeps a shard's Raft configuration from matching the topology, or "" if it matches."""
+    """Returns what keeps a shard's Raft configuration from matching its replicas in the map, or "" if it matches."""
     target = cluster_map.topology.shards[shard].replicas
     down = [node for node in target if not view.is_alive(node)]
     if shard not in view.leaders:
@@ -85,7 +86,7 @@ def why_not_at_target(cluster_map: ClusterMap, view: ClusterView, shard: int) ->
 
 
 def _refill_reason(cluster_map: ClusterMap, view: ClusterView) -> str:
-    """Names a replica on a connected node that may not be voting yet. Returns "" if there is none."""
+    """Returns a sentence about a replica on a connected node that may not be a Raft voter yet, or "" if none exists."""
     for shard in cluster_map.topology.shards:
         for node in filter(view.is_alive, shard.replicas):
             if node not in view.reports:

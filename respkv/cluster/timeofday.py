@@ -6,11 +6,11 @@ monotonic. A node therefore keeps time with `Clock` and uses wall clocks only to
 - Nodes send each other their wall clock times. A node follows its own wall clock while that is within `NEAR_S` of the
   median (the lower median for an even count), and the median otherwise. One wrong clock out of three has no effect.
 - Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `SLEW_RATE`.
-- A jump of more than `NEAR_S` is accepted only after it has persisted for `JUMP_ACCEPTED_AFTER_S`. The jump after a
-  machine was paused is real, while one that is soon corrected was not. At startup, and when a peer first reports its
-  time, there is no reliable baseline, so a jump is accepted immediately.
+- A jump of more than `NEAR_S` is accepted only after it has persisted for `JUMP_ACCEPTED_AFTER_S`. A jump that
+  persists, as after a machine was paused, is real; one that is soon undone was an error. At startup, and when a peer
+  first reports its time, there is no reliable baseline, so a jump is accepted immediately.
 
-The estimate can go backwards. `respkv.shard.state.clock` ensures that a shard's time does not.
+The estimate can go backwards. Each shard derives from it a time that does not (`respkv.shard.state.clock`).
 """
 
 from __future__ import annotations
@@ -87,7 +87,11 @@ class TimeOfDay:
         return median if differs else own
 
     def _track_jump(self, now: float, error_s: float) -> None:
-        """Tracks a wall clock jump of `error_s`. After `JUMP_ACCEPTED_AFTER_S`, applies the smallest size it had."""
+        """Tracks a wall clock jump of `error_s`.
+
+        Once the jump has persisted for `JUMP_ACCEPTED_AFTER_S`, the estimate moves by the smallest error seen in that
+        time.
+        """
         if self._jumped_at is None or (error_s > 0) is not (self._jump_s > 0):
             self._jumped_at, self._jump_s = now, error_s
             log.warning("clock_jumped", seconds=round(error_s, 3), believed_in_s=JUMP_ACCEPTED_AFTER_S)

@@ -1,8 +1,8 @@
 """The topology: the cluster's nodes, its shards and their replica placement, as an immutable value with an epoch.
 
 The *epoch* is its version number. The topology is the only source of key ownership. `topology.slots[slot_of(key)]` is a
-key's shard, and `topology.shards[shard].replicas` are the nodes that hold it, starting with the preferred leader. The
-*current* leader is known to Raft, not to the topology.
+key's shard, and `topology.shards[shard].replicas` are the nodes that hold it, starting with the *preferred leader*,
+which should lead it. The *current* leader is known to Raft, not to the topology.
 
 `Topology.build` is deterministic: the same nodes (in any order), shard count and replica count give the same value on
 every machine, and the result for n shards extends the result for n - 1. Two nodes compare their topologies by
@@ -25,7 +25,10 @@ from respkv.config import Config
 
 
 class Node(msgspec.Struct, frozen=True):
-    """A node and the address at which clients and other nodes reach it."""
+    """A node and the address at which clients and other nodes reach it.
+
+    `port` serves clients as one Redis server, `cluster_port` serves Redis Cluster clients, and `peer_port` other nodes.
+    """
 
     id: str
     host: str
@@ -54,7 +57,7 @@ class Shard(msgspec.Struct, frozen=True):
 
 
 class Topology(msgspec.Struct, frozen=True, dict=True):
-    """The nodes, and each shard's slots and replicas. `epoch` is 1 at first, and increases with every change of them.
+    """The nodes, and each shard's slots and replicas. `epoch` is 1 at first, and increases with every change.
 
     It compares and hashes by value, and computes its lookup tables on first use.
     """
