@@ -27,7 +27,7 @@ def is_transient(error: ClientError) -> bool:
 
 
 def describe_step(change: ChangeStatus) -> str:
-    """Describes the current step of a membership change, such as `step 2 of 3`."""
+    """Describes a membership change's current step, such as `step 2 of 3`. There is one step per moved shard."""
     if change.is_cancelled:
         return "cancelling"
     return f"step {change.steps_done + 1} of {change.steps}" if change.steps_done < change.steps else "finishing"
@@ -81,7 +81,7 @@ class ChangeClient:
     def _learn(self, status: ClusterStatus) -> None:
         """Stores the members' addresses.
 
-        Members on the same host as the node that the user named keep the user's host name for it.
+        For members on the same host as the node that the user named, the host name that the user gave is used.
         """
         first = self._first
         self._first_host = self._first_host or next((each.host for each in status.nodes if each.id == status.node), "")

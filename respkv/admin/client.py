@@ -25,7 +25,10 @@ _ENCODE: Final = "percent-encode characters such as / ? # [ ] in a password"
 
 
 class ClientError(Exception):
-    """The server is unreachable, broke the protocol, or sent an error reply, whose first word is then `code`."""
+    """The server is unreachable, broke the protocol, or sent an error reply.
+
+    `code` is the first word of the error reply, and empty if there was none.
+    """
 
     def __init__(self, text: str, code: str = "") -> None:
         super().__init__(text)
@@ -72,7 +75,7 @@ class Address:
 
     @classmethod
     def local(cls, bind: str, port: int) -> Address:
-        """Returns the address for connecting to a local node that listens on `bind`."""
+        """Returns the address for connecting to a local node that listens on `bind`; a wildcard becomes loopback."""
         return cls(connect_host(bind), port)
 
     def __str__(self) -> str:

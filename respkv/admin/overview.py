@@ -23,7 +23,7 @@ CLIENT_NAME: Final = "respkv-overview"
 
 @dataclass
 class NodeStatus:
-    """The state that one node reported: its INFO fields, and its replicas as shard -> field -> value."""
+    """The state that one node reported: its INFO fields, and INFO's per-shard lines as shard -> field -> value."""
 
     address: str
     node: str
@@ -86,8 +86,8 @@ class Watcher:
 def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
     """Queries the node at `first` and every other member, including up to `slow` slow log entries of each.
 
-    If another node reports a newer membership (a higher topology epoch) than `first`, the query is repeated with that
-    node's member list.
+    If another node reports a newer membership (a higher `epoch`, its version number) than `first`, the query is
+    repeated with that node's member list.
     """
     nodes = _query_members(first, slow)
     newest = max(nodes, key=lambda node: node.epoch)
@@ -134,7 +134,10 @@ def _differing_id(one: NodeStatus, other: NodeStatus) -> str:
 
 
 def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
-    """Maps CLUSTER NODES ids to node names. Older releases report only the names of shard leaders and followers."""
+    """Maps the 40-digit ids of CLUSTER NODES to respkv's node names, such as `n1`.
+
+    Older releases report no member list, so names are also collected from each shard's leader and followers.
+    """
     found: dict[str, str] = {}
     for node in nodes:
         names = [] if node.membership is None else [member.id for member in node.membership.nodes]
@@ -151,7 +154,10 @@ def _address_in(line: str, first: Address) -> Address:
 
 
 def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
-    """Queries one node. On failure, the result's `error` holds the reason. Only INFO has to be permitted."""
+    """Queries one node. On failure, the result's `error` holds the reason. Only INFO has to be permitted.
+
+    `slow` is the number of slow log entries to fetch, and `lists_nodes` also fetches CLUSTER NODES.
+    """
     try:
         with Client(address) as client:
             with suppress(ClientError):
@@ -187,7 +193,7 @@ def find_leaders(nodes: Iterable[NodeStatus]) -> dict[int, str | None]:
 
 
 def find_mismatches(nodes: Iterable[NodeStatus]) -> list[str]:
-    """Returns a warning for each shard whose replicas differ according to any of `nodes`."""
+    """Returns a warning for each shard whose replicas hold different data, according to the INFO of any of `nodes`."""
     suspects = {
         name.removeprefix("mismatch_shard"): value.removeprefix("differs=").replace("+", ", ")
         for node in nodes

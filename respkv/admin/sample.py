@@ -17,9 +17,9 @@ _WORD_MAX: Final = 100
 
 
 def sample_cluster(watcher: Watcher) -> dict[str, Any]:
-    """Returns the summary that `respkv status --json` prints, with each node's counters and the slow commands.
+    """Queries all nodes through `watcher`, and returns the state of nodes and shards, counters and slow commands.
 
-    The result is JSON-compatible.
+    The result is JSON-compatible, and extends the summary that `respkv status --json` prints.
 
     Counters are cumulative; callers compute rates from the difference between two samples. Each node's `polling` list
     names the commands that were sent to take the sample; callers subtract one call of each from that difference.

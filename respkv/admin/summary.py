@@ -40,7 +40,7 @@ class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """A replica on a node that responded. `lag` is the number of committed entries that it has not applied."""
+    """A replica on a node that responded. `lag` is the number of committed Raft log entries that it has not applied."""
 
     node: str
     role: str
@@ -58,7 +58,7 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         target: the nodes that the cluster map assigns to it, which differ from `voters` during a change.
         keys, bytes: the leader's key count and data size, or else those of the most up-to-date replica.
-        max_lag: the most committed entries that any voter has not applied.
+        max_lag: the largest number of committed Raft log entries that any voter has not applied.
         prepared_ms: for how long the leader has awaited the outcome of a cross-shard transaction; 0 if it awaits none.
     """
 
@@ -91,7 +91,7 @@ class ClusterSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChangeSummary(ChangeStatus, frozen=True, kw_only=True):
-    """The running change. `progress` is its step, percentage and `waiting_for` as one line of text."""
+    """The running change. `progress` is one line of text: its current step, its percentage and what it waits for."""
 
     progress: str
 
@@ -103,8 +103,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
         healthy: every node in `nodes` is up and connected to the cluster, every shard has a leader, and no replicas
             are known to differ.
         cluster: None if no respkv node responded.
-        down_since: the members that neither responded nor are connected to one that did, each with the Unix time at
-            which a node lost its connection to it, or else started.
+        down_since: the members that neither responded nor are connected to one that did, each with the earliest Unix
+            time since which a responding node has had no connection to it.
     """
 
     healthy: bool
@@ -224,7 +224,7 @@ def _shard(
 
 
 def _members(nodes: Sequence[NodeStatus], by_recency: Sequence[ReplicaSummary], mapped: ShardStatus) -> ShardStatus:
-    """Returns a shard's Raft membership from its most up-to-date replica that reports it.
+    """Returns a shard's Raft membership from the first replica in `by_recency` (most up to date first) that reports it.
 
     If none does, returns `mapped`, the shard's status from the node with the newest cluster map.
     """

@@ -27,13 +27,14 @@ _ADDRESS: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+)):([0-9]{1,5})")
 _FOLLOW: Final = "follow it with `respkv change status`, or stop it with `respkv change cancel`"
 
 Words = Callable[[ClusterStatus], list[str]]
-"""A function that builds the arguments of CLUSTER CHANGE from the cluster's current status."""
+"""A function that takes the cluster's status and builds the arguments of CLUSTER CHANGE, the membership command."""
 
 
 def address_request(node: str, address: str, cluster_port: int | None, peer_port: int | None) -> Words:
     """Returns a function that builds the CLUSTER CHANGE arguments of `respkv node address`. Raises ConfigError.
 
-    An omitted cluster or peer port is kept if the client port is unchanged, and otherwise derived from the new one.
+    `address` has the node's new host and client port. If `cluster_port` (for Redis Cluster clients) or `peer_port` (for
+    other nodes) is omitted, it is kept if the client port is unchanged, and otherwise derived from the new one.
     """
     match = _ADDRESS.fullmatch(address)
     if match is None:
@@ -49,7 +50,10 @@ def address_request(node: str, address: str, cluster_port: int | None, peer_port
 
 
 def run(url: str, request: Words | list[str], *, yes: bool, wait: bool) -> int:
-    """Plans and confirms a membership change and, with `wait`, waits until it ends. Returns the exit status."""
+    """Plans and confirms a membership change and, with `wait`, waits until it ends. Returns the exit status.
+
+    `url` is any member, `request` gives the arguments of CLUSTER CHANGE, and `yes` skips the confirmation prompt.
+    """
     client = ChangeClient(address_of(url))
     try:
         status = client.status()
@@ -166,7 +170,10 @@ def _progress() -> Iterator[Callable[[ChangeStatus], None]]:
 
 
 class _ProgressLines:
-    """Prints a line when a step begins, and another when its progress changes, at most every `LINE_INTERVAL_S`."""
+    """Prints the progress of a membership change, which has one step for each shard that it moves.
+
+    A line is printed when a step begins, and further ones when its progress changes, at most every `LINE_INTERVAL_S`.
+    """
 
     def __init__(self) -> None:
         self._step = ""

@@ -80,7 +80,7 @@ def _without_removed(directory: Path, shards: list[Path]) -> list[Path]:
 
 
 def _gaps(directory: Path, base_indexes: dict[int, int]) -> list[Finding]:
-    """Returns a finding for each shard with a gap between the last entry in its data files and its Raft log.
+    """Returns a finding for each shard whose Raft log lacks entries that are not yet applied to its data files.
 
     `base_indexes` has, by shard, the index after which the log begins.
     """

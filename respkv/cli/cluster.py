@@ -41,7 +41,10 @@ class ClusterFlags:
 
 
 def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int:
-    """Creates missing configuration files and runs the nodes until a signal arrives. Returns the exit status."""
+    """Creates missing configuration files and runs the nodes until a signal arrives. Returns the exit status.
+
+    With `init_only`, it returns after creating the files.
+    """
     environ = node_environment()
     existing = _load(directory, environ)
     changed = newest_changed_map(existing.values())
@@ -81,7 +84,7 @@ def _load(directory: Path, environ: Mapping[str, str]) -> dict[str, Config]:
 
 
 def _as_changed(founding: Cluster, cluster_map: ClusterMap) -> Cluster:
-    """Returns the initial configuration `founding`, updated to the membership stored in `cluster_map`."""
+    """Returns `founding`, the initial `[cluster]` settings, updated to the current members in `cluster_map`."""
     topology = cluster_map.topology
     return dataclasses.replace(
         founding,

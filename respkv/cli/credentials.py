@@ -80,5 +80,8 @@ def redacted(message: str, words: Sequence[str]) -> str:
 
 
 def hide_from_process_list(keep: Collection[str] = ()) -> None:
-    """Overwrites the passwords in this process's arguments. Does nothing on a system without Linux's /proc."""
+    """Overwrites the passwords in this process's arguments, except the values of the flags `keep`.
+
+    Does nothing on a system without Linux's /proc.
+    """
     platform.rewrite_command_line(lambda words: masked(words, keep))

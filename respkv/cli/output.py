@@ -50,7 +50,7 @@ def refuse(reason: object) -> int:
 
 
 def resolve_path_argument(written: str, text: str) -> Path:
-    """Unquotes the path `text` and expands `~`. Raises ConfigError, which names the argument `written`."""
+    """Unquotes the path `text` and expands `~`. `written` names the argument in a ConfigError, such as `DIR`."""
     try:
         resolved, warning = resolve_path(text, Path())
         found = directory(resolved)

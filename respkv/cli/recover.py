@@ -1,6 +1,7 @@
 """`respkv recover`: rebuilds a cluster that has lost its majority from the directories of its stopped survivors.
 
-A *summary* describes one survivor's directory, so that survivors on different machines derive the same recovery plan.
+A *survivor* is a node whose data directory still exists. A *summary* (`Survivor`) describes that directory and its Raft
+logs; survivors on different machines exchange summaries as files so that they derive the same recovery plan.
 `respkv.node.recovery` makes the plan and rewrites the directories.
 """
 
@@ -36,7 +37,14 @@ _Summaries = Annotated[list[Survivor], msgspec.Meta(min_length=1)]
 
 @dataclass(frozen=True, kw_only=True)
 class Flags:
-    """The command's flags; `respkv.cli.commands` describes them."""
+    """The command's flags.
+
+    Attributes:
+        save_summary: only write the summary of the local directories to this file.
+        summaries: the summary files of all survivors; empty if all survivors' directories are on this machine.
+        recreate_lost_shards: recreate a shard that has no surviving replica as empty, instead of refusing.
+        yes: do not ask for confirmation.
+    """
 
     save_summary: Path | None
     summaries: Sequence[Path]
@@ -184,7 +192,10 @@ def _resume(configs: dict[Path, Config]) -> int:
 
 
 def _rewrite(plan: Plan, directories: dict[Path, tuple[str, Contents]]) -> None:
-    """Applies `plan` to the directories. It is first stored in each of them, so that an interrupted run can resume."""
+    """Applies the recovery `plan` to `directories`, which maps each path to its node id and its Raft state.
+
+    The plan is first stored in every directory, so that an interrupted recovery can resume.
+    """
     disk = Disk()
     for directory, (node, contents) in directories.items():
         with _reading(directory):

@@ -18,8 +18,8 @@ EXTRA_FLAGS: Final = ("--config", "--cluster-nodes")
 def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
     """Parses `words` if they are known flags, each given once as `--name value` or `--name=value`.
 
-    Returns None for anything else, which is left to `respkv.cli.commands`. Importing that module takes longer than
-    starting a node.
+    Returns None for anything else, which is left to the full argument parser in `respkv.cli.commands`. Importing that
+    module takes longer than starting a node.
     """
     known = {option.flag for option in options().values()}.union(EXTRA_FLAGS)
     found: dict[str, str] = {}

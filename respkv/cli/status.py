@@ -43,7 +43,7 @@ def run(url: str, *, as_json: bool) -> int:
 
 
 def as_data(nodes: list[NodeStatus], summary: Summary) -> dict[str, Any]:
-    """Returns the document that `--json` prints: the summary, and the fields that each node reported."""
+    """Returns the document that `--json` prints: the cluster's `summary`, plus each node's INFO fields."""
     data: dict[str, Any] = msgspec.to_builtins(summary)
     for node, entry in zip(nodes, data["nodes"], strict=True):
         entry |= {"info": node.info, "shards": {str(shard): values for shard, values in node.shards.items()}}

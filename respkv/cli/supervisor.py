@@ -3,8 +3,8 @@
 The supervisor starts each node once, polls it with INFO twice a second, and prints every change of state. It stops the
 nodes that it started when it receives a termination signal, when its terminal closes, and when it fails itself. It
 never restarts a node, and neither starts nor stops a node that is already running. A node that was removed from the
-cluster is reported once, and is not started again. Members without a directory in the local cluster's directory are not
-supervised, but are reported if they lead a shard.
+cluster is reported once, and is not started again. Cluster members that have no subdirectory in the directory given to
+`respkv cluster` are not supervised, but are reported if they lead a shard.
 
 Each node runs in its own session, so a Ctrl-C reaches it only as a SIGTERM from the supervisor. If the supervisor is
 killed, the nodes keep running and the next `respkv cluster` leaves them alone.
@@ -122,7 +122,7 @@ class Process:
 
 
 def newest_changed_map(configs: Iterable[Config]) -> ClusterMap | None:
-    """Returns the newest membership record in the nodes' directories, or None if the membership has never changed."""
+    """Returns the newest cluster map (member list) in the nodes' directories; None if membership never changed."""
     maps = filter(None, (changed_map(config.dir) for config in configs))
     return max(maps, key=lambda each: each.revision, default=None)
 
@@ -133,7 +133,10 @@ def node_command(directory: Path) -> list[str]:
 
 
 def node_environment() -> dict[str, str]:
-    """Returns this process's environment without per-node and cluster options, which come from the nodes' files."""
+    """Returns this process's environment without the options that each node must take from its own respkv.toml.
+
+    These are the options that differ between nodes, such as ports, and all `cluster.*` options.
+    """
     return {key: value for key, value in os.environ.items() if key not in _own_variables()}
 
 

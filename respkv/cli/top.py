@@ -95,7 +95,7 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
 
 
 def _cross_shard(now: dict[str, Any], before: dict[str, Any], seconds: float, commands_per_s: float) -> Text:
-    """Returns the line with the cluster's cross-shard activity since `before`."""
+    """Returns the line with the rates of cross-shard commands and transactions since `before`."""
     up = [node for node in now["nodes"] if not node["error"]]
     pairs = [(node["cross_shard"], _previous_sample(node, before)["cross_shard"]) for node in up]
     commands, rounds, aborts, lock_waits = (

@@ -1,4 +1,9 @@
-"""`respkv import`, `export` and `compare`: move data between respkv and other servers."""
+"""`respkv import`, `export` and `compare`: move data between respkv and other servers.
+
+An import copies from a *source* (a file, a Redis server or the masters of a Redis Cluster) to the *target*, a respkv
+cluster. From a running server it copies a snapshot and then *follows* the source: `Following` replays the replication
+stream of each master (`Replication`) on the target.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,11 @@ _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes
 
 @dataclass(frozen=True)
 class _Import:
-    """The destination nodes and the options of an import. `only_database` is None if all databases are imported."""
+    """The target's nodes and the options of an import.
+
+    `unsupported` collects the data that respkv cannot import, and `replaces` overwrites existing keys. `only_database`
+    is None if all databases are imported.
+    """
 
     target: Sequence[Address]
     unsupported: Unsupported
@@ -195,7 +204,11 @@ def _import_by_scan(addresses: Sequence[Address], job: _Import, refusal: Replica
 def _import_as_replica(
     first: Replication, masters: dict[str, Address], job: _Import, *, once: bool, follows: bool
 ) -> None:
-    """Copies the snapshot of each source master, starting with `first`, and then replays their replication streams."""
+    """Copies the snapshot of each source master, starting with `first`, and then replays their replication streams.
+
+    `masters` has the addresses of a Redis Cluster's masters by node ID, and is empty for a single server. With `once`,
+    the import ends without waiting for Ctrl-C. Without `follows`, the streams are not replayed at all.
+    """
     addresses = list(masters.values()) or [first.address]
     with ExitStack() as closing:
         following = Following(job.target, master_count=len(addresses), only_database=job.only_database)
@@ -233,7 +246,7 @@ def _explain_permission_errors(source: Address) -> Iterator[None]:
 
 
 def _check_login(source: Address) -> None:
-    """Raises ClientError with the remedy if `source` needs a password. Missing ACL permissions are not an error."""
+    """Raises ClientError, saying how to give a password, if `source` needs one. Missing ACL permissions are ignored."""
     if lacks_password(source):
         raise ClientError(f"the source {source} requires a password: set {SOURCE_AUTH_VARIABLE}")
 
@@ -280,7 +293,7 @@ def _follow(
 
 
 def _finish(following: Following, replications: list[Replication], masters: dict[str, Address]) -> None:
-    """Applies every write that the source has executed so far."""
+    """Replays on the target every write that the source has executed so far."""
     _catch_up(following, replications)
     if len(replications) > 1:
         # A key that one master deleted before its final offset may have arrived at another after that one's.

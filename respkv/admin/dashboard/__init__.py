@@ -33,7 +33,7 @@ _FOREIGN_HOST: Final = (
 
 
 def _policy(page: str) -> str:
-    """Returns a Content-Security-Policy that runs only the page's own script, whatever key or client names it shows."""
+    """Returns a Content-Security-Policy that allows only the page's own script, to prevent script injection."""
     script = page.partition("<script>")[2].partition("</script>")[0]
     digest = b64encode(sha256(script.encode()).digest()).decode()
     return f"default-src 'none'; style-src 'unsafe-inline'; connect-src 'self'; script-src 'sha256-{digest}'"

@@ -82,7 +82,7 @@ def commands(data: bytes | mmap, start: int, end: int) -> Iterator[Command]:
 
 
 def _parse(data: bytes | mmap, at: int) -> tuple[list[bytes], int]:
-    """Returns the words of the command at offset `at`, or none for an annotation, and the offset after it."""
+    """Returns the name and arguments of the command at offset `at` (empty for an annotation), and its end offset."""
     if data[at : at + 1] == b"#":
         if (newline := data.find(b"\n", at)) < 0:
             raise _Truncated

@@ -113,13 +113,14 @@ class _Leaders:
 
 
 class _NoCut(Exception):
-    """The cluster does not take a cut for this client, and the message says why."""
+    """The cluster refuses to take a cut for this client; the message says why."""
 
 
 class _Snapshot:
-    """The snapshot of `shard` that the BACKUP subcommand `opening` assigns to the connection `node`.
+    """A snapshot of the data files of `shard`, which a server keeps for the connection `node` until it closes.
 
-    The constructor and `fetch` raise ClientError.
+    `opening` is the BACKUP subcommand that obtains it: BEGIN takes a new snapshot, and CLAIM takes over one that is
+    part of a cut. The constructor and `fetch` raise ClientError.
     """
 
     def __init__(self, shard: int, node: Pipeline, *opening: str) -> None:
@@ -149,7 +150,7 @@ class _Snapshot:
 
 
 _OpenSnapshots = Callable[[ExitStack], list[_Snapshot]]
-"""Opens snapshots, and adds their connections to the stack. Raises ClientError."""
+"""Opens snapshots, and registers their connections with the given `ExitStack`. Raises ClientError."""
 
 
 def write_backup(
@@ -181,7 +182,10 @@ def _open_shard(leaders: _Leaders, shard: int, connections: ExitStack) -> list[_
 
 
 def _open_cut(leaders: _Leaders, connections: ExitStack) -> list[_Snapshot]:
-    """Takes a cut and claims all its snapshots at once, because a node soon releases unclaimed ones."""
+    """Takes a cut, and binds each of its snapshots to a connection (BACKUP CLAIM).
+
+    All are claimed at once, because a node soon releases a snapshot that no connection has claimed.
+    """
     with Pipeline(leaders.find()[0]) as coordinator:
         try:
             cut = coordinator.call("BACKUP", "CUT")
@@ -208,7 +212,7 @@ class _Export:
         self._done, self._total = 0.0, 0
 
     def write(self, open_snapshots: _OpenSnapshots) -> None:
-        """Opens, fetches and writes snapshots. If one is lost, all are opened again.
+        """Opens, fetches and writes snapshots. If one is lost, as when its node fails, all are opened again.
 
         That is possible only until the first key is written, because the output may be a pipe. All snapshots are
         therefore fetched first, if the temporary directory has room for them.

@@ -22,7 +22,10 @@ _GROUP_BYTES: Final = 256 << 10
 
 
 class Step(NamedTuple):
-    """A write to replay. The target must execute it before `safe_until_ms`, when a key or field it uses may expire."""
+    """A write to replay, with its keys.
+
+    The target must execute it before the Unix time `safe_until_ms`, when a key or hash field that it uses may expire.
+    """
 
     write: Write
     keys: Sequence[bytes]
@@ -41,7 +44,7 @@ class Group:
 
 
 class Batch:
-    """Collects steps in order. A group ends only between two transactions of the source."""
+    """Collects steps (writes to replay) in order, in groups. A transaction of the source is never split between two."""
 
     def __init__(self) -> None:
         self._groups: list[Group] = []

@@ -1,4 +1,4 @@
-"""Compares the keys of two servers.
+"""Compares the keys of two servers: the *source* of an import and its *target*.
 
 The comparison covers values and expiry times. It excludes the encoding of a value and, in a stream's consumer groups,
 the read counter, delivery times and counts, and consumers without pending entries.

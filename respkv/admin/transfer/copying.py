@@ -42,8 +42,9 @@ def copy_file(
 ) -> int:
     """Copies an RDB file into the cluster of `nodes`, and returns the number of keys copied.
 
-    The whole file is verified, and its unsupported keys are reported, before anything is written. `replaces` overwrites
-    existing keys. Raises FileError if the file is corrupt or unsupported, and ClientError if a request fails.
+    The whole file is verified, and the keys that respkv cannot import are reported, before anything is written.
+    `unsupported` collects those keys, `replaces` overwrites existing keys, and `only_database` restricts the copy to
+    one database. Raises FileError if the file is corrupt or unsupported, and ClientError if a request fails.
     """
     if not (size := file.seek(0, 2)):
         raise FileError("the file is empty")

@@ -1,4 +1,4 @@
-"""Reads all keys of a shard that is opened locally, as DUMP payloads."""
+"""Reads all keys of a shard whose data files this process has opened, as DUMP payloads."""
 
 from __future__ import annotations
 

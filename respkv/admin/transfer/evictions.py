@@ -1,4 +1,4 @@
-"""Detects that the target of an import has evicted keys or is about to, so that the import is reported as failed.
+"""Fails an import if its *target*, the respkv cluster that receives the data, has evicted keys or is about to.
 
 A node evicts only while it is above a limit (`maxmemory` or `max-data-bytes`), and checks its limits periodically. The
 check therefore has three steps: wait until every replica has applied the imported keys, confirm that no node is above a
@@ -26,7 +26,7 @@ _RAISE_LIMIT: Final = "raise its maxmemory or max-data-bytes to keep all keys"
 
 @contextmanager
 def failing_on_eviction(target: Address) -> Iterator[None]:
-    """Raises TargetError after the block, unless it is certain that the cluster has evicted no keys because of it."""
+    """Raises TargetError after the `with` block, unless it is certain that the block's writes caused no eviction."""
     before = gather(target)
     yield
     nodes = gather(target)
@@ -51,7 +51,7 @@ def failing_on_eviction(target: Address) -> Iterator[None]:
 
 
 def _wait_until_applied(target: Address, nodes: list[NodeStatus]) -> list[NodeStatus]:
-    """Returns the state of the nodes once each replica has applied all entries that are committed in `nodes`."""
+    """Returns the state of the nodes once each replica has applied its Raft log up to the commit index in `nodes`."""
     committed: dict[int, int] = {}
     for node in nodes:
         for shard, fields in node.shards.items():

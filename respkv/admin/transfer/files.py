@@ -135,7 +135,7 @@ def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Key | Lib
 
 
 def _items(data: bytes | mmap, first: Position, *, with_payloads: bool) -> Generator[Key | Library, None, int]:
-    """Yields the items from `first` on, and returns the offset after the end opcode."""
+    """Yields the keys and libraries from `first` on, and returns the offset after the end opcode."""
     version = version_of(data)
     source = Reader(data, first.at, len(data), version=version, available_bytes=_ANY_SIZE)
     position, expire_ms, name = first, 0, b""
@@ -184,7 +184,7 @@ def aux_field(data: bytes | mmap, name: bytes) -> bytes | None:
 
 
 def stream_database(snapshot: IO[bytes]) -> int:
-    """The database in which the replication stream continues after this snapshot.
+    """The database that is selected when the replication stream continues after this RDB snapshot.
 
     If the snapshot comes from a replica, the stream is its master's, unchanged, and does not begin with SELECT.
     """
@@ -205,7 +205,10 @@ def _skip_any_value(code: int, source: Reader) -> str:
 
 
 def _skip_module_data(source: Reader) -> str:
-    """Skips a module's value or metadata, and returns the type name: nine 6-bit characters above a 10-bit version."""
+    """Skips a module's value or metadata, and returns the name of its module type.
+
+    The 64-bit module ID encodes that name as nine 6-bit characters, followed by a 10-bit version.
+    """
     module_id = source.length()
     while (kind := source.length()) != _MODULE_END:
         if kind in _MODULE_NUMBERS:

@@ -5,12 +5,13 @@ replaying a write might give another result than it had at the source, its keys 
 
 - The target lost a node, so the outcome of a batch is unknown, and INCR or LPUSH cannot be repeated.
 - A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.deadlines`).
-- The key has moved to another master, whose replication stream has no order relative to that of the first.
+- The key has moved to another master, and the replication streams of two masters have no order between them.
 - The target rejected the write, or the write also names a key that is stale.
 - The target did not confirm a SWAPDB of the key's database.
 
 A stale key is copied again, in all databases, together with the replication offset at which it was read. Writes to it
-up to that offset are skipped.
+up to that offset are skipped. A *step* is one write to replay, with its keys and `safe_until_ms`, the time at which one
+of them may expire at the target.
 """
 
 from __future__ import annotations
@@ -126,7 +127,10 @@ class Following:
         self._masters.append(_Master(replication))
 
     def admit(self, item: Key | Library) -> bool:
-        """Tracks a key or library from the most recently added master's snapshot; returns whether to restore it."""
+        """Records a key or function library of the newest master's RDB snapshot, and returns whether to restore it.
+
+        The newest master is that of the last `add_master` call.
+        """
         master = self._masters[-1]
         if isinstance(item, Library):
             return self._libraries.setdefault(item.payload, master) is master
@@ -206,7 +210,7 @@ class Following:
                 self._mark_stale(master.copied)
 
     def _plan(self, master: _Master, write: Write, keys: Sequence[bytes], now_ms: int) -> Step | None:
-        """Returns `write` with its keys and replay deadline, or None if a copy of the keys replaces the replay.
+        """Returns the step that replays `write`, or None if its keys are copied from the source instead.
 
         In that case, each key whose last copy does not include the write becomes stale.
         """

@@ -1,4 +1,4 @@
-"""Opens whatever `respkv import` is given as a file, and presents it as one RDB file.
+"""Opens the input of `respkv import` (an RDB or append-only file, possibly gzipped or piped) as one RDB file.
 
 The format is recognized by content, except that the manifest of a multi-part append-only file is recognized by its
 name. Pipes and gzip files are spooled to the temporary directory, and append-only files are converted there
@@ -39,7 +39,8 @@ def open_as_rdb(
 ) -> Iterator[IO[bytes]]:
     """Yields an RDB file with the data of `path`, or of standard input if it is None.
 
-    Raises FileError if the input is corrupt or unsupported, and OSError if I/O fails.
+    `unsupported` collects the keys and commands of an append-only file that respkv cannot import. Raises FileError if
+    the input is corrupt or unsupported, and OSError if I/O fails.
     """
     with ExitStack() as closing:
         if path is not None and (path.is_dir() or path.suffix == _MANIFEST_SUFFIX):

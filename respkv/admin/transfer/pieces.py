@@ -23,7 +23,10 @@ Command = Sequence[Any]
 
 
 def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) -> Iterator[Command]:
-    """Yields the commands that restore a DUMP `payload`. `expire_ms` is a Unix time, or 0 for no expiry."""
+    """Yields the commands that restore a DUMP `payload` as the key `name`.
+
+    `expire_ms` is a Unix time, or 0 for no expiry. With `replaces`, an existing key is overwritten.
+    """
     options = ("REPLACE",) if replaces else ()
     if len(payload) < _LARGE_BYTES:
         yield "RESTORE", name, expire_ms, payload, "ABSTTL", *options
@@ -42,7 +45,7 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
 
 
 def _split_value(name: bytes, value: rdb.Value) -> tuple[bytes, Iterator[Command]]:
-    """Returns a payload with the start of the value, and the commands that add the rest."""
+    """Returns a DUMP payload with the start of the value, and the commands that add the rest."""
     kind, content = value.type, value.content
     if kind == STRING:
         return rdb.dump(STRING, b""), iter([("SET", name, content)])  # a plain SET is replicated in chunks

@@ -32,7 +32,7 @@ _SNAPSHOT: Final = re.compile(rb"\$(\d{1,19})|\$EOF:(.{%d})" % MARK_BYTES)
 
 
 class BadReplication(ClientError):
-    """The source broke the replication protocol. Reconnecting does not help."""
+    """The master (the source of the import) broke the replication protocol. Reconnecting does not help."""
 
     def __init__(self, problem: str, data: bytes) -> None:
         super().__init__(
@@ -43,7 +43,10 @@ class BadReplication(ClientError):
 
 
 class Resync(NamedTuple):
-    """The reply to PSYNC. In a partial resynchronization, `offset` is None and `id` is empty unless it changed."""
+    """The reply to PSYNC: the master's replication ID, and the replication offset of its snapshot.
+
+    In a partial resynchronization, `offset` is None and `id` is empty unless it changed.
+    """
 
     id: bytes
     offset: int | None

@@ -61,9 +61,10 @@ def convert(
     warn: Callable[[str], None],
     unsupported: Unsupported,
 ) -> None:
-    """Writes the keys and functions that Redis would have after loading `parts`.
+    """Writes an RDB file to `output` with the keys and functions that Redis would have after loading `parts`.
 
-    Raises FileError if a part is corrupt or unsupported, and OSError if I/O fails.
+    `unsupported` collects the keys and commands that respkv cannot import. Raises FileError if a part is corrupt or
+    unsupported, and OSError if I/O fails.
     """
     total, done = sum(len(part.data) for part in parts), 0
     try:

@@ -1,4 +1,4 @@
-"""Acts as a replica of a Redis server: receives its RDB snapshot and then its replication stream.
+"""Acts as a replica of a Redis server, the *source*: receives its RDB snapshot and then its replication stream.
 
 Both are buffered in temporary files, because a master drops a replica that reads too slowly. After a broken link the
 stream is resumed by a partial resynchronization.
@@ -61,7 +61,7 @@ class Write(NamedTuple):
 
 
 class _Link(Client):
-    """A byte-level replication connection to the source."""
+    """The replication connection to the source (the Redis master), read as raw bytes and lines."""
 
     def __init__(self, address: Address) -> None:
         super().__init__(address, TIMEOUT_S)
@@ -125,7 +125,7 @@ class _Link(Client):
 
 
 class Replication:
-    """Replicates the server at `address`. `snapshot` is its RDB file, and `transactions` yields what follows.
+    """Replicates the server at `address`. `snapshot` is its RDB file, and `transactions` yields later writes.
 
     Raises:
         ReplicationRefused: the server does not accept replicas.
@@ -182,7 +182,7 @@ class Replication:
         self.snapshot.flush()
 
     def _follow(self) -> None:
-        """Runs in a thread: appends the stream to its file and acknowledges the received offset.
+        """Runs in a thread: appends the stream to its temporary file and acknowledges the received offset.
 
         The ACK is repeated, because a master that is still busy with the snapshot misses it and sends nothing until it
         gets one.

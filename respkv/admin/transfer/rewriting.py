@@ -42,7 +42,7 @@ def for_client(command: list[bytes]) -> list[bytes] | None:
 
 
 def _repeatable_function(subcommand: bytes, words: list[bytes]) -> list[bytes]:
-    """Makes the arguments of FUNCTION LOAD or RESTORE idempotent, as every master loads the same libraries."""
+    """Adds REPLACE to FUNCTION LOAD or RESTORE, because all masters of a cluster replicate the same libraries."""
     if subcommand == b"LOAD":
         return [subcommand, b"REPLACE", words[-1]]
     if subcommand == b"RESTORE" and words[-1].upper() != b"FLUSH":

@@ -1,8 +1,8 @@
 """Takes a snapshot with SCAN and DUMP from a server that refuses PSYNC, as hosted Redis services do.
 
 The snapshot is not one point in time. Each key is read atomically, but at its own moment, and a key that is created or
-renamed during the scan may be missed. SCAN may return a key twice, so the names are kept in a temporary SQLite database
-on disk.
+renamed during the scan may be missed. SCAN may return a key twice, so the names already seen are kept in a temporary
+SQLite database on disk.
 """
 
 from __future__ import annotations

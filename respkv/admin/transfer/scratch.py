@@ -28,8 +28,8 @@ _MAINTENANCE_INTERVAL_BATCHES: Final = 1000
 class ScratchShard:
     """Executes commands on an empty storage `engine`.
 
-    A command for a database other than 0 must be prefixed with its database number by `sent_by`. `now_ms` is the Unix
-    time that commands see, by default that of the frozen clock.
+    A command for a database other than 0 must be wrapped by `respkv.shard.protocol.runs.sent_by`, which prefixes it
+    with the database number. `now_ms` is the Unix time that commands see, by default that of the frozen clock.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -68,7 +68,7 @@ class ScratchShard:
         return None
 
     def _reclaim_space(self) -> None:
-        """Deletes the orphaned records of deleted collections and runs Bitcask merges, as a node does."""
+        """Frees disk space as a node does: removes the elements of deleted collections and runs Bitcask merges."""
         for keys in filter(None, self._machine.orphans.find()):
             self._commit([[SWEEP_OP, *keys]], FROZEN_MS)
         engine = self._machine.engine
@@ -84,7 +84,7 @@ class ScratchShard:
         return max(0, self._machine.db.database(database).expire_at_ms(key))
 
     def libraries(self) -> bytes:
-        """The payload of FUNCTION DUMP."""
+        """The shard's function libraries, as the payload of FUNCTION DUMP."""
         return self._machine.scripts.libraries.dump()
 
     def live_keys(self) -> Iterator[tuple[int, bytes, int, bytes]]:

@@ -1,4 +1,7 @@
-"""Queries the source of an import over ordinary client connections: its masters, and the state of single keys."""
+"""Queries the *source* of an import, a Redis server or Redis Cluster, for its masters and the state of single keys.
+
+It uses ordinary client connections, not the replication link.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from respkv.admin.transfer.replication import START_AGAIN
 RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"
 )
-"""The ACL rules that an import needs at the source to follow its writes. docs/moving.md lists the same."""
+"""The ACL rules that an import needs at the source to replicate its writes. docs/moving.md lists the same rules."""
 _TRANSIENT: Final = frozenset(("", "LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"))  # "": no connection
 _UNUSABLE: Final = frozenset(("fail", "noaddr", "handshake"))
 
@@ -109,7 +112,7 @@ def unknown_master(address: Address) -> ClientError:
 def read_keys(
     address: Address, keys: Sequence[tuple[bytes, bool]], databases: Sequence[int]
 ) -> list[KeyState | Redirect]:
-    """Reads each key atomically with the server's replication offset.
+    """Reads each key in all `databases`, and the server's replication offset in the same transaction.
 
     `keys` holds `(key, asking)` pairs; with `asking`, the read is preceded by ASKING.
     """

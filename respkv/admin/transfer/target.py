@@ -1,4 +1,4 @@
-"""The cluster that an import writes to.
+"""The *target* of an import: the respkv cluster that it writes to.
 
 When a node fails, `OutcomeUnknown` is raised, and `reconnect` connects to another node or to the same one after its
 restart. The commands in flight may or may not have been executed, so the caller gives each command a tag, such as its
@@ -43,7 +43,7 @@ class _Sent(NamedTuple, Generic[T]):
 
 
 class TargetError(ClientError):
-    """An error of the target, as opposed to one of the source."""
+    """An error of the target, as opposed to one of the source, the server or file that is imported."""
 
 
 class OutcomeUnknown(TargetError):
@@ -128,9 +128,10 @@ class Target(Generic[T]):
         self._send_if_full()
 
     def add_transaction(self, commands: Sequence[tuple[int, Sequence[Any], T]]) -> None:
-        """Like `add` with `may_fail` for each database, command and tag, but between MULTI and EXEC.
+        """Sends `(database, command, tag)` tuples between MULTI and EXEC, each as `add` does with `may_fail`.
 
-        It requires `has_transactions`. If the target rejects the transaction as a whole, every command is rejected.
+        Use it only if `has_transactions` returns True. If the target rejects the transaction as a whole, every command
+        is rejected.
         """
         first_database, _, first_tag = commands[0]
         for database in dict.fromkeys(database for database, _, _ in commands if database not in self._databases):

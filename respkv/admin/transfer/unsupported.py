@@ -1,4 +1,4 @@
-"""Collects the data in a source that respkv cannot import, so that it is reported before anything is written."""
+"""Collects the keys and commands that respkv cannot import, so that they are reported before anything is written."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Unsupported:
         self._examples: dict[tuple[str, str], list[bytes]] = {}
 
     def add(self, noun: str, reason: str, key: bytes) -> None:
-        """Records one `noun` ("key" or "command"). `reason` continues the phrase "2 keys ..."."""
+        """Records one `noun` ("key" or "command"). `reason` is printed after the count: "2 keys of type array"."""
         if (noun, reason) not in self._counts and len(self._counts) >= _REASONS_MAX:
             reason = "of other unsupported kinds"
         self._counts[noun, reason] += 1

@@ -34,7 +34,7 @@ def stored_users(file: IO[bytes]) -> bytes | None:
 
 
 def restore_users(text: bytes, address: Address, warn: Callable[[str], None]) -> int:
-    """Creates or replaces each user in the result of `stored_users`, and returns their number. Raises ClientError.
+    """Creates or replaces each user of the ACL file `text` at `address`, and returns their number. Raises ClientError.
 
     Other users stay unchanged. The user `default` is skipped if restoring it would remove the server's password.
     """
