@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    """Imports the embedding API on first use, since a node does not need it."""
+    """Imports `Server` and `ServerError`, which run respkv from a program, on first use; a node needs neither."""
     if name not in ("Server", "ServerError"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

@@ -29,6 +29,9 @@ def is_loopback(host: str) -> bool:
 
 
 def connect_host(bind_address: str) -> str:
-    """Returns the host that a local client uses for one address of the `bind` option: loopback for a wildcard."""
+    """Returns the host that a local client uses for one address of the `bind` option: loopback for a wildcard.
+
+    A leading `-`, which marks the address as optional, is removed.
+    """
     host = bind_address.removeprefix("-")
     return _LOOPBACK_OF_WILDCARD.get(host, host)

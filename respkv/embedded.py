@@ -104,7 +104,7 @@ class Server:
 
     @property
     def address(self) -> Address:
-        """The TCP address and credentials, for `respkv.admin.client.Client`."""
+        """The TCP address and credentials, for `respkv.admin.client.Client`, the client of the command-line tools."""
         config = self._config
         address = Address.local(config.bind_addresses[0], self.port)
         return replace(address, password=config.requirepass, tls=tls.for_tools(config))
@@ -241,8 +241,10 @@ def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.sock
 
 
 def _free_ports(requested_port: int) -> list[int]:
-    """Returns values for `port`, `cluster-port`, `peer-port` and `sentinel-port`. The first is `requested_port` unless
-    that is 0; all others are ports that are free now."""
+    """Returns values for the four options `port`, `cluster-port`, `peer-port` and `sentinel-port`.
+
+    The first is `requested_port` unless that is 0; all others are ports that are free now.
+    """
     with ExitStack() as sockets:
         found = [requested_port] if requested_port else []
         while len(found) < 4:
@@ -252,7 +254,7 @@ def _free_ports(requested_port: int) -> list[int]:
 
 
 def _exit_with_parent(parent_pid: int, temporary: str | None) -> None:
-    """Stops this node once its parent has exited or closed the socket.
+    """Stops this node once its parent has exited or closed the socket that is the node's standard input.
 
     With a `temporary` directory no graceful shutdown is needed, so the process replaces itself at once with one that
     removes the directory.

@@ -362,7 +362,7 @@ def try_again(reason: str) -> RespError:
 
 
 def timeout(reason: str = "no outcome in time") -> RespError:
-    """The error for a command with an unknown outcome: its log entry may exist on some replica."""
+    """The error for a command with an unknown outcome: its Raft log entry may exist on some replica."""
     return RespError(f"TIMEOUT {reason}; the command may have been applied")
 
 
@@ -375,7 +375,7 @@ def partly_applied(error: RespError) -> RespError:
 
 
 def misconf(reason: str) -> RespError:
-    """The error for a write that is rejected before it is proposed, for example because the disk is full."""
+    """The error for a write that is rejected before it is proposed to the Raft log, as when the disk is full."""
     return RespError(f"MISCONF writes are refused: {reason}; the command was not applied")
 
 
@@ -400,7 +400,7 @@ def batch_too_large(bytes_max: int) -> RespError:
 
 
 def reply_too_large(bytes_max: int) -> RespError:
-    """The error that replaces a reply of more than `bytes_max`. It makes the shard roll back the command's writes."""
+    """The error that replaces a reply larger than `bytes_max`. It makes the shard roll back the command's writes."""
     error = RespError(
         f"ERR reply exceeds maximum allowed size ({bytes_max >> 20} MiB), request fewer elements at a time; "
         "the command was not applied"
@@ -410,7 +410,7 @@ def reply_too_large(bytes_max: int) -> RespError:
 
 
 def reply_backlog_full(bytes_max: int) -> RespError:
-    """The error for a reply that is refused because too many reply bytes are undelivered.
+    """The error for a reply that is refused because too many earlier reply bytes are still waiting to be sent.
 
     The limit applies to one client, to one peer that forwards its clients' commands, or to all clients of the node.
     """

@@ -1,7 +1,8 @@
 """`python -m respkv.health [FLAG...]`: exits with 0 if the local node is ready, otherwise with 1 and the reason.
 
-It requests `/readyz` on the node's client port, so it needs neither a password nor a metrics port. The port and the TLS
-settings are read as `respkv server` reads them, from flags, the environment and the configuration file.
+It sends the HTTP request `GET /readyz` to the node's client port, so it needs neither a password nor a metrics port.
+The port and the TLS settings are read as `respkv server` reads them, from flags, the environment and the configuration
+file.
 
 Without flags, in a container whose process 1 is the node, it uses the flags of that process and connects to the
 container's own address. It therefore fails if clients outside the container would be refused.

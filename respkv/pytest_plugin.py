@@ -31,13 +31,13 @@ _ASYNCIO_FIXTURES: Final = "respkv-asyncio"
 
 @pytest.fixture(scope="session")
 def respkv_options() -> dict[str, Any]:
-    """The options for `respkv.Server`. Syncing is off by default, since test data need not survive a power loss."""
+    """The server's configuration options. By default fsync is off, since test data need not survive a power loss."""
     return {"appendfsync": "no"}
 
 
 @pytest.fixture(scope="session")
 def respkv_server(respkv_options: dict[str, Any]) -> Iterator[Server]:
-    """A `respkv.Server` that all tests of the session share."""
+    """A `respkv.Server` (one node in a child process) that all tests of the session share."""
     from respkv import Server
 
     with Server(**respkv_options) as server:

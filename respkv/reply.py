@@ -3,7 +3,7 @@
 Most replies are plain Python values: `bytes` is a bulk string, `int` an integer, `None` a null, `list` an array,
 `float` a double, `bool` a boolean, `dict` a map (a flat array in RESP2), and `set` or `frozenset` a set. This module
 defines types for the rest. `respkv.resp.encoder` encodes replies as RESP2 or RESP3, and `respkv.cluster.codec` as
-MessagePack for peer links.
+MessagePack for the connections between nodes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class RespError(Exception):
     """
 
     is_counted = False
-    """Whether the error statistics already include this error, from when a script's command failed with it."""
+    """Whether INFO errorstats has already counted this error, because a command inside a script failed with it."""
     is_oversize = False
     """Whether this error replaces a reply that exceeds the size limit. The command's writes must be rolled back."""
 
@@ -54,7 +54,7 @@ class RespError(Exception):
 
 
 class LargeBulk:
-    """A large bulk string, kept in chunks until it is written to the client."""
+    """A large bulk string of `value_bytes` bytes, kept in chunks (`parts`) until it is written to the client."""
 
     __slots__ = ("parts", "value_bytes")
 

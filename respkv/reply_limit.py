@@ -2,7 +2,7 @@
 
 The size of a reply is the bytes of its strings plus `ELEMENT_BYTES` for each element of an array or map. It does not
 depend on the protocol, and it is known before the reply is encoded: a string that is repeated a million times costs
-little memory until then.
+little memory until then. A reply is *undelivered* from when it is produced until it has been sent to its client.
 
 - Commands that load many values count them with a `Meter`, so that they stop loading at the limit.
 - `respkv.shard.state.reply_budget` measures each finished reply on the shard, and rolls back a write whose reply is
@@ -25,8 +25,9 @@ REPLY_BYTES_MAX = 513 << 20
 ELEMENT_BYTES: Final = 32
 """Approximately the memory that a decoded element takes in addition to its bytes."""
 LARGE_REPLY_BYTES = 64 << 10
-"""Replies up to this size are not checked against their client's undelivered replies, because the limit on its commands
-in flight bounds their total.
+"""A reply up to this size is never refused because of its client's undelivered replies.
+
+The limit on a client's commands in flight already bounds the total of such small replies.
 """
 BACKLOG_BYTES = 16 << 20
 """A client whose undelivered replies total at most this many bytes can get a reply of any permitted size."""

@@ -1,7 +1,8 @@
 """Assigns a bit to every command that an ACL rule can name, so that permissions and categories are bit masks.
 
-The catalog contains the command table and the Redis commands that respkv lacks, so that rules written for Redis keep
-their meaning. One more bit, `future`, stands for commands of later versions; `+@all` sets it.
+The catalog contains the command table (the commands that respkv implements) and the Redis commands that respkv lacks,
+so that rules written for Redis keep their meaning. One more bit, `future`, stands for commands of later versions;
+`+@all` sets it.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ class Catalog:
 
     Attributes:
         bits: the bit number of each command and subcommand, by full name.
-        subcommands: the mask of the subcommands of each container command.
+        subcommands: the mask of the subcommands of each command that has any, such as CLIENT.
         members: the mask of the commands in each category.
-        reach: the mask that a rule on each category changes: its members and their subcommands.
+        reach: by category, the mask that `+@category` or `-@category` changes: its members and their subcommands.
         baseline: the mask of the Redis 7.0 commands. Only these count when ACL LIST summarizes a user's commands as
             categories.
         future: the bit for commands of later versions.
@@ -77,6 +78,6 @@ def _foreign() -> dict[str, frozenset[str]]:
 
 @cache
 def catalog() -> Catalog:
-    """Returns the cached catalog. The command table must be complete before the first call."""
+    """Returns the cached catalog. All commands must be registered in the command table before the first call."""
     newer = [spec.name for spec in known_specs() if tuple(map(int, spec.since.split("."))) >= (7, 1)]
     return Catalog(_foreign() | _known(), newer)

@@ -24,8 +24,8 @@ REASONS: Final = {COMMAND: b"command", KEY: b"key", AUTH: b"auth", CHANNEL: b"ch
 class Entry:
     """One entry of the ACL log.
 
-    `object` is the command, key, channel or database, `context` is for example `toplevel` or `multi`, and `at` is the
-    Unix time of the last denial, in seconds.
+    `reason` is a key of `REASONS`, `object` is the denied command, key, channel or database, `context` is for example
+    `toplevel` or `multi`, and `at` is the Unix time of the last denial, in seconds.
     """
 
     reason: int

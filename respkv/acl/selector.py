@@ -5,7 +5,7 @@ A user may run a command only if a single selector permits the command and all i
 The rules, their order and their errors follow Redis 7.0 (`ACLSetSelector`). `describe` produces the same text as Redis
 (`ACLDescribeSelectorCommandRules`): it lists category rules first, as long as each gives more commands the correct
 permission than the wrong one, and then adds rules for the individual commands that still differ. A *mask* is a set of
-commands, with one bit for each.
+commands, with one bit for each. A `spec` is a command's metadata from the command table.
 """
 
 from __future__ import annotations
@@ -132,7 +132,10 @@ class Selector:
 
     @classmethod
     def parse(cls, text: bytes, every_channel: bool) -> Selector:
-        """Parses the space-separated rules between a selector's parentheses. Raises RuleError if one is invalid."""
+        """Parses the space-separated rules between a selector's parentheses. Raises RuleError if one is invalid.
+
+        With `every_channel`, the selector starts out allowing all channels (`acl-pubsub-default`).
+        """
         selector = cls(every_channel)
         try:
             rules = split_words(text)
@@ -251,7 +254,7 @@ class Selector:
             self.every_command = False
 
     def _allow(self, name: str) -> None:
-        """Allows `command`, `container|subcommand`, or `command|argument` for a command without subcommands."""
+        """Allows `command`, `command|subcommand`, or `command|argument` for a command without subcommands."""
         command, bar, argument = name.rpartition("|")
         if not bar:
             self._change(self._known(name.lower()), allow=True)
@@ -329,7 +332,7 @@ class Selector:
         """Greedily selects the categories that best summarize `left`, the mask of permitted commands.
 
         With `add`, they cover the permitted commands (`+@category`), otherwise the denied ones (`-@category`). Each
-        one is chosen for the commands that the earlier categories have not covered.
+        category is judged only by the commands that the earlier ones have not covered.
         """
         known, chosen = catalog(), list[str]()
         while True:

@@ -3,6 +3,9 @@
 A `User` is immutable once it is in use. `changed` returns a new one, so an invalid rule leaves no partial change, and
 connections can be checked against both the old and the new permissions. Rules and error texts follow Redis 7.0
 (`ACLSetUser`).
+
+As in Redis, a *selector* is one set of rules for commands, keys, channels and databases, and a user may run a command
+if any one selector allows it. A `spec` is a command's metadata from the command table.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ class User:
         passwords: the SHA-256 hash of each password, in hexadecimal.
         open: whether any password is accepted (`nopass`).
         sanitize: the `sanitize-payload` flag, or None if unset. It has no effect: RESTORE always validates payloads.
-        selectors: the root selector, followed by those given in parentheses.
+        selectors: the root selector, which has the rules outside parentheses, followed by those given in parentheses.
     """
 
     __slots__ = ("enabled", "everything", "name", "open", "passwords", "sanitize", "selectors")

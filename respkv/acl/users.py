@@ -50,7 +50,10 @@ class Users(Mapping[bytes, User]):
         return len(self._users)
 
     def with_rules(self, name: bytes, rules: Sequence[bytes], every_channel: bool) -> Users:
-        """Returns the users after ACL SETUSER. Raises RespError if the name or a rule is invalid."""
+        """Returns the users after ACL SETUSER. Raises RespError if the name or a rule is invalid.
+
+        With `every_channel`, a new user or selector starts out allowing all channels (`acl-pubsub-default`).
+        """
         if has_space(name):
             raise errors.generic("Usernames can't contain spaces or null characters")
         user = self.get(name) or User(name, every_channel)
@@ -92,7 +95,8 @@ class Users(Mapping[bytes, User]):
 
         Raises UsersError if a line is invalid.
 
-        A user in `known` whose line in the record is unchanged is reused instead of being parsed again.
+        `default` is used if the record does not define the default user. A user in `known` whose line in the record is
+        unchanged is reused instead of being parsed again.
         """
         by_line = {_record_line(user): user for user in known}
         lines = content.split(b"\n")
@@ -107,8 +111,9 @@ class Users(Mapping[bytes, User]):
     ) -> Users:
         """Parses an ACL file. `source` names it in error messages. Raises UsersError if a line is invalid.
 
-        `default` is used if the file does not define the default user. With `lenient`, rules about unknown commands are
-        ignored, because they cannot allow or deny anything on this node.
+        `default` is used if the file does not define the default user. With `every_channel`, users start out allowing
+        all channels (`acl-pubsub-default`). With `lenient`, rules about unknown commands are ignored, because they
+        cannot allow or deny anything on this node.
         """
         users: dict[bytes, User] = {}
         problems: list[str] = []
@@ -136,7 +141,7 @@ def _record_line(user: User) -> bytes:
 def _read_line(
     users: dict[bytes, User], problems: list[str], words: list[bytes], location: str, number: int, every_channel: bool
 ) -> None:
-    """Parses one line, and adds its user to `users` and its errors to `problems`."""
+    """Parses the `words` of line `number` of an ACL file, and adds its user to `users` and its errors to `problems`."""
     ambiguous = next((word for word in words if _hides_rules(word)), None)
     if ambiguous is not None:
         shown = errors.quoted(re.sub(rb"(?s)([<>#!]).*", rb"\1...", ambiguous))  # hides passwords and hashes

@@ -5,7 +5,8 @@ In order of precedence, a value comes from a flag (`--port 7001`), the environme
 prefix `cluster-` (`RESPKV_CLUSTER_SHARDS`, `--cluster-shards`). An unknown key or an invalid value raises
 `ConfigError`, whose message is one line that names the option. Relative paths in a file are relative to its directory.
 
-The file may also be a `redis.conf`: `redis_conf` reads its syntax and `redis_directives` translates its settings.
+The file may also be a `redis.conf`: the module `redis_conf` reads its syntax and `redis_directives` translates its
+settings.
 
 `tree` declares the options, `values` parses their values, `load` merges the sources, and `live` holds the configuration
 of a running server, which CONFIG SET can change.

@@ -21,7 +21,10 @@ def is_example_secret(secret: str) -> bool:
 
 
 def may_bootstrap(config: Config) -> bool:
-    """Whether `config` may bootstrap a new cluster. With the example secret, a multi-node one must be on loopback."""
+    """Whether `config` may bootstrap a new cluster.
+
+    With the example secret, a cluster of several nodes may use only loopback addresses.
+    """
     cluster = config.cluster
     if len(cluster.nodes) == 1 or not is_example_secret(cluster.secret):
         return True

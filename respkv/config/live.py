@@ -33,7 +33,10 @@ class Parameter:
     immutable: bool = False  # Redis also rejects every CONFIG SET of it
 
     def accepts(self, text: str) -> bool:
-        """Whether CONFIG SET accepts `text`. A fixed parameter accepts only its current value, unless `immutable`."""
+        """Whether CONFIG SET accepts `text`.
+
+        A fixed parameter accepts only its current value, and an `immutable` one not even that.
+        """
         return self.live or (text == self.value and not self.immutable)
 
 
@@ -42,7 +45,7 @@ def _log_level(value: object) -> str:
 
 
 def parameters(config: Config, remembered: Mapping[str, str] | None = None) -> dict[str, Parameter]:
-    """Returns every parameter of CONFIG GET by name, which excludes the `[cluster]` table.
+    """Returns every parameter of CONFIG GET by name. The options in the TOML file's `[cluster]` table are omitted.
 
     `remembered` holds the values that CONFIG SET has given to Redis parameters that respkv accepts only for
     compatibility.

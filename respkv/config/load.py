@@ -2,6 +2,9 @@
 
 A parameter named `written` is an option as the user wrote it (flag, variable, or file and key), for error messages. A
 *directive* is a setting in Redis's syntax, such as a line of a `redis.conf`.
+
+A node has three main ports: `port` serves clients as one Redis server, `cluster-port` serves Redis Cluster clients, and
+`peer-port` carries the traffic between nodes.
 """
 
 from __future__ import annotations
@@ -140,7 +143,10 @@ def _translated(written: str, name: str, text: str, warnings: list[ConfigWarning
 
 
 def _redis_value(written: str, name: str, text: str, previous: Any) -> Any:
-    """Parses a value literally, as Redis does. Some directives add to the `previous` value instead of replacing it."""
+    """Parses a value literally, as Redis does.
+
+    `name` is the option, and `previous` its value from earlier directives, which some add to instead of replacing.
+    """
     if name == NODES:
         return _nodes_from_text(written, text)
     parse = options()[name].parse
@@ -152,7 +158,7 @@ def _redis_value(written: str, name: str, text: str, previous: Any) -> Any:
 
 
 def _tls_only_ports(written: str, values: Mapping[str, Any]) -> dict[str, int]:
-    """Returns the port options that implement Redis's `port 0`: both client ports accept only TLS connections."""
+    """Returns the port options that implement Redis's `port 0`: `port` and `cluster-port` accept only TLS."""
     port = values.get("tls-port")
     if not port:
         raise ConfigError(written, "respkv always listens on TCP; set tls-port, or a port with bind and requirepass")
@@ -343,7 +349,7 @@ def _resolve(values: dict[str, Any]) -> Config:
 
 
 def _secrets_from_file(cluster: dict[str, Any]) -> dict[str, str]:
-    """Returns the fields of `Cluster` that `cluster.secret-file` supplies, if that is set."""
+    """Returns the `secret` and `alternate_secret` read from `cluster.secret-file`, or nothing if that is not set."""
     if cluster.get("secret_file") is None:
         return {}
     if cluster.get("secret") or cluster.get("alternate_secret"):

@@ -89,7 +89,10 @@ def canonical(name: str) -> str:
 
 
 def joined(name: str, args: Sequence[str]) -> str:
-    """Returns the arguments of the directive `name` as one value. Raises ValueError, without quoting any of them."""
+    """Returns the arguments of the directive `name` as one value.
+
+    Raises ValueError, whose text shows no argument, since one may be a password.
+    """
     if not args and name != "save":
         raise ValueError("needs a value")
     if len(args) > 1 and canonical(name) not in MULTI_WORD:
@@ -102,10 +105,10 @@ def joined(name: str, args: Sequence[str]) -> str:
 
 
 def _acl_word(word: str) -> str:
-    """Returns an argument of `user` in a form that keeps its meaning when the line is split at spaces.
+    """Returns an argument of the `user` directive in a form that keeps its meaning when the line is split at spaces.
 
     A password with whitespace is replaced by its SHA-256 hash rule. Raises ValueError for whitespace elsewhere, except
-    in a selector.
+    in a parenthesized ACL selector.
     """
     if not any(character.isspace() for character in word):
         return word

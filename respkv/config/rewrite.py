@@ -17,7 +17,7 @@ from respkv.config.tree import Config, options
 
 
 def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
-    """Returns the path of the configuration file, and its content with the `changed` fields updated.
+    """Returns the path of the configuration file, and its content updated with the `changed` fields of `config`.
 
     The content is UTF-8 without a byte-order mark, whatever the original encoding. Raises OSError, and ConfigError if
     there is no file, if it cannot be parsed, or if a value cannot be written as TOML.
@@ -42,7 +42,10 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
 
 
 def _redis_conf(data: bytes, values: dict[str, Any]) -> bytes:
-    """Removes the lines that set `values` and appends new ones, which also override included files."""
+    """Returns the `redis.conf` content `data` with the options in `values` set.
+
+    Their old lines are removed. The new ones are appended, so that they also override included files.
+    """
     kept = []
     for line in to_utf8(data).splitlines(keepends=True):
         name = b"".join(line.split()[:1]).strip(b"\"'").decode(errors="replace").lower()

@@ -61,7 +61,7 @@ POLICIES: Final = (
 def option(
     default: Any, name: str, parse: Parser, about: str, *, live: bool = False, secret: bool = False, own: bool = False
 ) -> Any:
-    """Declares a dataclass field as a configuration option. `Option` describes the arguments."""
+    """Declares a dataclass field as a configuration option. The arguments are the fields of `Option`, below."""
     metadata = {"name": name, "parse": parse, "about": about, "live": live, "own": own}
     return dataclasses.field(default=default, repr=not secret, metadata=metadata)
 
@@ -79,7 +79,10 @@ class ConfigWarning:
 
 @dataclass(frozen=True)
 class ClusterNode:
-    """One entry of `[[cluster.nodes]]`. Its ports are never 0 after loading."""
+    """One node in the TOML array `[[cluster.nodes]]`. Its ports are never 0 after loading.
+
+    `port` serves the standalone view, `cluster_port` the cluster view, and `peer_port` the traffic between nodes.
+    """
 
     id: str
     host: str
@@ -91,7 +94,7 @@ class ClusterNode:
 
 @dataclass(frozen=True)
 class Cluster:
-    """The `[cluster]` table; it must be the same on every node."""
+    """The `[cluster]` table of the TOML file; it must be the same on every node."""
 
     id: str = option("", "id", CLUSTER_ID, "Cluster name. Nodes with different ids refuse to connect.")
     secret: str = option(
@@ -106,7 +109,7 @@ class Cluster:
     shards: int = option(1, "shards", integer(1, SHARDS_MAX), "Number of shards of a new cluster.")
     replicas: int = option(1, "replicas", integer(1, 15), "Replicas per shard; 3 tolerate the loss of one node.")
     nodes: tuple[ClusterNode, ...] = ()
-    # `shards` was not set, so existing data decides.
+    # True if `shards` was not set, so that the number of shards is taken from the existing data.
     shards_open: bool = dataclasses.field(default=False, compare=False)
 
     @property
@@ -117,7 +120,7 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Config:
-    """A node's configuration. After `load`, derived ports are filled in and `cluster.nodes` includes this node."""
+    """A node's configuration. Once loaded, its default ports are filled in and `cluster.nodes` includes this node."""
 
     dir: Path = option(Path("respkv-data"), "dir", directory, "Data directory of this node.", own=True)
     node: str = option("n1", "node", NODE_ID, "This node's id, as listed in cluster.nodes.", own=True)

@@ -28,7 +28,7 @@ def unquote(text: str) -> str:
 
 
 def resolve_path(text: str, folder: Path) -> tuple[str, str]:
-    """Returns the path that `text` means, relative to `folder`, and a warning or "". Raises ValueError.
+    """Returns the path that the user meant by `text`, relative to `folder`, and a warning or "". Raises ValueError.
 
     The text is unquoted and `~` is expanded. However, if a file or non-empty directory exists under the literal name,
     that name is used.

@@ -1,8 +1,8 @@
 """The system calls of the journal (the Raft log) and the storage engine, behind one replaceable interface.
 
 Every call that modifies the disk goes through a `Disk`, so that tests can inject errors, partial writes and the loss of
-unsynced data. Errors are `OSError`s that name the file. The only read here is `read`, which fetches records from data
-files; other reads use ordinary file calls.
+unsynced data. Errors are `OSError`s that name the file. The only read here is `read`, which the storage engine uses for
+its data files; other reads use ordinary file calls.
 
 The umask decides who may read the data and whether the group may write it. Other users can never write: new files have
 at most mode 0644, and new directories 0775.
@@ -119,7 +119,7 @@ class Disk:
         platform.sync_data(fd)
 
     def sync_dir(self, path: Path) -> None:
-        """Makes the entries of the directory `path` durable."""
+        """Makes the creations, renames and deletions of files in the directory `path` durable (fsync)."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             platform.sync_all(fd)

@@ -1,4 +1,4 @@
-"""The result type of `respkv check`, shared by the checks of the journal (the Raft log) and the data files."""
+"""The result type of `respkv check`, which verifies the journal (the Raft log) and data files of a stopped node."""
 
 from __future__ import annotations
 

@@ -2,8 +2,9 @@
 
 Since version 1.45, libuv accepts one connection per listener and iteration. Under load an iteration takes a millisecond
 or more, so the last of fifty simultaneous clients would wait fifty iterations for its first read, and a peer node would
-queue behind anyone who floods its port. This module registers several loop handles for each socket, so that an
-iteration accepts up to `ACCEPTS_PER_ITERATION` connections. A single connection still costs only a few microseconds.
+queue behind anyone who floods its port. This module registers each listening socket with the event loop several times,
+so that an iteration accepts up to `ACCEPTS_PER_ITERATION` connections. A single connection still costs only a few
+microseconds.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ async def listen(
 ) -> list[asyncio.Server]:
     """Listens on every address that `addresses` resolve to, with TLS if `context` is given.
 
-    The caller must close all returned servers. Raises ConfigError, which names `option` if the port is in use and
-    `bind` otherwise.
+    The caller must close all returned servers. Raises ConfigError, which names the configuration option at fault:
+    `option`, the one that sets `port`, if the port is in use, and `bind` otherwise.
     """
     handshake_s = HANDSHAKE_S if context is not None else None
 

@@ -7,9 +7,9 @@
 | `tls-auth-clients`                    | whether clients need a certificate: `yes`, `no` or `optional`   |
 | `tls-protocols`, `tls-ciphers`        | the allowed protocol versions and ciphers                       |
 
-With `tls-cluster`, links between nodes use mutual TLS with a common CA. Host names are not verified, because the
-cluster secret establishes membership. A certificate that serves as both client and server certificate needs both
-extended key usages, or none.
+With `tls-cluster`, links between nodes use mutual TLS with a common CA. Host names are not verified, because a node
+proves its membership with the shared cluster secret. A certificate that serves as both client and server certificate
+needs both extended key usages, or none.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def for_peers(config: Config, *, dials: bool) -> ssl.SSLContext:
 
 
 def for_tools(config: Config) -> ssl.SSLContext | None:
-    """Returns the context with which local tools, such as the health check, connect to the node's `port`.
+    """Returns the context with which local tools, such as the health check, connect to the node's client `port`.
 
     Returns None if that port does not use TLS.
 

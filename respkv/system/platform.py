@@ -93,8 +93,8 @@ def start_writeback(fd: int, offset: int, size_bytes: int) -> None:
 def data_ranges(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
     """Yields the parts of a file between `start` and `end` that are not holes, so that callers need not read holes.
 
-    The fallback yields the whole range. It is used on every system but Linux, because recovery must not skip data and
-    SEEK_DATA is not specified identically everywhere.
+    The fallback yields the whole range. It is used on every system but Linux, because crash recovery must not skip data
+    and SEEK_DATA is not specified identically everywhere.
     """
     if sys.platform == "linux":
         try:

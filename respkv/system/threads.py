@@ -1,7 +1,7 @@
 """Runs blocking disk operations in threads and delivers their results on the event loop.
 
-A round trip to a thread costs 50-150 us, so only fdatasync and similar calls use one. If the disk syncs about as fast
-as that round trip, syncs run on the event loop too.
+A round trip to a thread costs 50-150 us, so only fdatasync and similar calls use one. If a sync takes about as little
+time as that round trip, it runs on the event loop instead.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def _start_thread(run: Callable[[], object], name: str) -> threading.Thread:
 
 
 class Worker:
-    """A thread that runs jobs in order and then calls `done(error or None)` on the event loop.
+    """A thread that runs jobs in order. After each, the event loop calls that job's callback `done(error or None)`.
 
     Jobs must not touch state that the loop owns. Background work on such state runs on the loop in short slices
     instead, and awaits `pause` after each.
@@ -151,11 +151,12 @@ class Worker:
 class Syncer:
     """Group commit for the journal (the Raft log): syncs the newest request, which covers all earlier ones.
 
-    Syncs normally run in a thread. With `request_inline` they run on the loop, at the end of its iteration, as long as
-    the disk is fast: more than a quarter of the last `SAMPLES` syncs took less than `FAST_SYNC_S` (the others may have
-    waited for the CPU or for other I/O), and none since took `STALL_S`. A stalled sync therefore blocks the loop only
-    once. Syncs then stay in the thread, and are not sampled for `BACKOFF_FACTOR` times the time by which the stall
-    exceeded `STALL_S`.
+    Syncs normally run in a thread. With `request_inline` they run on the event loop, at the end of its iteration, as
+    long as the disk is fast. It is considered fast when more than a quarter of `SAMPLES` consecutive syncs took less
+    than `FAST_SYNC_S`; the others may have waited for the CPU or for other I/O.
+
+    A sync that takes `STALL_S` or longer moves all syncs back to the thread, so a stalling disk blocks the loop only
+    once. Measuring resumes after a backoff of `BACKOFF_FACTOR * (duration - STALL_S)`.
 
     A request names the descriptors to sync and the `sequence` number of the last write that it covers. When the sync
     ends, the loop calls `observe(seconds)` and then `done(sequence, error or None)`.
