@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.compat.import_sources import Sources
 from tests.compat.targets import LocalTarget, SocketTarget, StringsTarget
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, running_cluster, running_redis
 
@@ -49,6 +51,13 @@ def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """A real redis-server to compare with."""
     with running_redis(tmp_path_factory.mktemp("redis")) as port:
         yield port
+
+
+@pytest.fixture
+def sources(tmp_path: Path) -> Iterator[Sources]:
+    """Starts source servers and `respkv import` processes on request, and kills them after the test."""
+    with Sources(tmp_path) as sources:
+        yield sources
 
 
 # --- differential test targets

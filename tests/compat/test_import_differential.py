@@ -9,7 +9,6 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -30,12 +29,6 @@ COMMANDS = 10  # per step
 SMALL_NODES = "--stream-node-max-entries", 3  # so that approximate trimming removes something
 
 State = dict[tuple[Any, ...], Any]
-
-
-@pytest.fixture
-def sources(tmp_path: Path) -> Iterator[Sources]:
-    with Sources(tmp_path) as sources:
-        yield sources
 
 
 @pytest.fixture

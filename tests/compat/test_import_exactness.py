@@ -7,7 +7,6 @@ import re
 import signal
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -32,12 +31,6 @@ def target(server: respkv.Server) -> Iterator[Connection]:
     with Connection(server.port) as connection:
         connection.checked([("FLUSHALL",), ("FUNCTION", "FLUSH")])
         yield connection
-
-
-@pytest.fixture
-def sources(tmp_path: Path) -> Iterator[Sources]:
-    with Sources(tmp_path) as sources:
-        yield sources
 
 
 def atomically(server: Connection, *commands: str) -> None:

@@ -36,12 +36,6 @@ def new(server: respkv.Server) -> Iterator[Connection]:
         yield connection
 
 
-@pytest.fixture
-def sources(tmp_path: Path) -> Iterator[Sources]:
-    with Sources(tmp_path) as sources:
-        yield sources
-
-
 def run(server: Connection, commands: str) -> None:
     server.checked([command.split() for command in commands.split(";")])
 

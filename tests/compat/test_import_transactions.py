@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -23,12 +22,6 @@ def target(server: respkv.Server) -> Iterator[Connection]:
     with Connection(server.port) as connection:
         connection.checked([("FLUSHALL",), ("CONFIG", "RESETSTAT")])
         yield connection
-
-
-@pytest.fixture
-def sources(tmp_path: Path) -> Iterator[Sources]:
-    with Sources(tmp_path) as sources:
-        yield sources
 
 
 def run(server: Connection, text: str) -> None:
