@@ -76,7 +76,10 @@ class ManifestStore:
                 raise
 
     def begin_run(self, stored: Manifest, peers: Sequence[str]) -> None:
-        """Writes the manifest `stored` with a new run. Drops a run once all `peers` have recorded a later one."""
+        """Adds a new run to the manifest `stored` and writes it.
+
+        An old run is dropped once all the nodes in `peers` have recorded a later one.
+        """
         oldest = min((stored.confirmed.get(name, 0) for name in peers), default=max(stored.runs, default=0))
         runs = {number: token for number, token in stored.runs.items() if number >= oldest}
         runs[max(stored.runs, default=0) + 1] = manifest.new_id()

@@ -23,7 +23,7 @@ from respkv.shard.handle import ShardHandle
 
 
 class SlotRouter:
-    """Holds the node's current topology and the tables that are derived from it.
+    """Holds the current topology (the nodes, and each shard's slots and replicas) and lookup tables derived from it.
 
     Args:
         node: the ID of this node.
@@ -79,9 +79,9 @@ class SlotRouter:
     def common_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool) -> ShardHandle | None:
         """Returns the shard that owns all of `keys`, or None if they are on several shards.
 
-        Raises CROSSSLOT for keys in several slots in the cluster view. It also does so at cluster version 1, unless
-        `any_slot` is true or there is only one shard. Two slots that happen to share a shard are no exception, because
-        the result would then depend on slot placement.
+        Raises CROSSSLOT for keys in several slots in the cluster view. In the standalone view it does so only at
+        cluster version 1, and not if `any_slot` is true or there is only one shard. The error is raised even if the
+        slots happen to belong to one shard, so that the result does not depend on how slots are assigned to shards.
         """
         if self.only_handle is not None and not session.cluster_view:
             return self.only_handle

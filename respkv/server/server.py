@@ -73,8 +73,9 @@ log = structlog.get_logger()
 class Server:
     """Owns the components that all connections of a node share. No component imports this class.
 
-    `wake` schedules a loop iteration. The node calls `attach` next. Raises UsersError if the ACL users are invalid, and
-    ConfigError if the configuration is.
+    `handles` holds, for each shard, the object to which its commands are submitted. `wake` schedules an event loop
+    iteration. Call `attach` after construction. Raises UsersError if the ACL users are invalid, and ConfigError if the
+    configuration is invalid.
 
     Attributes:
         fault: handles an unexpected exception in a client's commands.
@@ -326,7 +327,7 @@ class Server:
     # -- connections
 
     def connect(self, cluster_view: bool) -> Connection:
-        """Returns the protocol object for a client that a listener has accepted."""
+        """Returns the asyncio protocol for a new client. `cluster_view` is true on the Redis Cluster listener."""
         return Connection(
             executor=self.runner,
             writer=self.writer,
@@ -384,7 +385,10 @@ class Server:
         return self.maps.current.version >= MEMBERSHIP_VERSION
 
     def _has_transactions(self) -> bool:
-        """Whether the cluster has version 2, which allows cross-shard transactions, or is new and about to adopt it."""
+        """Whether cross-shard transactions are allowed, or are about to be because the cluster is new.
+
+        They need cluster version 2 of the peer protocol and the disk formats.
+        """
         if self._is_version_2():
             return True
         return self.maps.is_new and all(map(self.router.is_reachable, self.maps.current.node_ids))

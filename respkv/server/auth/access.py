@@ -1,9 +1,9 @@
 """Authentication and ACL enforcement on this node.
 
 Users come from the configuration (`requirepass`, `user`, `aclfile`) until an ACL command changes one. From then on they
-come from the cluster's replicated user record (`respkv.server.auth.users`), which each node adopts as soon as it
-receives it. The record includes `default` only after an ACL command has changed that user; until then each node's own
-`requirepass` defines it.
+come from the *user record*: a versioned list of all ACL users that Raft replicates (`respkv.server.auth.users`), which
+each node adopts as soon as it receives it. The record includes `default` only after an ACL command has changed that
+user; until then each node's own `requirepass` defines it.
 
 A node that does not yet know whether a record exists (`known`) authenticates no clients.
 """
@@ -215,7 +215,8 @@ class Access:
     def check(self, connection: Connection, spec: Spec, args: Sequence[bytes], context: bytes = TOPLEVEL) -> None:
         """Logs a denial and raises RespError (NOPERM) unless the connection's user may run this command.
 
-        `context` is `MULTI` for a command that is being queued. The arity of `args` must already be checked.
+        `spec` is the command's entry in the command table. `context` is shown in ACL LOG, and is `MULTI` for a command
+        that is being queued in a transaction. The arity of `args` must already be checked.
         """
         session = connection.session
         user, transaction = session.user, session.transaction

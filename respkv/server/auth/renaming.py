@@ -17,7 +17,7 @@ from respkv.config import ConfigError
 from respkv.config.typed import unquote
 
 Renamed = Mapping[bytes, bytes]
-"""Maps a lower-case name that a client sends to the original command name, or to an empty name if it is disabled."""
+"""Maps a lower-case name, as a client sends it, to the original command name, or to b"" if that name is disabled."""
 
 PLAIN = (b"get", b"set")
 _OPTION: Final = "rename-command"

@@ -1,15 +1,16 @@
 """Replicates ACL users across the cluster.
 
-All users are stored as versioned text in a system record of shard 0: an internal key that Raft replicates like any
-other (`respkv.keyspace.system`). ACL SETUSER, DELUSER and LOAD compute the new text from the latest version known here
-and propose it as a compare-and-swap; on a conflict they retry from the winning version. Changes are therefore
-linearizable among themselves, and as durable as any write. With `appendfsync everysec` or `no`, shard 0 can lose a
-version that a node still has. The next change then replaces shard 0's record with a version higher than both.
+All users are stored as versioned text in the *record*, an internal key of shard 0 that Raft replicates like any other
+(`respkv.keyspace.system`). ACL SETUSER, DELUSER and LOAD compute the new text from the latest version known here and
+propose it as a compare-and-swap; on a conflict they retry from the winning version. Changes are therefore linearizable
+among themselves, and as durable as any write. With `appendfsync everysec` or `no`, shard 0 can lose a version that a
+node still has. The next change then replaces shard 0's record with a version higher than both.
 
-Nodes exchange `UsersRecord` and `UsersAck` messages. Both confirm the version that the sender enforces.
+Nodes exchange `UsersRecord` and `UsersAck` messages. Both confirm the version that the sender *enforces*, which means
+that it uses those users to authenticate and authorize its clients.
 
 A change is acknowledged when this node enforces it and all connected peers have confirmed that they do. A disconnected
-node enforces it as soon as it connects to any node that does, or applies the entry to its own replica of shard 0. A
+node enforces it as soon as it connects to any node that does, or when its own replica of shard 0 applies the change. A
 starting node waits briefly for its peers' versions before it accepts clients.
 
 At startup, a node with a replica of shard 0 reads the record from it. Other nodes keep a copy in the file `users`
@@ -66,7 +67,7 @@ It returns the same `Users` object if nothing changes, and may raise RespError.
 
 
 class UsersRecord(Message, tag=USERS_RECORD):
-    """The users record that the sender enforces. It is sent on a new version or a new link."""
+    """The users record that the sender enforces. It is sent when the version changes or a peer connects."""
 
     version: Count
     content: bytes
@@ -82,7 +83,14 @@ SHAPES: Final[dict[int, type[UsersRecord | UsersAck]]] = {USERS_RECORD: UsersRec
 
 
 class SharedUsers:
-    """Keeps this node's users in sync with the cluster. `replica` is its replica of shard 0, if it has one."""
+    """Keeps this node's users in sync with the cluster.
+
+    Args:
+        access: holds the users that this node enforces.
+        handle: submits commands to shard 0, whichever node leads it.
+        replica: this node's replica of shard 0, if it has one.
+        file: the path of the `users` file.
+    """
 
     def __init__(
         self, access: Access, handle: ShardHandle, replica: Replica | None, peers: Peers, file: Path, worker: Worker,
@@ -141,7 +149,7 @@ class SharedUsers:
                     await self._progress.wait()
 
     def tick(self) -> None:
-        """Enables authentication once the local replica has recovered. Call periodically."""
+        """Enables authentication once the local replica of shard 0 is known to be complete. Call periodically."""
         if not self._access.known and self._replica_is_authoritative():
             self._mark_known()
 

@@ -1,10 +1,10 @@
-"""The commands that a node executes itself, not on a shard: connections, configuration, introspection and cluster
-topology.
+"""The commands that a node executes itself, not on a shard, such as CLIENT, CONFIG, INFO and CLUSTER.
 
 Importing this package registers them in the command table. Each is a function `fn(call, *components) -> Reply | Later`,
-declared with `kind="server"`. It receives the node's components, such as the client registry, whose classes its
-parameters are annotated with (`respkv.server.dispatch.handlers`). `Later` means that it replies asynchronously. Replies
-and error texts match Redis 7.0, and docstrings describe any difference.
+declared with `kind="server"`. `call` holds the command's arguments and the client's connection. Each further parameter
+receives the node's component, such as the client registry, whose class is that parameter's type annotation
+(`respkv.server.dispatch.handlers`). A function returns `Later` if it replies asynchronously. Replies and error texts
+match Redis 7.0, and docstrings describe any difference.
 """
 
 from respkv.server.commands import (  # noqa: F401 - importing them registers their commands

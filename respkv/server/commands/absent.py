@@ -234,7 +234,7 @@ _SHADES = "░▒▓█"
     syntax="[VERSION version:integer]",
 )
 def lolwut(call: Call, router: SlotRouter) -> Reply:
-    """Draws the 16384 slots from left to right and top to bottom, shaded by shard."""
+    """Draws the 16384 hash slots from left to right and top to bottom, shaded by shard."""
     slots = router.topology.slots
     step = len(slots) // (_COLUMNS * 16)
     shades = [_SHADES[shard % len(_SHADES)] for shard in slots[::step]]

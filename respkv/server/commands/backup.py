@@ -4,8 +4,8 @@ BACKUP BEGIN takes a snapshot of one shard on its leader. BACKUP CUT takes a *cu
 in time, which stay on the leaders until BACKUP CLAIM asks for them. A snapshot holds every write that was acknowledged
 before the command that took it.
 
-A connection has at most one snapshot, which is released when it closes. Writes and merges continue meanwhile. The user
-needs read access to all keys (`respkv.acl.selector`).
+A connection has at most one snapshot, which is released when it closes. Writes and merges (Bitcask's compaction)
+continue meanwhile. The user needs read access to all keys (`respkv.acl.selector`).
 """
 
 from __future__ import annotations

@@ -21,7 +21,8 @@ def line_of(router: SlotRouter, connection: Connection, now: float, last_command
     """Formats one client as Redis 7.0 does, plus the library name and version that Redis 7.2 adds.
 
     `held` has the sizes of the client's buffers. They have no spare capacity, so `qbuf-free` is 0, and `rbs` and `rbp`
-    equal `obl`. `tot-mem` counts buffered data only, without the few KiB of fixed overhead per client.
+    (the reply buffer's size and peak) equal `obl` (its used length). `tot-mem` counts buffered data only, without the
+    few KiB of fixed overhead per client.
     """
     session = connection.session
     names = session.subscriptions.names if session.subscriptions is not None else ((), (), ())
@@ -85,7 +86,7 @@ def flags_of(router: SlotRouter, connection: Connection) -> str:
 
 
 def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
-    """Returns whether a key that the client watches has changed. Only shards with a replica here are checked."""
+    """Returns whether a key that the client watches has changed. Only this node's replicas are checked."""
     for key, watched in connection.session.watched.items():
         handle = router.handle_of(client_key(key)[1])
         machine = handle.machine

@@ -7,7 +7,8 @@ A node is shown as the master of the slots of all shards that it currently leads
 leads none is shown as a replica of a node that leads one of its shards. No node is shown as both, because clients would
 treat it as a replica and skip it when they run DBSIZE or SCAN on all masters. Only CLUSTER SHARDS lists every replica
 of each shard. The addresses are those of the cluster view (`respkv.server.host.endpoints`). While a shard has no
-leader, the state is `fail`, and the master shown is a node on which commands wait for the election.
+leader, `cluster_state` is `fail`, and the master shown is a node with a replica, on which commands wait for the
+election.
 
 respkv assigns slots and nodes itself, so the subcommands that would change them return an error.
 """
@@ -37,7 +38,7 @@ container("CLUSTER", group="cluster", since="3.0.0", summary="Describe the clust
 
 
 def _led_by(router: SlotRouter) -> dict[str, list[Shard]]:
-    """Maps the id of each node that leads shards to those shards."""
+    """Maps the id of each node that is shown as a master to the shards whose slots it serves."""
     found: dict[str, list[Shard]] = {}
     for shard in router.topology.shards:
         found.setdefault(router.owner(shard), []).append(shard)
@@ -251,7 +252,7 @@ def _known_node(call: Call, router: SlotRouter) -> str:
     syntax="node-id",
 )
 def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
-    """Returns 1 if this node has no link to the given node, else 0. Nodes do not exchange failure reports."""
+    """Returns 1 if this node is not connected to the given node, else 0. Nodes do not exchange failure reports."""
     return int(not router.is_reachable(_known_node(call, router)))
 
 

@@ -1,4 +1,4 @@
-"""The CLUSTER subcommands that map keys to slots, and count or list the keys of slots."""
+"""The CLUSTER subcommands that map keys to hash slots, and count or list the keys of slots."""
 
 from __future__ import annotations
 
@@ -72,7 +72,10 @@ def cluster_getkeysinslot(call: Call, router: SlotRouter) -> Reply:
 
 
 def _local_keys(call: Call, router: SlotRouter, slot: int) -> Keys | None:
-    """Returns the keys of the client's database in this node's replica of the shard of `slot`; None without one."""
+    """Returns the keys of the client's selected database in the shard that owns `slot`.
+
+    They are read from this node's replica of the shard. Returns None if it has none.
+    """
     machine = router.handle_of_slot[slot].machine
     return None if machine is None else _keys(call, machine)
 

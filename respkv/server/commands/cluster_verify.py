@@ -1,7 +1,7 @@
 """CLUSTER VERIFY: compares the replicas of every shard. `respkv verify` sends it.
 
-START requests the comparisons and returns immediately. STATUS returns a JSON array with the state of each shard's
-checksum comparison (`ComparisonStatus`).
+START requests the comparisons and returns immediately. STATUS returns a JSON array with the progress and the latest
+result of each shard's checksum comparison.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """CONFIG: reads this node's configuration, and changes the options that can be set at run time.
 
 A change lasts until the node stops, unless CONFIG REWRITE saves it. Redis parameters that respkv does not implement are
-shown, and accepted unless the value promises behavior that respkv lacks; see `respkv.config.redis`.
+shown by CONFIG GET, and accepted by CONFIG SET unless the value promises behavior that respkv lacks; see
+`respkv.config.redis`.
 """
 
 from __future__ import annotations

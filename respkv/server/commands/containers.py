@@ -9,7 +9,11 @@ from respkv.server.dispatch.call import Call
 
 
 def container(name: str, *, group: str, group_category: bool = True, since: str, summary: str) -> None:
-    """Declares a container command. Calling it without a known subcommand is an error."""
+    """Declares a container command. Calling it without a known subcommand is an error.
+
+    `group`, `since` and `summary` are shown by COMMAND DOCS. With `group_category`, the command also belongs to the ACL
+    category of its group.
+    """
 
     @command(
         name,
@@ -28,7 +32,11 @@ def container(name: str, *, group: str, group_category: bool = True, since: str,
 def declare_help(
     name: str, since: str, *entries: tuple[str, str], categories: str = "", group_category: bool = True
 ) -> None:
-    """Declares the HELP subcommand of the command `name`. `entries` are pairs of usage and description."""
+    """Declares the HELP subcommand of the command `name`. `entries` are pairs of usage and description.
+
+    `since` is the Redis version that introduced it, and `categories` names additional ACL categories. `group_category`
+    is as for `container`.
+    """
 
     @command(
         f"{name}|HELP",

@@ -2,7 +2,7 @@
 
 DEBUG DIGEST is the XOR of the digests (content checksums) of this node's shards (`respkv.keyspace.digest`), so it
 depends on the live keys but not on how they are sharded. It is all zeros if there are no keys. Two replicas that have
-applied the same entries have the same DEBUG DIGEST SHARD <n>. A digest computed during writes does not represent a
+applied the same Raft entries have the same DEBUG DIGEST SHARD <n>. A digest computed during writes does not represent a
 single point in time. DEBUG DIGEST-VALUE returns digests of individual values, which do not depend on the key's name.
 
 DEBUG RELOAD and LOADAOF read all data from disk, as in Redis, but have no in-memory copy to replace. DEBUG SLEEP blocks
@@ -237,7 +237,7 @@ def _start(call: Call, work: Coroutine[Any, Any, Reply], failure: str) -> Later:
 
 
 async def _verify(replicas: list[Replica]) -> Reply:
-    """Reads and verifies every live record, including those in the active data file."""
+    """Reads the stored record of every key and verifies its checksum, also in the data file being appended to."""
     await _digest(replicas)
     return OK
 
@@ -272,7 +272,8 @@ def set_clock(machine: Machine) -> None:
 def _locate_keys(call: Call, router: SlotRouter, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
     """Returns each key as it is stored (prefixed with its database), paired with its shard's local state machine.
 
-    Also updates the time against which those machines check expiry. Raises RespError if a shard has no replica here.
+    Also updates the time against which those state machines check expiry. Raises RespError if a shard has no replica
+    here.
     """
     check_keys(keys)
     found = []

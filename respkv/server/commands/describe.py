@@ -141,7 +141,10 @@ def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
 
 
 def _parse(renamed: RenamedCommands, args: list[bytes]) -> Spec:
-    """Returns the spec of the command `args`. Raises RespError if it is unknown, has no keys or has the wrong arity."""
+    """Returns the command table entry for the command `args`.
+
+    Raises RespError if the command is unknown, has no keys or has the wrong arity.
+    """
     spec = named(renamed, args[0]) if b"|" not in args[0] else None
     if spec is not None and spec.subcommands and len(args) > 1:
         spec = spec.subcommands.get(args[1].lower())

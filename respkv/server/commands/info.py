@@ -1,4 +1,4 @@
-"""INFO: this node's state and statistics, in Redis's sections and in `raft`, `respkv` and `membership`.
+"""INFO: this node's state and statistics, in Redis's sections and the extra `raft`, `respkv` and `membership`.
 
 All values are local to this node. `keyspace` counts the keys of the shards that the node has a replica of. That is the
 whole keyspace only if every node has every shard; DBSIZE always covers the cluster. In the cluster view (the Redis

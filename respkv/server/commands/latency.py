@@ -127,7 +127,7 @@ def latency_histogram(call: Call, stats: Stats) -> Reply:
 
 
 def _is_one_of(spec: Spec, requested: list[Spec | None]) -> bool:
-    """Returns whether `spec` is one of `requested`, or a subcommand of one."""
+    """Returns whether the command `spec` is one of the `requested` commands, or a subcommand of one."""
     return any(each is not None and (spec is each or spec in each.subcommands.values()) for each in requested)
 
 

@@ -1,7 +1,8 @@
 """The pub/sub commands, which work across all nodes (`respkv.server.events.pubsub`).
 
 As in Redis, subscription confirmations are sent even with CLIENT REPLY OFF, and after any messages already pending for
-the client. In the cluster view (the Redis Cluster port), a shard channel belongs to the node that leads its slot.
+the client. In the cluster view (the Redis Cluster port), a shard channel belongs to the node that leads the shard of
+the channel's hash slot.
 """
 
 from __future__ import annotations

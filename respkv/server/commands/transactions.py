@@ -175,7 +175,8 @@ def _by_shard(call: Call, router: SlotRouter, keys: Sequence[bytes]) -> dict[Sha
 class Watching(MultiStepCall):
     """One WATCH call: fetches each key's content checksum and version from its shard's leader.
 
-    The version is a number that stays valid until the key is written. EXEC presents it to the leader again.
+    The version is a number that stays valid until the key is written. EXEC sends both back to the leader, which uses
+    them to decide whether the key has changed.
     """
 
     def __init__(self, call: Call, batch: PipelineBatch, keys: dict[ShardHandle, list[bytes]]) -> None:

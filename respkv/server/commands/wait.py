@@ -79,7 +79,10 @@ def _start(
     timeout: bytes,
     reply: Callable[[int], Reply],
 ) -> Later:
-    """Starts to wait for `required` followers. Raises RespError for an invalid timeout."""
+    """Starts to wait for `required` followers. Raises RespError for an invalid timeout.
+
+    `reply` builds the command's reply from the number of followers that have the writes.
+    """
     timeout_ms = integer_or_error(timeout, "timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise errors.generic("timeout is negative")

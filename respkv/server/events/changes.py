@@ -1,18 +1,20 @@
 """The feed of changed keys, from each shard's leader to the nodes whose clients use client-side caching.
 
 A node with such clients subscribes by sending its peers an `EventSubscription` message. Each leader then sends it the
-keys of every applied entry, in order, and a heartbeat (a message without keys) ten times per second. Messages carry the
-leader's term and a generation, which increases when a message for that node was dropped or the node unsubscribed.
+keys of every applied Raft entry, in order, and a heartbeat (a message without keys) ten times per second. Messages
+carry the leader's term and a generation, which increases when a message for that node was dropped or the node
+unsubscribed.
 
 A subscribed node invalidates all keys that its clients have cached from a shard when changes may have been missed:
-- the link to the node that sent them broke;
+- the connection to the node that sent the changes broke;
 - the leader, the term or the generation changed;
 - nothing has arrived for `SILENT_S`. A leader that has lost its majority stops sending heartbeats.
 
-This is sufficient because a client's read is tracked before it is sent to the leader. Every later change on that leader
-is either delivered here or causes an invalidation. If the leader receives the subscription after the read, its first
-message causes one. Changes on another leader carry another term. A cached value can therefore be stale while a message
-is in flight, and for about `SILENT_S` longer if this node is cut off from the leader, but never indefinitely.
+This is sufficient because the keys that a client reads are registered for invalidation before the read is sent to the
+leader. Every later change on that leader is either delivered here or causes an invalidation. If the leader receives the
+subscription after the read, its first message causes an invalidation. Changes on another leader carry another term. A
+cached value can therefore be stale while a message is in flight, and for about `SILENT_S` longer if this node is cut
+off from the leader, but never indefinitely.
 """
 
 from __future__ import annotations
@@ -68,8 +70,8 @@ class Feed:
     def changed(self, shard: int, term: int, keys: list[tuple[bytes, bytes]], *, whole: bool) -> None:
         """Publishes the keys that this node has changed as leader of `shard` in `term`.
 
-        `keys` pairs each key with the tag that identifies its writer for NOLOOP. `whole` means that the shard was
-        flushed.
+        `keys` pairs each key with a tag that identifies the client that wrote it, for CLIENT TRACKING NOLOOP. `whole`
+        means that the shard was emptied by FLUSHALL or FLUSHDB.
         """
         if self.caches:
             self._note_source(shard, (self._node, term, 0))

@@ -1,12 +1,13 @@
 """The log event `flush`: who has run FLUSHALL or FLUSHDB, and from which address.
 
-A client's command, inside MULTI or not, is logged once by the node that the client is connected to, under its original
-name. A command that timed out is logged with its error, because it may have been applied.
+A client's command, inside MULTI or not, is logged once by the node that the client is connected to. The log shows its
+original name, even if `rename-command` has changed it. A command that timed out is logged with its error, because it
+may have been applied.
 
-A script's call is logged when the script has run, also by the client's node. If the script was forwarded, the leader
-notifies that node. The notice precedes the script's result on the peer link, so the forwarded request is still in
-flight when it arrives. If the node is disconnected or of an older release, the leader logs the flush itself, with
-`forwarded_by` and no address.
+A script's call is logged when the script has run, also by the client's node. If that node forwarded the script to a
+shard's leader, the leader notifies it of the flush. The notice precedes the script's result on the connection between
+the two, so the forwarded request is still in flight when it arrives. If the client's node is disconnected or runs an
+older release, the leader logs the flush itself, with that node's id in `forwarded_by` and no client address.
 """
 
 from __future__ import annotations

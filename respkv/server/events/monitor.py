@@ -52,7 +52,7 @@ class Monitors:
                 self._changed(False)
 
     def show(self, address: str, spec: Spec, args: Sequence[bytes], database: int) -> None:
-        """Sends a dispatched command to all monitors. `address` is the client's, or `lua` for a script."""
+        """Sends a dispatched command to all monitors. `address` is the sender's, or `lua` for a script."""
         if "admin" in spec.flags or ("skip_monitor" in spec.flags and spec.group != "scripting"):
             return
         words = [args[0], *redacted([spec.name.encode(), *args[1:]])[1:]]  # the command may be renamed

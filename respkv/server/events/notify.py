@@ -1,12 +1,13 @@
 """Keyspace notifications, and the observers that collect events from this node's shards.
 
 A node's `notify-keyspace-events` selects the events for its own clients, and the node announces the selected event
-classes to its peers. A shard's leader sends a Raft log entry's events after applying it, and only if the entry was
-proposed in the current term. An event can therefore be lost in a failover, but is never delivered twice. Clients of
-`cluster-port` receive events for the shards that their node leads, as in Redis Cluster; other clients receive them for
-all keys.
+classes (the option's letters, such as `x` for expired keys) to its peers. A shard's leader sends a Raft log entry's
+events after applying it, and only if the entry was proposed in the current term. An event can therefore be lost in a
+failover, but is never delivered twice. Clients of `cluster-port`, the Redis Cluster listener, receive events for the
+shards that their node leads, as in Redis Cluster; other clients receive them for all keys.
 
-Observers are attached only while some node wants events or has clients that use client-side caching.
+An *observer* collects the events and the changed keys of one shard while its entries are applied. Observers are
+attached only while some node wants events or has clients that use client-side caching.
 """
 
 from __future__ import annotations

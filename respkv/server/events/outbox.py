@@ -1,8 +1,8 @@
 """Buffers push messages for subscribers, monitors and clients that use client-side caching.
 
 Messages accumulate while commands execute and are sent with the replies, in one write per client. They are queued after
-the replies that the client was sent or is still waiting for, so a message never overtakes an earlier reply, and an
-invalidation never precedes the old value.
+all replies to the client's earlier commands, including those that are still pending, so a message never overtakes an
+earlier reply, and an invalidation never arrives before the value that it invalidates.
 
 A slow client is disconnected: immediately above the hard limit of `client-output-buffer-limit pubsub`, or after staying
 above the soft limit for too long. There is no other bound on the buffer, and no backpressure on publishers.

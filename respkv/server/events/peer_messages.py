@@ -1,9 +1,10 @@
 """Peer messages for pub/sub, keyspace events, cache invalidation and CLIENT PAUSE.
 
 Every message has a `shard` field, which is 0 if it concerns no shard. Delivery is at most once, and in order per
-sender. A message is lost if the link is down, and is dropped if more than `PEER_BYTES_MAX` are already queued for the
-peer (`dropped` counts these; `EventSubscription` is exempt). A `Request` goes to all connected peers. It completes when
-each has sent a `Response` or lost its link, or after a timeout, by default `RESPONSE_TIMEOUT_S`.
+sender. A message is lost if the link (the connection to the peer) is down, and is dropped if more than `PEER_BYTES_MAX`
+are already queued for the peer (`dropped` counts these; `EventSubscription` is exempt). A `Request` goes to all
+connected peers. It completes when each has sent a `Response` or lost its link, or after a timeout, by default
+`RESPONSE_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Response(Message, tag=RESPONSE):
 
 
 class Request(Message):
-    """The base of the messages that get a `Response`. `request` is an id that the sender chooses."""
+    """The base class of the messages that get a `Response`. `request` is an id that the sender chooses."""
 
     request: Count
 
@@ -69,8 +70,8 @@ class PubsubQuery(Request, tag=PUBSUB_QUERY):
     """A PUBSUB query about the receiver's subscribers.
 
     If `query` is a subscription kind (channel, pattern or shard channel), the response has the subscribed names that
-    match the optional pattern in `names`. If it is a kind plus `respkv.server.events.pubsub.COUNTS`, the response has
-    the subscriber count of each of `names`.
+    match the optional pattern in `names`. If it is a kind plus the constant offset `COUNTS` (of
+    `respkv.server.events.pubsub`), the response has the subscriber count of each of `names`.
     """
 
     query: Count
@@ -85,14 +86,18 @@ class PauseRequest(Request, tag=PAUSE):
 
 
 class EventSubscription(Message, tag=EVENT_SUBSCRIPTION):
-    """The keyspace event classes that the sender subscribes to, and whether it subscribes to `Changed` messages."""
+    """The events that the sender subscribes to.
+
+    `classes` is a bit mask of the event classes of `notify-keyspace-events`. `changed_keys` asks for `Changed`
+    messages.
+    """
 
     classes: _EventMask
     changed_keys: bool
 
 
 class Events(Message, tag=EVENTS):
-    """Keyspace events from a shard's leader, each as (class, event name, key)."""
+    """Keyspace events from a shard's leader, each as (`notify-keyspace-events` class bit, event name, key)."""
 
     events: list[tuple[_EventMask, bytes, bytes]]
 
@@ -100,8 +105,9 @@ class Events(Message, tag=EVENTS):
 class Changed(Message, tag=CHANGED):
     """Cache invalidations from a shard's leader. A message without keys is a heartbeat.
 
-    `keys` pairs each key with the tag that identifies its writer for NOLOOP. `generation` increases when the receiver
-    may have missed a message. `flushed` means that the shard was flushed.
+    `keys` pairs each key with a tag that identifies the client that wrote it, for CLIENT TRACKING NOLOOP. `term` is the
+    leader's Raft term. `generation` increases when the receiver may have missed a message. `flushed` means that the
+    shard was emptied by FLUSHALL or FLUSHDB.
     """
 
     term: Count

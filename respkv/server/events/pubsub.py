@@ -4,7 +4,8 @@ Delivery is at most once, as in Redis. Messages that one publisher sends through
 SUBSCRIBE is acknowledged, messages published on any node arrive as long as the nodes stay connected. The replies to
 PUBLISH and PUBSUB count the subscribers of all nodes; a node that does not respond in time counts as having none.
 
-On `cluster-port`, PUBSUB queries cover only the local node, so that clients can sum them over all nodes.
+On `cluster-port`, the Redis Cluster listener, PUBSUB queries cover only the local node, so that clients can sum them
+over all nodes.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 """Client-side caching (CLIENT TRACKING): records which clients have read which keys, and sends invalidations.
 
-A key is tracked when its read is submitted, before any value can reach the client. `respkv.server.events.changes`
-reports every shard's changes to `changed`, and calls `invalidate_shard` when some may have been missed, which
-invalidates the whole cache of each affected client. Duplicate or unnecessary invalidations are harmless.
+A key is tracked when its read is submitted, before any value can reach the client. `respkv.server.events.changes` calls
+`Tracking.changed` with the changed keys of every shard. When changes may have been missed, it calls `invalidate_shard`,
+which invalidates the whole cache of each affected client. Duplicate or unnecessary invalidations are harmless.
 
 In the default mode a client gets one invalidation per key, and no more until it reads the key again. A full
 invalidation, for example after FLUSHALL, carries a null instead of keys. In broadcast mode (BCAST) a client gets every
-changed key that has one of its prefixes, batched per loop iteration. At most `keys_max` keys are tracked; beyond that
-the oldest are invalidated.
+changed key that has one of its prefixes, batched per loop iteration. At most `keys_max` (`tracking-table-max-keys`)
+keys are tracked; beyond that the oldest are invalidated.
 
-For NOLOOP, a client's writes carry a *mark*, a tag that identifies the client, which the leader reports with the
-changed key. The writer gets no invalidation, and the key stays tracked.
+For NOLOOP, a client's writes carry a *mark*, a tag that identifies the client, which the shard's leader reports with
+the changed key. The writer gets no invalidation, and the key stays tracked.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ class Tracking:
 
     Args:
         clients: all clients of the node, by id.
-        shard_of_slot: the shard of each slot.
+        shard_of_slot: the shard of each hash slot.
         shards: the number of shards.
-        incarnation: identifies this run of the node's process, so that its marks differ from those of other processes.
+        incarnation: a random id of this process, so that its marks differ from those of other processes.
     """
 
     def __init__(
@@ -163,7 +163,7 @@ class Tracking:
         """Invalidates keys that were written in `shard`.
 
         `keys` holds pairs of a key, with its database prefix, and the writer's mark, which may be empty. `whole` means
-        that the shard was flushed before these writes.
+        that the shard was emptied by FLUSHALL or FLUSHDB before these writes.
         """
         if whole:
             self._flush(shard, everybody=True)

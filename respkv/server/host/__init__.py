@@ -1,1 +1,1 @@
-"""Information about the process, its machine and its peers: memory, endpoints and replication progress."""
+"""Information about the process, its host and its peers: memory, endpoints and replication progress."""

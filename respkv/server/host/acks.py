@@ -42,7 +42,7 @@ class AcksResponse(Message, tag=ACKS_RESPONSE):
 
 
 class AcksNotLeader(Message, tag=ACKS_NOT_LEADER):
-    """The response of a node that does not lead the shard, with the leader and term that it knows of."""
+    """The response of a node that does not lead the shard, with the (leader, term) that it knows of, if any."""
 
     request: Count
     leader: Hint

@@ -27,7 +27,10 @@ _Text = Annotated[str, msgspec.Meta(max_length=255, pattern=r"^[^\s,@]*$")]
 
 
 class Announce(Message, tag=ANNOUNCE):
-    """The address that the sender announces to clients. Unset fields are empty or 0, and `shard` is unused."""
+    """The address that the sender announces to clients. Unset fields are empty or 0.
+
+    The field `shard`, which every peer message has, is unused.
+    """
 
     ip: _Text
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
@@ -87,7 +90,7 @@ class Endpoints:
             self._broadcast(self.message())
 
     def message(self) -> tuple[Any, ...]:
-        """Returns this node's `Announce` message in wire form, for a peer that has connected."""
+        """Returns this node's `Announce` message as a tuple, ready to be sent to a peer that has connected."""
         return Announce(0, *self._announced.get(self._node, ("", 0, ""))).wire()
 
     def receive(self, peer: str, wire: Any) -> None:

@@ -1,4 +1,4 @@
-"""The node's process as commands see it: how it started, and what they may ask it to do."""
+"""Information about the node's process, and the actions that commands such as SHUTDOWN can request from it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ class NodeControl:
 
     Attributes:
         stop: shuts the node down.
-        sync_journal: requests an fdatasync of the Raft journal when writes do not wait for one.
+        sync_journal: starts an fdatasync of the journal (the write-ahead log that holds the node's Raft logs), whatever
+            `appendfsync` is.
     """
 
     stop: Callable[[], None]

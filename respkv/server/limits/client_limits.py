@@ -1,11 +1,12 @@
 """Enforces the soft limit of `client-output-buffer-limit normal`, and `maxmemory-clients`.
 
 Both are checked twice per second, and only while set. The soft limit counts the output that the client has not read;
-`maxmemory-clients` counts all of a client's buffers (`respkv.server.clients.buffers`). `Connection` enforces the hard
-limit on each write, and `respkv.server.events.outbox` enforces the limits of subscribers.
+`maxmemory-clients` counts all of a client's buffers (`respkv.server.clients.buffers`). Each client's `Connection`
+object enforces the hard limit whenever it writes to the socket, and `respkv.server.events.outbox` enforces the limits
+of subscribers.
 
-The limit on all undelivered replies (`respkv.server.clients.reply_memory`) always applies. A higher
-`maxmemory-clients` raises it.
+A built-in limit on the total size of all clients' undelivered replies (`respkv.server.clients.reply_memory`) always
+applies. A higher `maxmemory-clients` raises it.
 """
 
 from __future__ import annotations

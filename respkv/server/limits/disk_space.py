@@ -1,4 +1,4 @@
-"""Refuses writes before the disk is full, so that reads, merges and recovery still work. Deletes are refused last.
+"""Refuses writes before the disk is full, so that reads, compaction and restarts still work. Deletes are refused last.
 
 | free space, relative to `disk-headroom-bytes` | refused                                                    |
 | --------------------------------------------- | ---------------------------------------------------------- |
@@ -65,7 +65,7 @@ class DiskSpaceMonitor:
         self._reclaimed = 0  # reclaim requests so far; selects the next engine round-robin
 
     def poll(self) -> None:
-        """Checks the free space and updates admission control.
+        """Checks the free space, and updates which writes the shards refuse.
 
         Call several times per second: files grow in large steps, and writes in flight still need space.
         """

@@ -2,16 +2,17 @@
 
 `maxmemory` covers the keys of all replicas on this node: each key, its location on disk and its expiry
 (`respkv.keyspace.victims.keys_bytes`). Values are on disk and do not count. The read cache, the Raft log and client
-buffers have their own limits. `max-data-bytes` covers the live records of the same replicas, values included
-(`Engine.measure_data`). Usage is polled ten times per second, so it can exceed a limit by the writes of one interval.
+buffers have their own limits. `max-data-bytes` covers the same replicas' *live records*: the current version of each
+key on disk, value included. Usage is polled ten times per second, so it can exceed a limit by the writes of one
+interval.
 
 In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
 not use, up to `collection-memory`, shared between the shards.
 
-Above a limit, each leader chooses victims in its own shards, covering their share of the excess and of the growth
-expected before the next poll, and replicates their removal. With `noeviction`, or if the policy finds no victim in the
-shards led here, commands flagged `denyoom` get `-OOM`; reads and deletes continue. A leader announces that its shard is
-full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
+Above a limit, each leader chooses *victims* (keys to evict) in its own shards, enough to cover those shards' share of
+the excess and of the growth expected before the next poll, and replicates their removal. With `noeviction`, or if the
+policy finds no victim in the shards led here, commands flagged `denyoom` get `-OOM`; reads and deletes continue. A
+leader announces that its shard is full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ SHAPES: Final[dict[int, type[ShardFull]]] = {SHARD_FULL: ShardFull}
 
 
 def divide_memory(available_bytes: int, shards: Sequence[Pages]) -> None:
-    """Divides a memory budget of `available_bytes` between the in-memory collections of `shards`."""
+    """Divides a memory budget of `available_bytes` between the shards' caches of in-memory collections, `shards`."""
     used = [pages.used_bytes for pages in shards]
     total, available_bytes = sum(used), max(0, available_bytes)
     for pages, used_bytes in zip(shards, used, strict=True):
@@ -82,7 +83,10 @@ class _Share(NamedTuple):
 
 
 class _Limit:
-    """`maxmemory` or `max-data-bytes`, with the usage of each local shard. A `limit_bytes` of 0 disables it."""
+    """`maxmemory` or `max-data-bytes`, with the usage of each local shard. A `limit_bytes` of 0 disables it.
+
+    `fixed_bytes` is usage that belongs to no shard.
+    """
 
     def __init__(self, limit_bytes: int = 0, fixed_bytes: int = 0) -> None:
         self.limit_bytes = limit_bytes
@@ -112,8 +116,8 @@ class _Limit:
 class Evictor:
     """Enforces `maxmemory` and `max-data-bytes` on one node.
 
-    `evicted` counts the keys removed by this node's proposals. `exceeded_s` is the time spent above the limit: in
-    total, and in the current episode.
+    `evicted` counts the keys that this node has evicted as a leader. `exceeded_s` is the time spent above a limit: in
+    total, and in the current episode (0 while usage is within the limits).
     """
 
     def __init__(
@@ -202,7 +206,7 @@ class Evictor:
         self.evicted, self._was_over_s, self._over_since = 0, 0.0, None
 
     def _update_usage_tracking(self) -> None:
-        """Enables the LRU or LFU tracking that the policy needs, and gives it the shard's current time."""
+        """Enables the LRU or LFU tracking that the policy needs, and updates its clock to the shard's time."""
         for replica in self._replicas:
             usage = replica.machine.db.usage
             if (None if usage is None else type(usage)) is not self._usage:

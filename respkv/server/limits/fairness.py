@@ -2,8 +2,9 @@
 
 A command always runs to completion, but one client's pipeline runs for at most `SHARE_S` at a time. Once all clients
 together have used `ITERATION_S` of a loop iteration, no further client starts. The remaining commands wait for the next
-iteration in FIFO order, and their connections are not read meanwhile. Other clients can therefore interleave with a
-long pipeline but never with a short one, however many clients there are.
+iteration in FIFO order, and their connections are not read meanwhile. Other clients' commands can therefore run in the
+middle of a long pipeline, but never in the middle of one that takes less than `SHARE_S`, however many clients there
+are.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The file descriptor budget: how many the process may open, how many the node needs, and how many remain for clients.
 
-A node that cannot open its next file must stop, whereas a rejected client can reconnect. Files and peer links therefore
-have priority, and clients get the remainder (`respkv.server.limits.maxclients`). `FdReserveDisk` keeps a few
-descriptors in reserve for demand that the budget does not predict.
+A node that cannot open its next file must stop, whereas a rejected client can reconnect. Files and connections to other
+nodes therefore have priority, and clients get the remainder (`respkv.server.limits.maxclients`). `FdReserveDisk` keeps
+a few descriptors in reserve for demand that the budget does not predict.
 """
 
 from __future__ import annotations

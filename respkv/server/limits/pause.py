@@ -4,8 +4,8 @@ A connection whose next command is paused stops executing and reading. The comma
 after it, when the pause ends. Invalid commands get their error immediately. During a pause this node does not propose
 the removal of expired keys.
 
-A pause requested on `port` applies to this node and all connected peers. On `cluster-port` it applies only to this
-node, as in Redis Cluster.
+A pause requested on `port`, where the cluster acts as one Redis server, applies to this node and all connected peers.
+On `cluster-port` it applies only to this node, as in Redis Cluster.
 """
 
 from __future__ import annotations
@@ -77,9 +77,10 @@ class Pause:
         connection.flow.pause(HELD)
 
     def recheck_later(self, connection: Connection) -> None:
-        """Retries the connection's paused script at the next tick, because its flags are not known on this node yet.
+        """Checks again at the next `tick` whether the pause applies to the script that the connection wants to run.
 
-        The script may have just been loaded through another node, and may turn out to be read-only.
+        This node does not know the script's flags (such as `no-writes`) yet. The script may have just been loaded
+        through another node, and may turn out to be read-only.
         """
         self._to_recheck[connection] = None
 

@@ -1,10 +1,11 @@
-"""Online membership changes. The *cluster map* holds the topology and the running change.
+"""Online membership changes. The *cluster map* lists the nodes, each shard's replicas and the change in progress.
 
-The decisions are pure functions in `respkv.cluster.planner` and `respkv.cluster.steps`.
+What a change does, and in which steps, is decided by pure functions in `respkv.cluster.planner` and
+`respkv.cluster.steps`.
 
 | module    | responsibility                                                          |
 | --------- | ----------------------------------------------------------------------- |
-| `changes` | the interface for commands, and the coordinator on shard 0's leader     |
+| `changes` | executes operators' requests; shard 0's leader drives each change       |
 | `record`  | stores the cluster map in shard 0, and publishes it once it is durable  |
 | `reports` | exchanges each node's state and the progress of the shards it leads     |
 """

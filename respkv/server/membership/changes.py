@@ -1,12 +1,18 @@
 """Executes membership requests on any node, and coordinates the running change on shard 0's leader.
 
-The cluster *map* holds the topology, the cluster version (of the peer protocol and disk formats) and the running
-change. It is stored in shard 0, and each write raises its *revision*. A node's *view* is the latest state that it and
-its connected peers have reported. A request, such as adding a node, is planned from this node's map and view, and
-written by compare-and-set. After a conflict it is planned again from the winning map. A request that seems to be done
-already writes nothing, so the map is first confirmed with shard 0. The coordinator keeps no state: on each tick it
-derives the next step from the map. Everything runs on ticks and callbacks, so that the deterministic simulation tests
-can run it.
+The cluster *map* holds the topology (the nodes and each shard's replicas), the cluster version (of the peer protocol
+and disk formats) and the running change. It is stored in shard 0, and each write raises its *revision*. Each node sends
+its peers a *report* of its own state and of the shards that it leads. A node's *view* is the latest report of itself
+and of each connected peer.
+
+A *request*, such as adding a node, is a function from this node's map and view to a *plan* (a description of what will
+change) and a new map. The new map is written by compare-and-set. After a conflict the request is planned again from the
+winning map. A request that seems to be done already writes nothing, so the node first asks shard 0 whether its map is
+current.
+
+The *coordinator*, shard 0's leader, carries out the running change one step at a time. It keeps no state: on each tick
+it derives the next step from the map. Everything runs on ticks and callbacks, so that the deterministic simulation
+tests can run it.
 """
 
 from __future__ import annotations
@@ -59,10 +65,10 @@ class _Job:
     Attributes:
         token: the fingerprint of a plan from an earlier dry run, or None. The request fails if its plan now differs.
         is_dry_run: the job ends with the plan, and writes nothing.
-        trusts_map: the job may report from this node's map that the request is already done.
+        trusts_map: the job may conclude from this node's map, without asking shard 0, that the request is already done.
         revision: the job continues once this node's map has reached this revision.
         committed: the plan, once its map is committed.
-        waiting_for: what the job waited for last, for the error after `deadline`.
+        waiting_for: what the job last waited for; the error message includes it if `deadline` passes.
     """
 
     request: Request

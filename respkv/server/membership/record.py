@@ -6,7 +6,7 @@ map could then reuse its revision. A map therefore takes effect only when it is 
 
 1. Each replica of shard 0 applies the record, syncs its journal (the Raft log on disk) and reports the revision.
 2. When a majority of the voters have reported it, the leader adopts the map and saves it in its data directory.
-3. The peer links spread it to the other nodes.
+3. Nodes send the newer map to their peers, so it spreads to all of them.
 
 After a backup is restored, or `respkv recover` has rebuilt a cluster that lost its quorum, the record can be older than
 the nodes' maps or belong to another cluster. The next change overwrites it, with a revision above both.
@@ -40,7 +40,7 @@ class Conflict(NamedTuple):
 
 
 WriteOutcome = ClusterMap | Conflict | RespError
-"""The committed map, a conflict, or the shard's error."""
+"""The result of writing the record: the committed map, a conflict, or the error that shard 0 returned."""
 
 
 class _Write(Caller):
@@ -57,17 +57,17 @@ class _Write(Caller):
         self._reply = value
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing. Shards call this to retract the provisional OK of a failed SET; other errors go to `put`."""
+        """Does nothing: shards call this only for a failed SET, which this class never submits. Errors go to `put`."""
 
     def done(self) -> None:
         self._on_reply(self._reply)
 
 
 class MapRecord:
-    """Writes the record, and tracks the local replica's copy until it is durable.
+    """Writes the record, and tracks the copy in this node's replica of shard 0 until that copy is durable.
 
     Attributes:
-        synced_revision: the revision that the local replica has applied if it is synced, and otherwise 0.
+        synced_revision: the revision that the local replica has applied, once it is synced to disk; 0 until then.
     """
 
     def __init__(
@@ -177,7 +177,10 @@ class MapRecord:
             self.synced_revision = 0
 
     def publish_if_durable(self, view: ClusterView) -> None:
-        """On shard 0's leader, adopts the applied map if the reports in `view` show that a majority has synced it."""
+        """On shard 0's leader, adopts the applied map once a majority of the voters have synced it.
+
+        `view` holds the latest state that each connected node has reported, including its `synced_revision`.
+        """
         successor = self._successor(self._applied)
         if successor is None or 0 not in view.leaders:
             return

@@ -24,7 +24,7 @@ MARK_REQUEST: Final = 76
 
 
 class ReportMessage(Message, tag=REPORT):
-    """The sender's report as MessagePack. The `shard` field is unused."""
+    """The sender's report as MessagePack. The field `shard`, which every peer message has, is unused."""
 
     report: bytes
 
@@ -41,7 +41,10 @@ SHAPES: Final[dict[int, type[ReportMessage | MarkRequest]]] = {REPORT: ReportMes
 
 
 class Reports:
-    """The latest reports of this node and its connected peers. `mark` is called to serve a `MarkRequest`."""
+    """The latest reports of this node and its connected peers.
+
+    `mark` marks this node's data directory as described in `MarkRequest`.
+    """
 
     def __init__(self, node: str, peers: Peers, unix_ms: Callable[[], int], mark: Callable[[], object]) -> None:
         self._node = node

@@ -41,6 +41,8 @@ Args = list[bytes]
 class SentinelClient:
     """The state of one client of the Sentinel port. `session.user` is the only user that it can authenticate as.
 
+    `records` describes the master, the replicas and the other sentinels for the replies.
+
     Attributes:
         channels, patterns: its subscriptions, each mapped to whether it matches `+switch-master`.
         has_quit: the connection must be closed after the last reply.

@@ -24,7 +24,11 @@ WRITE_BUFFER_BYTES: Final = 64 << 10
 
 
 class Owner(Protocol):
-    """Keeps track of the open connections. `respkv.server.sentinel.service.Sentinel` implements it."""
+    """The node's Sentinel service (`respkv.server.sentinel.service.Sentinel`), as a connection uses it.
+
+    `admit` registers a new connection or returns the error to reject it with, and `remove` forgets a closed one.
+    `refresh` updates the choice of master, the node that clients are sent to.
+    """
 
     def admit(self, connection: SentinelConnection) -> RespError | None: ...
 

@@ -18,7 +18,7 @@ Record = dict[bytes, bytes]
 
 
 class Records:
-    """Builds the records from the current topology and the master selection.
+    """Builds the records from the cluster's current nodes and the statuses that they have reported to `selection`.
 
     Attributes:
         name: the master name that clients ask for.
@@ -34,7 +34,7 @@ class Records:
 
     @property
     def own_id(self) -> str:
-        """This node's id in Redis's format."""
+        """This node's id in Redis's format of 40 hexadecimal digits."""
         return self._router.topology.redis_id(self._router.node)
 
     def master_address(self, client: Session) -> HostPort | None:

@@ -1,17 +1,17 @@
 """Selects the master, which is the node that Sentinel clients are sent to.
 
-A node is *available* while it is a member of the cluster and passes its readiness check. The master is the node that
-has been available for longest. It therefore changes only when it becomes unavailable, and a node that returns does not
-displace it. Every node can serve every key, so the choice needs no consensus: a brief disagreement costs clients a
-reconnection and cannot harm data.
+A node is *available* while it is a member of the cluster and is ready, which requires contact with every shard's
+leader. The master is the node that has been available for longest. It therefore changes only when it becomes
+unavailable, and a node that returns does not displace it. Every node can serve every key, so the choice needs no
+consensus: a brief disagreement costs clients a reconnection and cannot harm data.
 
 A node that becomes available takes a timestamp that is later than all those it knows, so that clock skew cannot put it
 ahead of the current master. It sends the timestamp to its peers in a `Status` message. A node that is being removed
 from the cluster ranks after all others, so it is the master only while there is no other candidate.
 
-A status also names the best candidate that the sender is directly connected to. Two nodes without a link between them
-thus agree through a third, such as the shard leader that both must reach. Only direct knowledge is relayed, so a failed
-node is forgotten as soon as its last link closes.
+A status also names the best candidate that the sender is directly connected to. Two nodes without a link (a connection)
+between them thus agree through a third, such as the shard leader that both must reach. Only direct knowledge is
+relayed, so a failed node is forgotten as soon as its last link closes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Candidate(NamedTuple):
     Attributes:
         is_leaving: the node is being removed from the cluster.
         since_ms: when the node became available, in Unix milliseconds.
-        tls_port: its `tls-port`; 0 if clients use the port in the topology.
+        tls_port: its `tls-port`; 0 if clients use its ordinary `port`.
     """
 
     is_leaving: bool
@@ -92,7 +92,7 @@ class MasterSelection:
         return peer in self._connected and self.peers[peer].since_ms > 0
 
     def update(self, members: Container[str], now_ms: int, *, is_ready: bool, is_leaving: bool) -> None:
-        """Recomputes `status` and `master`. `members` are the ids of the nodes in the current topology."""
+        """Recomputes `status` and `master`. `members` are the ids of the cluster's current nodes."""
         direct = [each for each in self._direct_candidates() if each.node in members]
         relayed = [each for each in self._relayed_candidates() if each.node in members]
         own, since_ms = self.status, 0

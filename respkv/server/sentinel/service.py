@@ -1,8 +1,9 @@
 """Runs the Sentinel port of one node: exchanges statuses with peers, notifies subscribers and admits clients.
 
 A node is available if it is a member of the cluster and is ready, which requires contact with every shard's leader
-(`respkv.server.metrics.readiness`). The *master* is the available node that clients are sent to. Only nodes with a
-Sentinel port take part. On any other node this component sends nothing and closes nothing.
+(`respkv.server.metrics.readiness`). The *master* is the available node that clients are sent to. A node's *status*
+tells its peers whether and since when it is available. Only nodes with a Sentinel port take part. On any other node
+this component sends nothing and closes nothing.
 """
 
 from __future__ import annotations
@@ -150,8 +151,9 @@ class Sentinel:
     def _close_data_clients(self, problem: str) -> None:
         """Disconnects the clients of `port` and `tls-port`, because only that makes them ask for the master again.
 
-        The first call closes them all. Peers may name this node for a few more seconds, so later calls close the
-        clients that have come back and are waiting for a shard or for messages. INFO and health checks keep working.
+        The first call closes them all. Peers may still report this node as the master for a few seconds, so later calls
+        close the clients that have come back and are waiting for a shard or for messages. INFO and health checks keep
+        working.
         """
         closed = 0
         for connection in list(self._data_clients.values()):

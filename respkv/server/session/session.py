@@ -57,8 +57,8 @@ class Session:
     def reset(self, *, user: User, authenticated: bool) -> None:
         """Restores the state of a new connection, as RESET does.
 
-        A client may run commands while it is `authenticated`: it has `logged_in`, or the `default` user needs no
-        password.
+        A client may run commands while `authenticated` is true: it is `logged_in` (by AUTH or HELLO, or by connecting
+        when no password was needed), or the `default` user currently needs no password.
         """
         self.user = user
         self.logged_in = self.authenticated = authenticated

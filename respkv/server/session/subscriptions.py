@@ -43,7 +43,7 @@ class TrackingState:
         self.prefixes: dict[bytes, None] = {}
 
     def may_cache(self, word: bytes) -> bool:
-        """Returns whether CLIENT CACHING `word` is valid in this client's mode."""
+        """Returns whether CLIENT CACHING with the argument `word` (YES or NO) is valid in this client's mode."""
         return (word == b"YES" and self.optin) or (word == b"NO" and self.optout)
 
     @property

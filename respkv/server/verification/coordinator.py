@@ -1,7 +1,9 @@
 """Compares the checksums of one shard's replicas while this node leads the shard.
 
 The storage engine groups keys into numbered *buckets*, which are mostly hash slots. A comparison covers one range of
-buckets at a time. A shard's *report* holds the progress and the results, and is sent to all nodes.
+buckets at a time. A shard's *report* holds the progress and the results, and is sent to all nodes. A comparison is
+*on-demand* if an operator has requested it (CLUSTER VERIFY), and a *background* one otherwise. A *mismatch* names a
+range whose checksums differ and the replicas suspected of being wrong.
 """
 
 from __future__ import annotations
@@ -58,9 +60,9 @@ class _Step:
 
 
 def next_range(engine: Engine, first: int) -> range:
-    """Returns the next range to compare: buckets from `first` up to about `RANGE_KEYS` keys or `RANGE_BYTES`.
+    """Returns the next range of buckets to compare, which starts at bucket `first`.
 
-    The range has at least one bucket.
+    The range has at least one bucket, and ends once it holds about `RANGE_KEYS` keys or `RANGE_BYTES` bytes.
     """
     everything = range(engine.bucket_count)
     left = min(RANGE_KEYS, RANGE_BYTES * engine.key_count(everything) // max(1, engine.live_bytes))
@@ -111,8 +113,8 @@ class Coordinator:
     def on_start(self, request: int) -> None:
         """Starts the on-demand comparison with the id `request`, replacing any background comparison.
 
-        Does nothing if it has already completed or an on-demand comparison is running. The sender repeats its request
-        until it is served.
+        Does nothing if it has already completed or an on-demand comparison is running. The requesting node repeats its
+        request until it is served.
         """
         running, last = self.report.running, self.report.last
         if (running is None or not running.request) and (last is None or last.request != request):
@@ -173,7 +175,7 @@ class Coordinator:
             self._ask(next_range(engine, running.next_bucket), running.replicas)
 
     def _without(self, running: Comparison, problems: Mapping[str, str]) -> Comparison:
-        """Drops replicas from a comparison if `problems` gives a reason to skip them, or they are no longer voters."""
+        """Returns `running` without the replicas that are no longer voters, or for which `problems` gives a reason."""
         skipped = running.skipped | {name: problem for name, problem in problems.items() if problem}
         replicas = tuple(name for name in running.replicas if name in self._voters and name not in skipped)
         return replace(running, replicas=replicas, skipped=skipped)

@@ -22,7 +22,9 @@ RESEND_S: Final = 1.0
 class ChecksumRequest(Message, tag=CHECKSUM_REQUEST):
     """Asks a replica for the checksum of a range of storage buckets (mostly hash slots) as of log `index`.
 
-    `number` counts the leader's requests in its `term`. A request with a higher `(term, number)` supersedes it.
+    The range starts at `first_bucket` and excludes `end_bucket`. `number` counts the leader's requests in its `term`,
+    and a request with a higher `(term, number)` supersedes this one. `is_background` is true for an automatic
+    comparison, which gets less CPU time than one that an operator has requested.
     """
 
     term: Count
