@@ -10,12 +10,12 @@ from typing import Any, Final
 from respkv.config.limits import OutputLimits, output_limits
 from respkv.config.load import ConfigError
 from respkv.config.redis import ALIASES, FIXED, IMMUTABLE, WITHOUT_EFFECT, as_text
+from respkv.config.redis_directives import LOG_LEVELS
 from respkv.config.tree import Config, options
 from respkv.config.values import Parser, choice, lines
 
-# Mappings between the values of Redis's `loglevel` and those of `log-level`.
-_LOG_LEVELS: Final = {"debug": "debug", "verbose": "info", "notice": "info", "warning": "warning"}
-_LOGLEVELS: Final = {"debug": "debug", "info": "notice", "warning": "warning", "error": "warning"}
+# The inverse of `LOG_LEVELS`. `info` maps to `notice`, which comes after `verbose` there.
+_REDIS_LOG_LEVELS: Final = {ours: theirs for theirs, ours in LOG_LEVELS.items()}
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Parameter:
 
 
 def _log_level(value: object) -> str:
-    return _LOG_LEVELS[choice(*_LOG_LEVELS)(value)]
+    return LOG_LEVELS[choice(*LOG_LEVELS)(value)]
 
 
 def parameters(config: Config, remembered: Mapping[str, str] | None = None) -> dict[str, Parameter]:
@@ -54,7 +54,7 @@ def parameters(config: Config, remembered: Mapping[str, str] | None = None) -> d
     for name, (default, parse) in WITHOUT_EFFECT.items():
         found[name] = Parameter((remembered or {}).get(name, default), live=True, parse=parse)
     found["logfile"] = Parameter(as_text(config.log_file), live=False, immutable=True)
-    found["loglevel"] = Parameter(_LOGLEVELS[config.log_level], live=True, field="log_level", parse=_log_level)
+    found["loglevel"] = Parameter(_REDIS_LOG_LEVELS[config.log_level], live=True, field="log_level", parse=_log_level)
     for name, option in options().items():
         if "." in name:
             continue

@@ -146,6 +146,8 @@ def test_config_set_accepts_and_rejects_the_same_values_as_redis(both: Both) -> 
         values = [] if name in NOT_COMPARED else [value for value in VALUES if value not in LEFT_OUT.get(name, ())]
         for value in values + SPECIAL.get(name, []):
             theirs, ours = both.ask("SET", name, value)
+            if name == "loglevel" and ours[0] == "-":  # the error also lists a level that Redis 7.0 lacks
+                ours = ("-", ours[1].removesuffix(b", nothing"))
             is_changed = ("+", b"OK") in (theirs, ours)
             if theirs == ours == ("+", b"OK"):
                 theirs, ours = both.ask("GET", name)

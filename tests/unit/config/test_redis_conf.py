@@ -140,3 +140,11 @@ def test_every_argument_of_a_user_flag_is_masked() -> None:
 def test_the_health_check_reads_the_same_command_line() -> None:
     loaded("port 7005\n")
     assert health.configuration(["respkv", "server", "redis.conf", "--save", "60", "1"]).port == 7005
+
+
+@pytest.mark.parametrize("level", ["debug", "verbose", "notice", "warning", "nothing"])
+def test_config_set_accepts_the_same_log_levels_as_the_file(level: str) -> None:
+    live = Live(loaded(""))
+    live.set({"loglevel": level})
+    assert live.config.log_level == loaded(f"loglevel {level}").log_level
+    assert live.parameters()["loglevel"].value == ("notice" if level == "verbose" else level)
