@@ -435,9 +435,12 @@ def _is_port_in_use(address: Address) -> bool:
 
 
 def _describe_exit(status: int) -> str:
-    if status < 0:
+    if status >= 0:
+        return f"exit status {status}"
+    try:
         return f"killed by {signal.Signals(-status).name}"
-    return f"exit status {status}"
+    except ValueError:  # most real-time signals have no name
+        return f"killed by signal {-status}"
 
 
 def _last_line(log: Path) -> str:
