@@ -17,13 +17,14 @@ from typing import NamedTuple
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.net import tls
-from respkv.net.listener import listen, listen_unix, relisten
+from respkv.net.listener import cannot_listen, listen, listen_unix, relisten
 
 Accept = Callable[[bool], asyncio.BaseProtocol]
 """Creates the protocol for a new connection. The argument says whether the client gets the cluster view."""
 
 
 class _TlsListener(NamedTuple):
+    option: str  # the configuration option that sets the port
     factory: Callable[[], asyncio.BaseProtocol]
     servers: list[asyncio.Server]
 
@@ -55,7 +56,7 @@ class ClientListeners:
                 self._plain += await self._listen(option, port, factory)
             if tls_port:
                 servers = await self._listen(f"tls-{option}", tls_port, factory, context)
-                self._secure.append(_TlsListener(factory, servers))
+                self._secure.append(_TlsListener(f"tls-{option}", factory, servers))
         if config.unixsocket is not None:
             factory, mode = self._factory(cluster_view=False), int(config.unixsocketperm, 8)
             self._plain.append(await listen_unix(self._loop, factory, config.unixsocket, mode, config.tcp_backlog))
@@ -77,19 +78,24 @@ class ClientListeners:
         config = self._live.config
         if config.sentinel_port and config.tls_port:
             servers = await self._listen("sentinel-port", config.sentinel_port, factory, tls.for_clients(config))
-            self._secure.append(_TlsListener(factory, servers))
+            self._secure.append(_TlsListener("sentinel-port", factory, servers))
         elif config.sentinel_port:
             self._plain += await self._listen("sentinel-port", config.sentinel_port, factory)
 
     async def renew(self, config: Config) -> None:
-        """Uses the certificates of `config` for new TLS connections. Raises ConfigError, and then changes nothing."""
+        """Uses the certificates of `config` for new TLS connections.
+
+        Raises ConfigError if they are unusable, or if a listener cannot be replaced, for example for lack of file
+        descriptors. That listener and the remaining ones then keep their old certificates until the next renewal.
+        """
         if not self._secure:
             return
         context = tls.for_clients(config)
-        listeners, self._secure = self._secure, []
-        for factory, servers in listeners:
-            renewed = await relisten(self._loop, factory, servers, config.tcp_backlog, context)
-            self._secure.append(_TlsListener(factory, renewed))
+        for option, factory, servers in self._secure:
+            try:
+                servers[:] = await relisten(self._loop, factory, servers, config.tcp_backlog, context)
+            except OSError as error:
+                raise cannot_listen(option, "cannot replace the listener", error) from None
 
     def close(self) -> None:
         for server in self._plain:

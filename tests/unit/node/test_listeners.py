@@ -1,0 +1,70 @@
+"""Certificate renewal on the client listeners when file descriptors run out."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import os
+import socket
+import ssl
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+import uvloop
+
+from respkv.config import ConfigError, Live, load
+from respkv.net.listener import relisten
+from respkv.node import listeners
+from tests.support.cluster import free_ports
+
+
+def issue_certificate(file: Path) -> bytes:
+    """Writes a new key and certificate to `file`, and returns the certificate in PEM format."""
+    issued = trustme.CA().issue_cert("localhost")
+    issued.private_key_and_cert_chain_pem.write_to_path(file)
+    return issued.cert_chain_pems[0].bytes()
+
+
+async def served_certificates(ports: list[int]) -> list[bytes]:
+    return [(await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port))).encode() for port in ports]
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int
+) -> None:
+    file, first_port = tmp_path / "server.pem", free_ports(2)
+    ports = [first_port, first_port + 1]
+    flags = {"bind": "127.0.0.1", "tls-auth-clients": "no", "tls-cert-file": str(file)}
+    flags |= dict.fromkeys(("port", "tls-port"), str(ports[0]))
+    flags |= dict.fromkeys(("cluster-port", "tls-cluster-port"), str(ports[1]))
+    calls = itertools.count()
+
+    async def relisten_failing_once(*args: Any) -> list[asyncio.Server]:
+        if next(calls) == failing:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return await relisten(*args)
+
+    async def scenario() -> None:
+        old = issue_certificate(file)
+        config = load(environ={}, flags=flags)
+        opened = listeners.ClientListeners(asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol())
+        await opened.open()
+        try:
+            new = issue_certificate(file)
+            with pytest.raises(ConfigError, match="Too many open files"):
+                await opened.renew(config)
+            assert (await served_certificates(ports))[failing] == old
+            await opened.renew(config)
+            assert await served_certificates(ports) == [new, new]
+        finally:
+            opened.close()
+        for port in ports:
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("127.0.0.1", port)).close()
+
+    monkeypatch.setattr(listeners, "relisten", relisten_failing_once)
+    uvloop.run(scenario())
