@@ -242,7 +242,7 @@ class NodeCore:
         self.live.watch(replica_set.use_config)
         replica_set.sync_journal = self.journal_sync.request
         replica_set.on_change = lambda shard: server.replica_changed(shard, self.replicas.get(shard))
-        replica_set.may_drop = lambda shard: shard != users.SHARD or not server.shared_users.is_persisting
+        replica_set.may_drop = lambda shard: shard != users.SHARD or server.shared_users.is_durable
         for follower in (self.journal_sync, replica_set, server):
             self.maps.watch(follower.follow)
 

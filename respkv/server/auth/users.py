@@ -108,6 +108,7 @@ class SharedUsers:
         self._tasks: set[asyncio.Task[None]] = set()
         self._persisted = NONE  # the record in the local file
         self._persisting = False
+        self._write_failed = False  # whether the last write of the file failed
         self._needs_file = replica is None
 
     # -- start and stop
@@ -133,9 +134,12 @@ class SharedUsers:
         self._start_persisting()
 
     @property
-    def is_persisting(self) -> bool:
-        """Whether the `users` file is being written. Meanwhile the replica may hold the node's only copy."""
-        return self._persisting
+    def is_durable(self) -> bool:
+        """Whether the enforced record would survive a restart.
+
+        Until then it is not announced to peers, and the replica of shard 0 may hold the node's only copy.
+        """
+        return not self._needs_file or self._persisted == self._access.record
 
     async def wait_for_peers(self, others: int, longest_s: float) -> None:
         """Waits up to `longest_s` until the number of peers that have reported their version reaches `others`.
@@ -149,7 +153,10 @@ class SharedUsers:
                     await self._progress.wait()
 
     def tick(self) -> None:
-        """Enables authentication once the local replica of shard 0 is known to be complete. Call periodically."""
+        """Retries a failed write of the `users` file, and enables authentication once the local replica of shard 0 is
+        known to be complete. Call periodically.
+        """
+        self._start_persisting()
         if not self._access.known and self._replica_is_authoritative():
             self._mark_known()
 
@@ -229,7 +236,7 @@ class SharedUsers:
 
     async def _wait_for_confirmations(self, version: int) -> None:
         """Waits until this node has persisted its record and every connected peer enforces `version`."""
-        while not self._is_durable or any(self._version_of(peer) < version for peer in self._peers.links):
+        while not self.is_durable or any(self._version_of(peer) < version for peer in self._peers.links):
             self._progress.clear()
             await self._progress.wait()
 
@@ -239,12 +246,12 @@ class SharedUsers:
         adopted = self._adopt(record)
         if adopted and record.version == before:
             self._peer_versions.clear()  # peers may have confirmed the other record with this version
-        if adopted and self._is_durable:
+        if adopted and self.is_durable:
             self._announce_to_all()
         self._start_persisting()
 
     def _start_persisting(self) -> None:
-        if not self._is_durable and not self._persisting:
+        if not self.is_durable and not self._persisting:
             self._persisting = True
             self._spawn(self._persist())
 
@@ -254,11 +261,6 @@ class SharedUsers:
         except UsersError as error:
             log.warning("users_not_understood", version=record.version, reason=str(error))
             return False
-
-    @property
-    def _is_durable(self) -> bool:
-        """Whether the enforced record would survive a restart. It is not announced to peers until then."""
-        return not self._needs_file or self._persisted == self._access.record
 
     # -- other nodes
 
@@ -272,7 +274,7 @@ class SharedUsers:
 
     def _announce(self, peer: str) -> None:
         """Sends `peer` the enforced version, with the record itself if the peer may not have it."""
-        if self._access.known and self._is_durable:
+        if self._access.known and self.is_durable:
             record = self._access.record
             has_record = self._version_of(peer) >= record.version
             message = UsersAck(SHARD, record.version) if has_record else UsersRecord(SHARD, *record)
@@ -302,12 +304,14 @@ class SharedUsers:
     async def _persist(self) -> None:
         """Writes the local file until it holds the latest record, then announces that version to all peers."""
         try:
-            while not self._is_durable:
+            while not self.is_durable:
                 record = self._access.record
                 await self._worker.run(functools.partial(self._write_file, record))
-                self._persisted = record
+                self._persisted, self._write_failed = record, False
         except OSError:
-            log.exception("users_file_not_written", file=str(self._file))
+            if not self._write_failed:  # `tick` retries several times per second
+                log.exception("users_file_not_written", file=str(self._file))
+            self._write_failed = True
             return
         finally:
             self._persisting = False

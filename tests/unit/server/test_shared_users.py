@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from respkv.commands.core.table import Growth
 from respkv.config import Config
@@ -232,6 +233,28 @@ def test_a_failed_write_of_the_copy_is_not_confirmed_and_is_retried(tmp_path: Pa
         assert node.sent == [("n2", [USERS_ACK, 0, 5])]
 
     asyncio.run(scenario())
+
+
+def test_a_failed_write_of_the_copy_is_retried_on_every_tick_and_logged_once(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        node = Node(tmp_path, Shard(), ("n2",))
+        node.file.mkdir()
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+        for _ in range(3):
+            await run_loop()
+            assert not node.shared_users.is_durable  # so the node keeps its replica of shard 0
+            node.shared_users.tick()
+        await run_loop()
+        node.file.rmdir()
+        node.shared_users.tick()
+        await run_loop()
+        assert node.shared_users.is_durable
+        assert node.sent == [("n2", [USERS_ACK, 0, 5])]
+        assert Node(tmp_path, Shard()).access.record == (5, ALICE)
+
+    with capture_logs() as logs:
+        asyncio.run(scenario())
+    assert [entry["event"] for entry in logs].count("users_file_not_written") == 1
 
 
 def test_an_unparsable_copy_admits_no_client(tmp_path: Path) -> None:
