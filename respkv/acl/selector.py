@@ -29,6 +29,8 @@ _REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": 
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
 _READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|claim", "backup|cut", "backup|read"))
 """Commands that return the values of all keys without naming any. They require `~*` or `%R~*`."""
+_ALSO_REQUIRES: Final = {"backup|claim": "backup|begin", "backup|cut": "backup|begin"}
+"""Commands that give the same access as another command, and therefore need permission for that one too."""
 
 UNKNOWN: Final = "Unknown command or category name in ACL"
 SYNTAX: Final = "Syntax error"
@@ -382,7 +384,8 @@ class Selector:
     def _allows(self, spec: Spec, args: Sequence[bytes]) -> bool:
         allowed = self._allowed.get(spec)
         if allowed is None:
-            allowed = self._allowed[spec] = bool(self.commands >> catalog().bits[spec.name] & 1)
+            names = spec.name, _ALSO_REQUIRES.get(spec.name, spec.name)
+            allowed = self._allowed[spec] = all(self.commands >> catalog().bits[name] & 1 for name in names)
         if allowed:
             return True
         words = self.first_words.get(spec.name)

@@ -5,7 +5,8 @@ in time, which stay on the leaders until BACKUP CLAIM asks for them. A snapshot 
 before the command that took it.
 
 A connection has at most one snapshot, which is released when it closes. Writes and merges (Bitcask's compaction)
-continue meanwhile. The user needs read access to all keys (`respkv.acl.selector`).
+continue meanwhile. The user needs read access to all keys, and CUT and CLAIM also need permission for BEGIN
+(`respkv.acl.selector`).
 """
 
 from __future__ import annotations
