@@ -95,7 +95,8 @@ def error_text(error: RespError) -> bytes:
 
 
 def error_of(text: bytes, *, is_counted: bool = False) -> RespError:
-    error = RespError(text.decode("utf-8", "surrogateescape"))
+    """Converts the text of a script's error to an error reply, which is a single line."""
+    error = RespError(text.replace(b"\n", b" ").decode("utf-8", "surrogateescape"))
     if is_counted:
         error.is_counted = True
     return error

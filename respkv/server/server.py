@@ -256,7 +256,7 @@ class Server:
             renamed=self.renamed,
             handlers=self.handlers,
         )
-        batched = BatchedRoute(self.router, self.timekeeper, self.renamed)
+        batched = BatchedRoute(self.router, self.cross_shard_route, self.timekeeper, self.renamed)
         self.runner = CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
 
     def _configure(self, config: Config) -> None:

@@ -24,10 +24,12 @@ from respkv.commands.core.table import Growth
 from respkv.keyspace.system import PARTS_BUCKET
 from respkv.net.schema import BadMessage, Message
 from respkv.node.core import NodeCore
+from respkv.resp.encoder import encode_commands
 from respkv.server.dispatch.spanning_scripts import LOCAL_RUNS_TO_FORGET
 from respkv.shard.cross_shard import participant, steps
 from respkv.shard.cross_shard import round as rounds
 from respkv.shard.cross_shard.messages import CoordinatorAlive, Execute, Executed, Outcome, Probe
+from respkv.shard.protocol.cross_shard import NEEDS_COORDINATOR
 from respkv.shard.state.restriction import Restriction
 from tests.support.nodes import running_nodes, single_node_config
 from tests.unit.cluster.test_peers import until
@@ -280,6 +282,55 @@ async def test_a_script_that_turns_out_to_need_another_shard_is_applied_once(nod
         await node.client.eval(script, 1, node.b, node.b)
     assert node.stats.rounds == 3 + LOCAL_RUNS_TO_FORGET
     assert await node.client.eval_ro("return redis.call('GET', ARGV[1])", 1, node.b, node.c) == "3"
+
+
+@with_node
+async def test_only_the_scripts_of_a_batch_that_need_another_shard_are_resubmitted(node: Node) -> None:
+    script = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1]) -- %d"
+    clients = [node.connect() for _ in range(12)]
+    await asyncio.gather(*(client.ping() for client in clients))
+    local = node.key(1, "local")
+    calls = [client.eval(script % n, 1, node.b, node.c if n % 2 else local) for n, client in enumerate(clients)]
+    replies = await asyncio.gather(*calls)
+    assert sorted(replies[::2]) == sorted(replies[1::2]) == [1, 2, 3, 4, 5, 6]
+    assert node.stats.commands == 6
+    assert (await node.client.info("commandstats"))["cmdstat_eval"]["calls"] == 12
+    assert await node.client.get(node.b) == "12"
+
+
+@with_node
+async def test_a_command_sent_before_the_reply_to_a_script_does_not_overtake_it(node: Node) -> None:
+    node.drops = lambda message: isinstance(message, Outcome)
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.core.config.port)
+    stats = node.core.server.timekeeper.stats
+    with patch.object(participant, "ASK_AFTER_TICKS", 10**9):
+        await node.client.mset({node.a: 1, node.b: 1})  # shard 1 stays prepared, so the script waits for it
+        for command in (["EVAL", "return redis.call('INCR', ARGV[1])", "1", node.b, node.c], ["INCR", node.c]):
+            reads = stats.reads
+            writer.write(encode_commands([[word.encode() for word in command]]))
+            await until(lambda reads=reads: stats.reads > reads)
+        assert await node.client.get(node.c) is None
+    node.drops = lambda _message: False
+    assert await reader.readexactly(8) == b":1\r\n:2\r\n"
+    writer.close()
+
+
+@with_node
+async def test_a_script_with_a_local_key_reaches_all_shards_through_keyless_commands_and_patterns(node: Node) -> None:
+    await node.client.rpush(node.b, node.c[1:])
+    await node.client.set(node.c, "other")
+    sort = ["SORT", node.b, "BY", "nosort", "GET", "k*"]
+    assert await node.client.eval("return redis.call('DBSIZE')", 1, node.b) == 2
+    assert await node.client.eval("return redis.call(unpack(ARGV))", 1, node.b, *sort) == ["other"]
+    transaction = node.client.pipeline().eval("return 1", 1, node.b).execute_command(*sort)
+    assert await transaction.execute() == [1, ["other"]]
+
+
+@with_node
+async def test_a_script_cannot_cause_its_own_resubmission(node: Node) -> None:
+    with pytest.raises(redis.ResponseError, match="CROSSSHARD"):
+        await node.client.eval("redis.call('INCR', KEYS[1]) return {err=ARGV[1]}", 1, node.b, NEEDS_COORDINATOR)
+    assert await node.client.get(node.b) == "1"
 
 
 @with_node

@@ -138,6 +138,10 @@ class CrossClientBatch(QueuedReplies):
         self.size += sum(map(len, args))
         connection.reply_queue.append(self)
 
+    def operations(self) -> list[list[bytes]]:
+        """Returns the commands in the form in which they are sent to the shard."""
+        return self.commands
+
     def client_of(self, token: int) -> Connection:
         return self.connections[token]
 

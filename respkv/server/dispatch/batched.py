@@ -1,11 +1,11 @@
 """The batched route: answers reads immediately and adds writes to their shard's next batch, many commands per call.
 
-The route handles commands that execute on a shard and whose keys directly follow the name, and scripts with one key if
-there is one shard. Its command table is derived from the command declarations, so a new command needs no code here. It
-never reports a routing error or a refusal such as OOM: it declines the command, and the general route, which executes
-any command one at a time, then produces the error. A *plain* SET is one without options. A shard's *batch* is the set
-of writes that it will execute and replicate together, whereas a parameter named `batch` holds client commands and
-collects their replies. Times are monotonic seconds.
+The route handles commands that execute on a shard and whose keys directly follow the name, and scripts with one key
+(unless they are pipelined and there are several shards). Its command table is derived from the command declarations, so
+a new command needs no code here. It never reports a routing error or a refusal such as OOM: it declines the command,
+and the general route, which executes any command one at a time, then produces the error. A *plain* SET is one without
+options. A shard's *batch* is the set of writes that it will execute and replicate together, whereas a parameter named
+`batch` holds client commands and collects their replies. Times are monotonic seconds.
 
 The caller resolves each name to a `KeyedCommand` once, and passes it along with the arguments. Writes are grouped in
 three ways, which all end in `_submit`:
@@ -36,7 +36,9 @@ from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.slow_path import OTHER_DATABASE
+from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.scope import CROSS_DATABASE
+from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_oversized_value, has_writes_in_flight, read_local
 from respkv.server.limits.fairness import FOREVER
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
@@ -54,6 +56,7 @@ _NAME: Final = itemgetter(0)
 _KEY: Final = itemgetter(1)
 _SCRIPT_NAMES: Final = (b"EVAL", b"eval", b"EVALSHA", b"evalsha", b"FCALL", b"fcall")
 _SCRIPT_KEY_INDEX: Final = 3
+_Kind = Literal["plain", "script", "other"]  # a plain SET, a script that may need other shards, or any other write
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -108,9 +111,12 @@ def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
 class BatchedRoute:
     """Executes simple key commands in bulk. `commands` maps the names that it handles to their descriptions."""
 
-    def __init__(self, router: SlotRouter, timekeeper: Timekeeper, renamed: Container[bytes]) -> None:
+    def __init__(
+        self, router: SlotRouter, cross_shard: CrossShardRoute, timekeeper: Timekeeper, renamed: Container[bytes]
+    ) -> None:
         self.commands = keyed_commands(renamed)
         self._router = router
+        self._cross_shard = cross_shard
         self._timekeeper = timekeeper
         self._stats = timekeeper.stats
 
@@ -153,9 +159,7 @@ class BatchedRoute:
             key = min(keys)
             if max(map(len, keys)) > KEY_BYTES_MAX:
                 return None
-        elif command.key_index == _SCRIPT_KEY_INDEX and (
-            args[2] != b"1" or session.cluster_view or router.only_handle is None
-        ):
+        elif command.key_index == _SCRIPT_KEY_INDEX and (args[2] != b"1" or session.cluster_view):
             return None
         if len(key) > KEY_BYTES_MAX or (key < UNRESERVED and not session.database):
             return None
@@ -297,6 +301,8 @@ class BatchedRoute:
                 args = self.with_database_prefix(connection, command, args)
             if command is None or not args or (handle := self._target(session, command, args)) is None:
                 break
+            if command.key_index == _SCRIPT_KEY_INDEX and self._router.only_handle is None:
+                break
             is_plain_set = command.spec is _SET and len(args) == 3
             is_large = is_plain_set and len(args[2]) >= LARGE_BYTES  # submitted alone, so that it is not copied
             if target is None:
@@ -368,33 +374,35 @@ class BatchedRoute:
     def submit_unpipelined(
         self, writes: list[UnpipelinedWrite], now: float
     ) -> tuple[list[CrossClientBatch], list[UnpipelinedWrite]]:
-        """Submits one write for each of several clients, in up to two batches per shard: plain SETs, and the rest.
+        """Submits one write for each of several clients, in one batch for each shard and kind of write.
 
         Returns those batches, and the writes that need the general route.
         """
-        groups: dict[tuple[ShardHandle, bool], CrossClientBatch] = {}
+        cross_shard, is_sharded = self._cross_shard, self._router.only_handle is None
+        groups: dict[tuple[ShardHandle, _Kind], CrossClientBatch] = {}
         accepted: list[KeyedCommand | None] = []
         declined: list[UnpipelinedWrite] = []
         for connection, command, args in writes:
             session = connection.session
             handle = self._target(session, command, args)
-            if handle is None:
+            may_span = is_sharded and command.key_index == _SCRIPT_KEY_INDEX
+            if handle is None or (may_span and not cross_shard.may_stay_local([hash(args[1])])):
                 declined.append((connection, command, args))
                 continue
-            group = handle, command.spec is _SET and len(args) == 3
-            batch = groups.get(group)
+            kind: _Kind = "plain" if command.spec is _SET and len(args) == 3 else "script" if may_span else "other"
+            batch = groups.get((handle, kind))
             if batch is None:
-                batch = groups[group] = CrossClientBatch()
+                batch = groups[handle, kind] = ScriptBatch(cross_shard) if may_span else CrossClientBatch()
             args[0] = command.name
             batch.add(connection, args)
             accepted.append(command)
             session.last_at, session.last_args = now, [command.name]
         self._count(accepted)
-        for (handle, is_plain), batch in groups.items():
+        for (handle, kind), batch in groups.items():
             count = len(batch.commands)
             batch.replies = [b""] * count
             session = batch.connections[-1].session  # one client stands for all in the leader placement statistics
-            self._submit(batch, handle, range(count), batch.commands, session, is_plain=is_plain)
+            self._submit(batch, handle, range(count), batch.operations(), session, is_plain=kind == "plain")
         return list(groups.values()), declined
 
     def _count(self, submitted: list[KeyedCommand | None]) -> None:

@@ -39,11 +39,11 @@ from respkv.shard.pipeline.batcher import SingleCaller, finish
 from respkv.shard.protocol.cross_shard import (
     COORDINATOR_SHARD,
     CROSS_OP,
-    needs_coordinator,
+    asks_for_coordinator,
     shard_unavailable,
 )
 from respkv.shard.protocol.operations import can_read
-from respkv.shard.protocol.runs import command_of, sent_by
+from respkv.shard.protocol.runs import TENTATIVE, command_of, sent_by
 from respkv.shard.protocol.transaction import Watched, exec_args
 from respkv.shard.state.scripts import runs_scripts
 
@@ -88,6 +88,13 @@ class CrossShardRoute:
                     return True
         return len(shards) > 1
 
+    def may_stay_local(self, scripts: list[int]) -> bool:
+        """Whether to try scripts on the shard of their declared keys first.
+
+        Each of `scripts` is the `hash()` of a script's text or SHA-1, or of a function's name.
+        """
+        return not self.spanning_scripts.has_any(scripts) and self.is_upgraded()
+
     def check_admission(self, spec: Spec, args: list[bytes]) -> None:
         """Raises an admission error, such as OOM, if one of the shards that a command is known to use refuses it."""
         for shard in self.router.ownership.shards_of(spec, args):
@@ -111,15 +118,25 @@ class CrossShardRoute:
 
     def submit_one(self, connection: Connection, args: list[bytes], done: Callable[[Reply], None]) -> None:
         """Executes one command atomically in the client's database. `done` gets its reply, possibly at once."""
-        command = sent_by(connection.session.database, b"", args)
-        self.submit(connection, [command], (), lambda result: done(result[0] if type(result) is list else result))
+
+        def unpack(result: Any) -> None:
+            done(result[0] if type(result) is list else result)
+
+        self.submit(connection, [sent_by(connection.session.database, b"", args)], (), unpack, is_exec=False)
 
     def submit(
-        self, connection: Connection, commands: list[list[bytes]], watched: Collection[Watched], done: Done
+        self,
+        connection: Connection,
+        commands: list[list[bytes]],
+        watched: Collection[Watched],
+        done: Done,
+        *,
+        is_exec: bool = True,
     ) -> None:
         """Executes `commands` atomically unless a `watched` key has changed. `done` may be called at once.
 
-        A command for a database other than 0 must be prefixed with the database's number, by `sent_by`.
+        A command for a database other than 0 must be prefixed with the database's number, by `sent_by`. `is_exec` is
+        false for a single command outside MULTI.
         """
         if mark := noloop_mark(connection.session):
             commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
@@ -130,7 +147,7 @@ class CrossShardRoute:
                 self.router.handles, self.stats, connection, split, done, fall_back=submission.start
             ).attempt()
         else:
-            submission.start()
+            submission.start(is_exec=is_exec)
 
 
 class _Submission:
@@ -155,47 +172,77 @@ class _Submission:
         self._scripts: list[int] = []  # their hashes
         self._declared: set[int] = set()  # the shards that a transaction with scripts is known to use
 
-    def start(self) -> None:
+    def start(self, *, is_exec: bool = True) -> None:
+        """Submits the transaction, or if `is_exec` is false, the single command that it consists of."""
         unwrapped = [command_of(command)[1] for command in self._commands]
         self._scripts = [hash(args[1]) for args in unwrapped if runs_scripts(args)]
-        operation = exec_args(list(self._watched), self._commands, CROSS_OP)
-        self._operation = for_shard(self._connection.session, operation, 0)
-        self._deadline += len(operation[1]) / BYTES_PER_TICK * TICK_S
-        self._send(self._only_shard(unwrapped) if self._scripts else None)
+        handle = self._only_shard(unwrapped) if self._scripts else None
+        if handle is None:
+            self._coordinate()
+        elif is_exec:
+            self._try_on(handle, exec_args(list(self._watched), self._commands), 0, self._done)
+        else:
+            self._try_on(handle, unwrapped[0], self._connection.session.database, lambda reply: self._done([reply]))
 
     def _only_shard(self, commands: list[list[bytes]]) -> ShardHandle | None:
         """Returns the shard that is likely to own all keys of a transaction with scripts, if there is one."""
-        router = self._route.router
+        route, router = self._route, self._route.router
         shards = {router.shard_of(client_key(each.key)[1]) for each in self._watched}
         for args in commands:
-            shards |= router.ownership.shards_of(resolve(args), args)
+            spec = resolve(args)
+            if indirect_key_option(spec.name, args) is not None:
+                return None
+            shards |= router.ownership.shards_of(spec, args)
         self._declared = shards or {COORDINATOR_SHARD}
-        if len(shards) > 1 or self._route.spanning_scripts.has_any(self._scripts):
+        if len(shards) > 1 or not route.may_stay_local(self._scripts):
             return None
         return router.handles[min(self._declared)]
 
-    def _send(self, only_shard: ShardHandle | None = None) -> None:
-        if not self._route.is_upgraded():
-            self._retry_later("the new cluster has not finished starting")
-            return
-        caller, handle = SingleCaller(self._connection, self._on_reply, self._done), only_shard or self._coordinator
-        caller.size = sum(map(len, self._operation))
-        handle.command_counts[0] += len(self._commands)
-        if only_shard is not None and can_read(self._operation):
+    def _try_on(self, handle: ShardHandle, args: list[bytes], database: int, done: Done) -> None:
+        """Executes `args` on one shard. If a script needs another shard, the transaction goes to shard 0 instead."""
+
+        def on_reply(reply: Any) -> None:
+            if asks_for_coordinator(reply):
+                self._route.spanning_scripts.note_spanning(self._scripts)
+                self._coordinate()
+            else:
+                done(reply)
+
+        operation = for_shard(self._connection.session, args, database, TENTATIVE)
+        caller = self._caller(handle, operation, on_reply)
+        if can_read(operation):
             caller.pending += 1
-            handle.read(caller, 0, self._operation)
+            handle.read(caller, 0, operation)
             finish(caller)
         else:
-            handle.write(caller, 0, self._operation)
+            handle.write(caller, 0, operation)
+
+    def _coordinate(self) -> None:
+        """Encodes the transaction for shard 0, and makes the first attempt."""
+        operation = exec_args(list(self._watched), self._commands, CROSS_OP)
+        self._operation = for_shard(self._connection.session, operation, 0)
+        self._deadline += len(operation[1]) / BYTES_PER_TICK * TICK_S
+        self._send()
+
+    def _send(self) -> None:
+        if self._route.is_upgraded():
+            caller = self._caller(self._coordinator, self._operation, self._on_reply)
+            self._coordinator.write(caller, 0, self._operation)
+        else:
+            self._retry_later("the new cluster has not finished starting")
+
+    def _caller(self, handle: ShardHandle, operation: list[bytes], on_reply: Done) -> SingleCaller:
+        """Counts an attempt on the shard of `handle`, and returns the object that receives its reply."""
+        handle.command_counts[0] += len(self._commands)
+        caller = SingleCaller(self._connection, on_reply, self._done)
+        caller.size = sum(map(len, operation))
+        return caller
 
     def _on_reply(self, reply: Any) -> None:
         if not isinstance(reply, RespError):
             used, result = reply
             self._note_shards(used)
             self._done(result)
-        elif reply == needs_coordinator():
-            self._route.spanning_scripts.note_spanning(self._scripts)
-            self._send()
         elif reply == shard_unavailable():
             self._retry_later("a shard of this transaction is unavailable")
         else:

@@ -16,7 +16,7 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.limits.pause import Pause
 from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_OFF, Session
-from respkv.shard.protocol.runs import AS_OP, sent_by
+from respkv.shard.protocol.runs import AS_OP, CLUSTERED, sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.scripts import Scripts, runs_scripts
 
@@ -124,17 +124,18 @@ def noloop_mark(session: Session) -> bytes:
     return session.tracker.mark if session.tracker is not None and session.tracker.noloop else b""
 
 
-def for_shard(session: Session, args: list[bytes], database: int | None = None) -> list[bytes]:
+def for_shard(session: Session, args: list[bytes], database: int | None = None, flags: int = 0) -> list[bytes]:
     """Wraps a command with the client state that its shard needs.
 
     That is the database (by default the selected one) and, with CLIENT TRACKING NOLOOP, the tag that identifies the
     client's writes. A command that runs scripts also carries the name of a user with ACL restrictions, and whether
-    Redis Cluster's rules apply because the client uses `cluster-port`.
+    Redis Cluster's rules apply because the client uses `cluster-port`. `flags` are further bits for the wrapper.
     """
     user = session.user
     has_scripts = (session.cluster_view or not user.everything) and runs_scripts(args)
     if has_scripts and not user.everything:
         args = [AS_OP, user.name, *args]
     mark = b"" if session.tracker is None else noloop_mark(session)
-    clustered = has_scripts and session.cluster_view
-    return sent_by(session.database if database is None else database, mark, args, clustered=clustered)
+    if has_scripts and session.cluster_view:
+        flags |= CLUSTERED
+    return sent_by(session.database if database is None else database, mark, args, flags)

@@ -26,6 +26,7 @@ from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.dispatch.batched import BatchedRoute, KeyedCommand, UnpipelinedWrite
 from respkv.server.dispatch.general import GeneralRoute, may_block
+from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
 
@@ -180,7 +181,7 @@ class CommandRunner:
         does not consume its replies, or has used up its time slice.
         """
         shares, flow, is_single = self._shares, connection.flow, len(commands) == 1
-        if not is_single and connection.reply_queue and _would_exceed_in_flight_limit(connection, len(commands)):
+        if connection.reply_queue and _must_wait(connection, len(commands)):
             return commands
         began_at = 0.0 if is_single else Clock.now()
         until = FOREVER if is_single else shares.until(began_at)
@@ -253,12 +254,15 @@ def _has_many_segments_in_flight(connection: Connection) -> bool:
     return isinstance(last, PipelineBatch) and last.replies[-1:] == [b""]
 
 
-def _would_exceed_in_flight_limit(connection: Connection, count: int) -> bool:
-    """Returns whether `count` more commands must wait for the client's commands in flight.
+def _must_wait(connection: Connection, count: int) -> bool:
+    """Returns whether `count` more commands must wait for the client's commands in flight, of which there are some.
 
-    The limit is a number of commands, so a few short pipelines may be in flight together.
+    They wait for a script that may be resubmitted to other shards, and at the limit on commands in flight. That limit
+    is a number of commands, so a few short pipelines may be in flight together.
     """
-    if not _has_many_segments_in_flight(connection):
+    if type(connection.reply_queue[0]) is ScriptBatch:
+        return True
+    if count == 1 or not _has_many_segments_in_flight(connection):
         return False
     in_flight = sum(len(entry.replies) for entry in connection.reply_queue if isinstance(entry, PipelineBatch))
     return in_flight + min(count, SEGMENT_COMMANDS) > SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS

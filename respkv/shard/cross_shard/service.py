@@ -26,7 +26,7 @@ from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.cross_shard.steps import note_use, run_step
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.handle import ShardHandle
-from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, needs_coordinator
 from respkv.shard.protocol.messages import Send
 from respkv.shard.protocol.transaction import transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
@@ -122,13 +122,14 @@ class _ShardHooks:
         self._unanswered: list[tuple[int, list[bytes], Deferred]] = []  # the run's transactions that use other shards
 
     def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
+        if position is None or self._coordinator is None:
+            return needs_coordinator()
         if len(args[1]) >= SLOW_BYTES:
             self._service.announce_stall()
             local.db.suspender.before_slow_step()
-        if position is not None and local.db.usage is not None and not local.db.usage.lfu:
+        if local.db.usage is not None and not local.db.usage.lfu:
             note_use(local.db, args)  # the executor records the commands of a log entry only for LFU
-        coordinator = None if position is None else self._coordinator
-        transaction = CrossShardTransaction(local, self._shard, self._ownership, coordinator, position or 0)
+        transaction = CrossShardTransaction(local, self._ownership, self._coordinator, position)
         try:
             result = transaction.execute(transaction_of(args))
         except RespError as unavailable:
@@ -137,7 +138,7 @@ class _ShardHooks:
         def reply() -> Reply:
             return [sorted(transaction.used), result()]
 
-        if position is None or not transaction.is_remote:
+        if not transaction.is_remote:
             return reply()
         self._unanswered.append((position, args, reply))
         return None

@@ -1,8 +1,7 @@
 """Executes one transaction on any keys: it sends each command to the shards that own its keys, and joins the replies.
 
 A single command or script is a transaction of one command. The transaction executes on shard 0's leader, which is the
-*coordinator*. A script whose declared keys share another shard is tried on that shard first, and is aborted as soon as
-it needs a different one.
+*coordinator*.
 
 Raising `Ended` aborts the transaction with an error reply.
 
@@ -21,14 +20,13 @@ from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.system import client_key
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import Meter
-from respkv.scripting import Ended
 from respkv.shard.cross_shard import commands
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.cross_shard.ownership import Ownership, changes_data
 from respkv.shard.cross_shard.round import Deferred
 from respkv.shard.cross_shard.steps import StreamStart, metered, step_of
-from respkv.shard.protocol.cross_shard import STEP_OP, needs_coordinator, shard_unavailable
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, STEP_OP, shard_unavailable
 from respkv.shard.protocol.runs import BY_OP, command_of, sent_by
 from respkv.shard.protocol.transaction import Transaction, Watched, exec_args
 from respkv.shard.state.cross_shard_hooks import LocalShard
@@ -36,21 +34,18 @@ from respkv.shard.state.scripts import runs_scripts
 
 
 class CrossShardTransaction:
-    """One transaction that executes on the shard `home`.
+    """One transaction that executes on shard 0, and reaches the other shards through `coordinator`.
 
     Args:
-        coordinator: None if the transaction must stay on `home`.
+        local: executes commands on shard 0.
         position: the transaction's index among the commands of its log entry.
 
     Attributes:
         used: the shards that have been given a command, other than a script itself.
     """
 
-    def __init__(
-        self, local: LocalShard, home: int, ownership: Ownership, coordinator: Coordinator | None, position: int
-    ) -> None:
+    def __init__(self, local: LocalShard, ownership: Ownership, coordinator: Coordinator, position: int) -> None:
         self.ownership = ownership
-        self.home = home
         self.suspender = local.db.suspender
         self.used: set[int] = set()
         self._local = local
@@ -60,8 +55,8 @@ class CrossShardTransaction:
 
     @property
     def is_remote(self) -> bool:
-        """Whether a command has been submitted to another shard than `home`."""
-        return not self.used <= {self.home}
+        """Whether a command has been submitted to a shard other than shard 0."""
+        return not self.used <= {COORDINATOR_SHARD}
 
     def execute(self, transaction: Transaction) -> Deferred:
         """Executes or submits all commands, and returns the reply of EXEC.
@@ -70,7 +65,7 @@ class CrossShardTransaction:
             RespError: a shard is unavailable, and nothing has been executed.
             Ended: the transaction has failed, and what it has executed must be discarded.
         """
-        if self._coordinator is not None and not all(map(self._coordinator.is_available, self._others(transaction))):
+        if not all(map(self._coordinator.is_available, self._others(transaction))):
             raise shard_unavailable()
         if transaction.watched and not self._are_unchanged(transaction.watched):
             return lambda: NULL_ARRAY
@@ -78,13 +73,13 @@ class CrossShardTransaction:
         return lambda: list(map(_reply_of, started))
 
     def _others(self, transaction: Transaction) -> list[int]:
-        """Returns the shards other than `home` that the transaction is known to use."""
+        """Returns the shards other than shard 0 that the transaction is known to use."""
         found = {self._owner_of(watched) for watched in transaction.watched}
         for command in transaction.commands:
             args = command_of(command)[1]
             if len(found) < self.ownership.shard_count and args[0] != STEP_OP:
                 found |= self.ownership.shards_of(resolve(args), args)
-        return sorted(found - {self.home})
+        return sorted(found - {COORDINATOR_SHARD})
 
     def _owner_of(self, watched: Watched) -> int:
         return self.ownership.shard_of(client_key(watched.key)[1])
@@ -113,15 +108,13 @@ class CrossShardTransaction:
             host.other_shards = None
 
     def submit(self, shard: int, args: list[bytes]) -> Deferred:
-        """Executes `args` now if `shard` is `home`, and otherwise buffers it for that shard.
+        """Executes `args` now if `shard` is 0, and otherwise buffers it for that shard.
 
-        Raises `Ended` if the shard cannot be reached from here, or at the reply size limit.
+        Raises `Ended` if the shard cannot be reached, or at the reply size limit.
         """
         self.used.add(shard)
-        if shard == self.home:
+        if shard == COORDINATOR_SHARD:
             return self._run_here(args)
-        if self._coordinator is None:
-            raise Ended(needs_coordinator())
         return self._coordinator.submit(self._local.db, shard, args, self._position)
 
     def check_script_call(self, args: list[bytes]) -> None:
@@ -129,7 +122,7 @@ class CrossShardTransaction:
 
         Commands outside scripts have passed admission control for all their shards on the client's node.
         """
-        if self._coordinator is not None and not self._local.script_host.allows_oom:
+        if not self._local.script_host.allows_oom:
             for shard in self.ownership.shards_of(resolve(args), args):
                 self._coordinator.check_memory(shard, args)
 
@@ -139,7 +132,7 @@ class CrossShardTransaction:
 
     def wait(self) -> None:
         """Waits until every submitted command has its reply. Raises `Ended` if the two-phase commit is aborted."""
-        if self.is_remote and self._coordinator is not None:
+        if self.is_remote:
             self._coordinator.wait()
 
 
@@ -191,7 +184,7 @@ class _ClientShards:
         spec = resolve(args)
         shards = self.transaction.ownership.shards_of(spec, args)
         if len(shards) <= 1 and indirect_key_option(spec.name, args) is None:
-            return self.submit(min(shards, default=self.transaction.home), args)
+            return self.submit(min(shards, default=COORDINATOR_SHARD), args)
         try:
             return commands.execute(self, spec, args, spec_keys(spec, args))
         except RespError as error:
@@ -225,8 +218,8 @@ class _ClientShards:
     def are_needed(self, args: list[bytes]) -> bool:
         spec, transaction = resolve(args), self.transaction
         shards = transaction.ownership.shards_of(spec, args)
-        transaction.used |= shards & {transaction.home}
-        return not shards <= {transaction.home} or indirect_key_option(spec.name, args) is not None
+        transaction.used |= shards & {COORDINATOR_SHARD}
+        return not shards <= {COORDINATOR_SHARD} or indirect_key_option(spec.name, args) is not None
 
     def call(self, args: list[bytes], database: int) -> Reply:
         self.transaction.check_script_call(args)

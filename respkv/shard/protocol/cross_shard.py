@@ -33,14 +33,20 @@ VALIDATE_OP: Final = b"\0validate"
 
 COORDINATOR_SHARD: Final = 0
 
-# The client's node resubmits a transaction that gets one of these replies. Clients never see them.
-NEEDS_COORDINATOR: Final = "CROSSSHARD the transaction uses keys of another shard"
+# The client's node resubmits a transaction that gets one of these replies. Clients never see them. The first can
+# replace a script's own reply, so it ends with a line feed, which no error that a script returns contains.
+NEEDS_COORDINATOR: Final = "CROSSSHARD the transaction uses keys of another shard\n"
 SHARD_UNAVAILABLE: Final = "CROSSSHARD a shard of the transaction is unavailable"
 
 
 def needs_coordinator() -> RespError:
     """The reply of a shard that has not applied a transaction because only shard 0's leader can execute it."""
     return RespError(NEEDS_COORDINATOR)
+
+
+def asks_for_coordinator(reply: object) -> bool:
+    """Whether `reply` is the error that `needs_coordinator` returns."""
+    return type(reply) is RespError and reply.text == NEEDS_COORDINATOR
 
 
 def shard_unavailable() -> RespError:

@@ -25,25 +25,29 @@ from respkv.storage.record import OVERHEAD_BYTES
 BY_OP: Final = b"\0by"
 """`BY_OP, who, command...` wraps a command with information about its client.
 
-It is used for a database other than 0, for CLIENT TRACKING with NOLOOP, and for scripts of Redis Cluster clients. `who`
-is one byte with the database number and the `CLUSTERED` bit, followed by the tag that identifies the client for NOLOOP,
-if any.
+`who` is one byte with the database number and the bits below, followed by the tag that identifies the client for CLIENT
+TRACKING's NOLOOP, if any.
 """
 CLUSTERED: Final = 0x80
+"""The command's scripts obey the rules of Redis Cluster."""
+TENTATIVE: Final = 0x40
+"""If one of the command's scripts needs another shard, the command is rolled back, and its sender resubmits it as a
+cross-shard transaction. This bit needs cluster version 2 of the peer protocol.
+"""
 
 
-def sent_by(database: int, mark: bytes, args: list[bytes], *, clustered: bool = False) -> list[bytes]:
+def sent_by(database: int, mark: bytes, args: list[bytes], flags: int = 0) -> list[bytes]:
     """Wraps a client's command in `BY_OP`, which carries its database and client options, if any is not the default.
 
-    `mark` is the tag that identifies the client for CLIENT TRACKING's NOLOOP, or empty. `clustered` makes a script obey
-    the rules of Redis Cluster.
+    `mark` is the tag that identifies the client for CLIENT TRACKING's NOLOOP, or empty. `flags` is `CLUSTERED`,
+    `TENTATIVE` or 0.
     """
-    number = database | (CLUSTERED if clustered else 0)
+    number = database | flags
     return [BY_OP, bytes((number,)) + mark, *args] if number or mark else args
 
 
 def database_of(who: bytes) -> int:
-    return who[0] & ~CLUSTERED
+    return who[0] & ~(CLUSTERED | TENTATIVE)
 
 
 def command_of(args: list[bytes]) -> tuple[int, list[bytes]]:

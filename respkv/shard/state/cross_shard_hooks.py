@@ -39,9 +39,10 @@ class CrossShardHooks(Protocol):
     """Executes the cross-shard operations of one shard (`respkv.shard.protocol.cross_shard`)."""
 
     def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
-        """Executes a cross-shard transaction (`CROSS_OP`): command `position` of a run, or a read if that is None.
+        """Executes a cross-shard transaction (`CROSS_OP`), which is command `position` of a run.
 
-        If other shards have yet to reply, returns None, and `finish_run` supplies the reply.
+        If other shards have yet to reply, returns None, and `finish_run` supplies the reply. Returns an error outside a
+        run, where `position` is None, and on any shard but shard 0.
         """
 
     def run_step(self, local: LocalShard, args: list[bytes], db: Db) -> Reply:

@@ -44,7 +44,7 @@ from respkv.shard.protocol.operations import (
     keys_of,
     lookup_keys,
 )
-from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, LargePut, Ops, Puts, Run, database_of
+from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, TENTATIVE, LargePut, Ops, Puts, Run, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
 from respkv.shard.state.recent_writes import RecentWrites
@@ -350,17 +350,21 @@ class Executor:
     # -- internal operations
 
     def _run_by(self, args: list[bytes], db: Db) -> Reply:
-        who, args = args[1], args[2:]
-        if who[0] & CLUSTERED:
-            self.scripts.host.clustered = True
-            try:
-                return self._run_by([BY_OP, bytes((database_of(who),)) + who[1:], *args], db)
-            finally:
-                self.scripts.host.clustered = False
-        db, mark, observer = self._db.database(database_of(who)), who[1:], self._db.observer
-        if observer is None or not mark:
+        who, host = args[1], self.scripts.host
+        if not who[0] & (CLUSTERED | TENTATIVE):
+            return self._run_for(who, args[2:])
+        host.clustered, host.is_tentative = bool(who[0] & CLUSTERED), bool(who[0] & TENTATIVE)
+        try:
+            return self._run_for(who, args[2:])
+        finally:
+            host.clustered = host.is_tentative = False
+
+    def _run_for(self, who: bytes, args: list[bytes]) -> Reply:
+        """Executes a command in its client's database, and attributes its writes to that client for NOLOOP."""
+        db, observer = self._db.database(database_of(who)), self._db.observer
+        if observer is None or len(who) == 1:
             return self.run_command(args, db)
-        observer.writer = mark
+        observer.writer = who[1:]
         reply = self.run_command(args, db)
         observer.writer = b""
         return reply

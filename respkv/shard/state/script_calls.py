@@ -1,6 +1,8 @@
 """Implements `redis.call`: checks which commands and keys a script may use, executes them, and reports their errors.
 
-Raising `Ended` aborts the script with an error reply. A *data command* is one that a shard executes on its keys.
+Raising `Ended` aborts the script with an error reply. A *data command* is one that a shard executes on its keys. A
+*tentative* script is tried on the shard of its declared keys; if it needs another shard, it is aborted, and the
+client's node resubmits it to the coordinator of cross-shard transactions.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.system import DATABASES_MAX, check_keys
 from respkv.reply import OK, PONG, Reply, RespError
 from respkv.scripting import Ended
+from respkv.shard.protocol.cross_shard import needs_coordinator
 from respkv.shard.state.restriction import Restriction
 
 
@@ -165,6 +168,7 @@ class ScriptHost:
     db: Db  # database 0
     user: bytes | None = None  # whose ACL rules apply; None for an unrestricted user
     clustered: bool = False  # whether the client uses the cluster view, so that the rules of Redis Cluster apply
+    is_tentative: bool = False  # whether a script that needs another shard is aborted, to be resubmitted
     allows_oom: bool = False  # whether the running script has the `allow-oom` flag
     other_shards: OtherShards | None = None  # None restricts a script to the keys of its own shard
 
@@ -206,8 +210,8 @@ class Script(msgspec.Struct, eq=False):
             spec = self._permitted(words)
             keys = spec_keys(spec, words)
             check_keys(keys)
-            if server.is_sharded and self.host.other_shards is None and not server.has(keys):
-                raise _not_local()
+            if server.is_sharded and self.host.other_shards is None:
+                self._require_own_shard(spec, keys)
             if self.host.clustered:
                 self._require_one_slot(keys)
         except RespError as restriction:
@@ -228,6 +232,20 @@ class Script(msgspec.Struct, eq=False):
     def _restore_name(self, words: list[bytes]) -> None:
         """Undoes `rename-command` in place. A disabled name becomes the empty name, which no command has."""
         words[0] = self.server.renamed.get(words[0].lower(), words[0])
+
+    def _require_own_shard(self, spec: Spec, keys: Sequence[bytes]) -> None:
+        """Raises RespError if `keys` are on another shard.
+
+        A tentative script is aborted instead, and also for a command such as FLUSHALL that applies to all shards.
+        """
+        if not self.server.has(keys):
+            raise self._needs_other_shard(_not_local())
+        if not keys and spec.fan_out is not None and self.host.is_tentative:
+            raise Ended(needs_coordinator())
+
+    def _needs_other_shard(self, error: RespError) -> Exception:
+        """Returns what to raise for a call that needs another shard: `error`, unless the script is tentative."""
+        return Ended(needs_coordinator()) if self.host.is_tentative else error
 
     def _require_one_slot(self, keys: Sequence[bytes]) -> None:
         """Raises RespError if Redis Cluster forbids using these keys together in one command or script."""
@@ -271,7 +289,7 @@ class Script(msgspec.Struct, eq=False):
         """Raises RespError if ACL rules, read-only mode or a lack of memory or disk space forbid the command."""
         option = indirect_key_option(spec.name, words)
         if option is not None and self.server.is_sharded and self.host.other_shards is None:
-            raise errors.sort_denied(option, "in Cluster mode")
+            raise self._needs_other_shard(errors.sort_denied(option, "in Cluster mode"))
         if self.host.user is not None:
             denial = self.server.denial(self.host.user, spec, words, self.db.number)
             if denial is not None:
