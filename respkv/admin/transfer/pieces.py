@@ -76,10 +76,10 @@ def _rest(name: bytes, adding: str, rows: Iterable[Sequence[Any]], expiries: dic
 
 
 def _rest_of_stream(name: bytes, content: Any) -> Iterator[Command]:
-    (last_id, deleted_id, added, _), entries, _ = content
+    (last_id, _, added, _), entries, _ = content
     for entry_id, fields in entries[1:]:
         yield "XADD", name, _text(entry_id), *fields
-    yield "XSETID", name, _text(last_id), "ENTRIESADDED", added, "MAXDELETEDID", _text(deleted_id)
+    yield "XSETID", name, _text(last_id), "ENTRIESADDED", added
 
 
 def _text(entry_id: bytes) -> str:

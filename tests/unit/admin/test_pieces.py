@@ -55,8 +55,9 @@ STREAM = [
          [b"ZADD", b"key", b"-inf", b"least"]],
         [*STREAM, [b"XDEL", b"key", b"7-1", b"6000-1"], [b"XGROUP", b"CREATE", b"key", b"group", b"9-1"],
          [b"XREADGROUP", b"GROUP", b"group", b"reader", b"COUNT", b"3", b"STREAMS", b"key", b">"]],
+        [*STREAM, [b"XDEL", b"key", b"6000-1"], [b"XSETID", b"key", b"5999-1"]],
     ],
-    ids=["string", "list", "set", "hash", "sorted set", "stream"],
+    ids=["string", "list", "set", "hash", "sorted set", "stream", "stream with a last ID below a deleted one"],
 )  # fmt: skip
 def test_a_large_key_is_restored_in_chunks(shard: OneShard, commands: list[list[bytes]]) -> None:
     for command in commands:
