@@ -91,10 +91,16 @@ class Connector:
             self._dialers[name] = self._loop.create_task(self._keep_dialing(name))
 
     async def renew(self, tls: PeerContexts | None) -> None:
-        """Uses these certificates for connections that are established from now on."""
+        """Uses these certificates for connections that are established from now on.
+
+        Raises ConfigError if the listener cannot be replaced. It then keeps its old certificate.
+        """
         self._tls = tls
         if tls is not None:
-            self._servers = await relisten(self._loop, self._accept, self._servers, BACKLOG, tls.listens)
+            try:
+                self._servers = await relisten(self._loop, self._accept, self._servers, BACKLOG, tls.listens)
+            except OSError as error:
+                raise cannot_listen("peer-port", "cannot replace the listener", error) from None
 
     async def stop(self) -> None:
         """Closes the listener and stops dialing. Established connections stay open."""

@@ -146,7 +146,7 @@ async def relisten(
 ) -> list[asyncio.Server]:
     """Replaces `servers` with listeners on the same sockets that use a new TLS `context`.
 
-    No connection is refused or closed.
+    No connection is refused or closed. Raises OSError, in which case `servers` keep listening.
     """
     renewed = await _share(loop, factory, servers, ACCEPTS_PER_ITERATION, backlog, context)
     for server in servers:
@@ -165,14 +165,16 @@ async def _share(
     """Creates `count` more asyncio servers for each socket of `servers`, each on a duplicate of its descriptor."""
     handshake_s = HANDSHAKE_S if context is not None else None
     found = []
-    for own in {sock.getsockname(): sock for server in servers for sock in server.sockets}.values():
-        for _ in range(count):
-            shared = socket.fromfd(own.fileno(), own.family, own.type, own.proto)
-            found.append(
-                await loop.create_server(
+    with contextlib.ExitStack() as on_error:
+        for own in {sock.getsockname(): sock for server in servers for sock in server.sockets}.values():
+            for _ in range(count):
+                shared = on_error.enter_context(socket.fromfd(own.fileno(), own.family, own.type, own.proto))
+                created = await loop.create_server(
                     factory, sock=shared, backlog=backlog, ssl=context, ssl_handshake_timeout=handshake_s
                 )
-            )
+                on_error.callback(created.close)
+                found.append(created)
+        on_error.pop_all()
     return found
 
 
