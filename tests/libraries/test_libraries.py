@@ -4,10 +4,15 @@ Each library runs in its own process, which prints one line per job: `done`, or 
 the leader goes down and the library is connected to another node, it must see no error. If its own node goes down it
 may see errors, and must recover through its own retries once the node is back. The only outside help is that a worker
 that exits is restarted.
+
+On an overloaded machine a leader can also stall for longer than the election timeout, and be replaced. The scripts that
+it was handling then fail with -CLUSTERDOWN, with any number of shards (docs/scripts.md). That error is accepted only if
+the nodes' logs show such an election.
 """
 
 from __future__ import annotations
 
+import re
 import shutil
 import socket
 import subprocess
@@ -46,6 +51,11 @@ AT_FAILOVER = {
     "cashews": "CacheBackendInteractionError",  # its one-second reply timeout can be shorter than an election
     "pottery": "WatchError",  # a new leader aborts an EXEC whose WATCH went to an earlier leader
 }
+
+# Celery counts a chord's results with scripts. If one fails, it reports only the class of the error.
+SCRIPT_LOST = re.compile(r"the leader was lost while it was handling this script|^ChordError: .*ClusterDownError")
+TRANSFER_EVENTS = ("leadership_returned", "leadership_follows_clients", "coordinator_cannot_reach_shard")
+LEADERSHIP_EVENT = re.compile(rf"\b(leader_elected|leader_lost|{'|'.join(TRANSFER_EVENTS)}) .*\bshard=(\d+)")
 
 
 class Library:
@@ -103,6 +113,24 @@ def wait_for_progress(libraries: Libraries) -> dict[str, dict[str, int]]:
     return errors
 
 
+def has_deposed_leader(log: str) -> bool:
+    """Whether a node's log shows that it lost the leadership of a shard while running, other than by a transfer."""
+    last_event: dict[str, str] = {}
+    for event, named_shard in LEADERSHIP_EVENT.findall(log):
+        shard = "0" if event == "coordinator_cannot_reach_shard" else named_shard  # it names the unreachable shard
+        if event == "leader_lost" and last_event.get(shard) not in TRANSFER_EVENTS:
+            return True
+        last_event[shard] = event
+    return False
+
+
+def is_expected_at_failover(cluster: TestCluster, name: str, error: str) -> bool:
+    """Whether the library `name` may raise `error` although its own node has stayed up."""
+    if SCRIPT_LOST.search(error):
+        return any(has_deposed_leader(node.log()) for node in cluster.nodes)
+    return name in AT_FAILOVER and error.startswith(AT_FAILOVER[name])
+
+
 @pytest.fixture(params=PROGRAMS)
 def program(request: pytest.FixtureRequest) -> str:
     command = request.param.split(maxsplit=1)[0]
@@ -123,7 +151,7 @@ def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: 
             told = list(wait_for_progress(libraries).items())
             cluster.start()
             for name, errors in told + list(wait_for_progress(libraries).items()):
-                assert all(text.startswith(AT_FAILOVER.get(name, "nothing")) for text in errors), (name, errors)
+                assert all(is_expected_at_failover(cluster, name, error) for error in errors), (name, errors)
             node.kill()
             time.sleep(AWAY_S)
             cluster.start()
