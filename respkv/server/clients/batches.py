@@ -1,7 +1,8 @@
 """Batches of commands that wait for replies from shards.
 
 A shard delivers each reply with `put(token, reply)`, where the token is the command's index in the batch. A plain SET
-(one without options) gets a provisional OK when it is submitted, which `fail` replaces if the write fails.
+(one without options) gets a provisional OK when it is submitted, which `fail` replaces if the write fails. A client's
+*reply queue* holds the batches whose replies have not been written to it yet, oldest first.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class PipelineBatch(QueuedReplies):
     def _write_ready(self) -> None:
         """Sends the batch's leading replies that are ready, so that large ones are not held until it completes.
 
-        An OK may be the provisional reply of a plain SET, so nothing is written past it.
+        It stops at the first OK, which may be the provisional reply of a plain SET.
         """
         queue, start = self.connection.reply_queue, self._written
         if self.is_muted or not queue or queue[0] is not self:

@@ -7,8 +7,8 @@ and the general route, which executes any command one at a time, then produces t
 options. A shard's *batch* is the set of writes that it will execute and replicate together, whereas a parameter named
 `batch` holds client commands and collects their replies. Times are monotonic seconds.
 
-The caller resolves each name to a `KeyedCommand` once, and passes it along with the arguments. Writes are grouped in
-three ways, which all end in `_submit`:
+The caller resolves each command name to a `KeyedCommand` once, and passes it along with the arguments. Writes are
+grouped in three ways, which all end in `_submit`:
 
 | method               | groups                                                                  |
 | -------------------- | ----------------------------------------------------------------------- |
@@ -87,7 +87,10 @@ UnpipelinedWrite = tuple[Connection, KeyedCommand, list[bytes]]
 
 
 def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
-    """Returns the batched route's commands by lower- and upper-case name, except for those in `renamed`."""
+    """Returns the batched route's commands by lower- and upper-case name.
+
+    `renamed` holds the lower-case names that `rename-command` affects, which are left out.
+    """
     scripts = {
         name: KeyedCommand(COMMANDS[name], name.upper(), _SCRIPT_KEY_INDEX + 1, _UNLIMITED, 0, _SCRIPT_KEY_INDEX)
         for name in _SCRIPT_NAMES
@@ -190,7 +193,8 @@ class BatchedRoute:
         a command that is not a read or cannot be answered immediately; with `in_order`, the list ends before that
         command instead. The list also ends once a read finishes at or after the deadline `until`.
 
-        A GET of a small string is answered inline from the read cache, because a call would be much of its cost.
+        A GET of a small string is answered inline from the read cache, because a Python function call would add much to
+        its cost.
         """
         only, handle_of_slot = self._router.only_handle, self._router.handle_of_slot
         hits = misses = 0
@@ -239,7 +243,7 @@ class BatchedRoute:
         """Reads the value for a GET from storage and returns it with the time at which the read ended.
 
         The value is None for a missing key, and False if a full execution of the GET is needed, because the value is
-        large, has an expiry, is not a string or is corrupt.
+        large, has an expiry, is not a string or is corrupt. `began_at` is the start time, for the slow log.
         """
         try:
             value = handle.get_plain(bucket_of(args[1]), args[1])
@@ -253,7 +257,10 @@ class BatchedRoute:
     def _execute_read(
         self, connection: Connection, command: KeyedCommand | None, args: list[bytes], now: float, began_at: float
     ) -> tuple[bytes | None, float]:
-        """Returns the encoded reply to a read and the time at which it ended, or (None, 0) to decline it."""
+        """Returns the encoded reply to a read and the time at which it ended, or (None, 0) to decline it.
+
+        `now` is as for `read`. `began_at` is the start time for the slow log, or 0 to read the clock.
+        """
         if command is None or not command.spec.is_readonly:
             return None, 0.0
         session, spec = connection.session, command.spec
@@ -376,7 +383,8 @@ class BatchedRoute:
     ) -> tuple[list[CrossClientBatch], list[UnpipelinedWrite]]:
         """Submits one write for each of several clients, in one batch for each shard and kind of write.
 
-        Returns those batches, and the writes that need the general route.
+        The kinds are plain SETs, scripts that may need other shards, and all other writes. Returns the batches, and the
+        writes that need the general route.
         """
         cross_shard, is_sharded = self._cross_shard, self._router.only_handle is None
         groups: dict[tuple[ShardHandle, _Kind], CrossClientBatch] = {}

@@ -30,7 +30,10 @@ class Waiting(Protocol):
 
 
 class ShardWait:
-    """Submits a blocking command to one shard, which calls `answer` with its reply. It implements `Waiting`."""
+    """Submits a blocking command to one shard, which calls `answer` with its reply. It implements `Waiting`.
+
+    `arrived_ms` is the Unix time at which the command arrived. The shard serves blocked clients in that order.
+    """
 
     def __init__(
         self,
@@ -52,9 +55,10 @@ class ShardWait:
 
 
 class BlockedCall:
-    """The connection's `blocked` command until it is answered.
+    """A client's blocking command, which is stored in `Connection.blocked` until it is answered.
 
-    `submit` submits the command. It is passed the function to call with the reply.
+    `wait` holds its timeout, and `access` checks ACL permissions. `submit(answer)` sends the command to its shards, and
+    arranges for `answer` to be called with the reply.
     """
 
     def __init__(

@@ -199,7 +199,10 @@ class _Submission:
         return router.handles[min(self._declared)]
 
     def _try_on(self, handle: ShardHandle, args: list[bytes], database: int, done: Done) -> None:
-        """Executes `args` on one shard. If a script needs another shard, the transaction goes to shard 0 instead."""
+        """Executes `args`, a script or an encoded transaction, on the shard that `handle` submits commands to.
+
+        If a script needs another shard, everything is rolled back and sent to shard 0 instead.
+        """
 
         def on_reply(reply: Any) -> None:
             if asks_for_coordinator(reply):
@@ -232,7 +235,7 @@ class _Submission:
             self._retry_later("the new cluster has not finished starting")
 
     def _caller(self, handle: ShardHandle, operation: list[bytes], on_reply: Done) -> SingleCaller:
-        """Counts an attempt on the shard of `handle`, and returns the object that receives its reply."""
+        """Returns the receiver of the reply to `operation`, and adds the commands to the shard's statistics."""
         handle.command_counts[0] += len(self._commands)
         caller = SingleCaller(self._connection, on_reply, self._done)
         caller.size = sum(map(len, operation))
@@ -249,7 +252,11 @@ class _Submission:
             self._done(reply)
 
     def _note_shards(self, used: list[int]) -> None:
-        """Updates the statistics and the remembered scripts, given the shards that the transaction has used."""
+        """Updates the statistics, given the shards that the transaction has `used`.
+
+        Also records whether its scripts left the shard of their declared keys, which decides where they are sent next
+        time.
+        """
         route = self._route
         if len(used) > 1:
             route.stats.commands += len(self._commands)

@@ -33,8 +33,9 @@ from respkv.shard.protocol.transaction import exec_args
 class MultiStepCall(Caller):
     """A command with several round trips to shards, which a subclass implements as the generator `run`.
 
-    The generator submits operations whose results go to this object, yields while any is `pending`, and returns the
-    reply. If `exclusive` is true, the client's subsequent commands wait until then.
+    The generator submits operations whose results go to this object, yields while `pending` (the number of outstanding
+    results) is not zero, and returns the reply. If `exclusive` is true, the client's subsequent commands wait until
+    then.
     """
 
     def __init__(self, call: Call, batch: PipelineBatch, size: int = 0) -> None:
@@ -82,7 +83,10 @@ class MultiStepCall(Caller):
             self._finish(internal_error(self.client, self.call.args, fault))
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing. Shards call this to retract the provisional OK of a failed SET; other errors go to `put`."""
+        """Does nothing, because `put` receives every error.
+
+        This method is for receivers that store the reply `ok` for a SET in advance, and must replace it on failure.
+        """
 
     def _finish(self, reply: Reply) -> None:
         self._finished = True
@@ -97,8 +101,8 @@ class MultiStepCall(Caller):
 class Execution(MultiStepCall):
     """One EXEC: submits the queued commands to their shards, runs the server commands, and puts the replies in order.
 
-    A transaction that only reads needs no Raft log entry. The token of a shard's result is `~shard`, and the token of a
-    server command is its position in the transaction.
+    `plan` says which shard executes each command. A transaction that only reads needs no Raft log entry. The token of a
+    shard's result is `~shard`, and the token of a server command is its position in the transaction.
     """
 
     def __init__(
@@ -134,7 +138,7 @@ class Execution(MultiStepCall):
             self._replies[token] = value
 
     def _has_room(self, size: int) -> bool:
-        """Whether a further result of `size` bytes is within the reply limits of the client and of the node."""
+        """Whether `size` more bytes are within the client's and the node's limits on undelivered replies."""
         client = self.client
         held_bytes = self._reply_bytes + client.undelivered_bytes
         if overflows(held_bytes, size):
@@ -243,7 +247,7 @@ class Execution(MultiStepCall):
         return self.pending > 0
 
     def _run_timed(self, call: Call) -> Reply | Later:
-        """Runs a handler, counted and timed separately from EXEC. An error becomes the reply."""
+        """Runs a server command, counted and timed separately from EXEC. An error becomes the reply."""
         timekeeper = self._timekeeper
         outer, began_at = timekeeper.running, perf_counter()
         try:

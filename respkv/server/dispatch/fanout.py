@@ -14,7 +14,11 @@ from respkv.shard.pipeline.batcher import Caller, finish
 
 
 class FanOutCall(Caller):
-    """Merges the replies to the per-shard parts of one command. `put` identifies a part by its index in `parts`."""
+    """Merges the replies to the per-shard parts of one command, as `strategy` prescribes.
+
+    Each of `parts` is a shard ID and the command for that shard. A shard delivers its reply with `put(token, reply)`,
+    where the token is the index in `parts`.
+    """
 
     __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_strategy", "_values")
 
@@ -43,7 +47,10 @@ class FanOutCall(Caller):
             self._values = [oversize.with_traceback(None)] * len(self._values)
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing. Shards call this to retract the provisional OK of a failed SET; other errors go to `put`."""
+        """Does nothing, because `put` receives every error.
+
+        This method is for receivers that store the reply `ok` for a SET in advance, and must replace it on failure.
+        """
 
     def all_submitted(self) -> None:
         """Records that every part has been submitted.

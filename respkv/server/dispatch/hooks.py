@@ -28,7 +28,8 @@ _WHILE_SUBSCRIBED: Final = frozenset(
 class Hooks:
     """Applies CLIENT PAUSE, key tracking and MONITOR to commands.
 
-    Script flags, such as `no-writes`, are looked up in the script cache of one of the `replicas`.
+    Script flags, such as `no-writes`, are looked up in the script cache of one of `replicas`, this node's shard
+    replicas.
     """
 
     def __init__(self, pause: Pause, tracking: Tracking, monitors: Monitors, replicas: Sequence[Replica]) -> None:
@@ -115,7 +116,10 @@ def consume_caching(session: Session, spec: Spec | None) -> None:
 
 
 def is_restricted_script(session: Session, spec: Spec) -> bool:
-    """Returns whether the command runs a script for a user with ACL rules, whose calls the leader has to check."""
+    """Returns whether the command runs a script for a user with ACL restrictions.
+
+    The shard's leader then has to check each command that the script calls.
+    """
     return spec.group == "scripting" and not session.user.everything
 
 
@@ -129,7 +133,8 @@ def for_shard(session: Session, args: list[bytes], database: int | None = None, 
 
     That is the database (by default the selected one) and, with CLIENT TRACKING NOLOOP, the tag that identifies the
     client's writes. A command that runs scripts also carries the name of a user with ACL restrictions, and whether
-    Redis Cluster's rules apply because the client uses `cluster-port`. `flags` are further bits for the wrapper.
+    Redis Cluster's rules apply because the client uses `cluster-port`. `flags` is 0, or `TENTATIVE` to have the command
+    rolled back if one of its scripts needs another shard.
     """
     user = session.user
     has_scripts = (session.cluster_view or not user.everything) and runs_scripts(args)

@@ -6,9 +6,9 @@ PING or CLIENT, run on this node at the end.
 
 There is no cross-shard route for Redis Cluster clients, or in a cluster that still uses version 1 of the peer protocol
 and disk formats, so all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL,
-FLUSHDB) is then split into one *part* per shard, and that shard's part runs inside its operation. Unless the
-transaction was aborted there, each other shard then executes its parts as one operation. A transaction with only server
-commands may watch keys on several shards.
+FLUSHDB) is then split into one *part* per shard. The shard with the keys goes first, and executes its parts atomically
+with the other commands. Unless it aborts the transaction, each other shard then executes its own parts as one
+operation. A transaction with only server commands may watch keys on several shards.
 """
 
 from __future__ import annotations

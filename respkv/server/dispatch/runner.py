@@ -255,10 +255,11 @@ def _has_many_segments_in_flight(connection: Connection) -> bool:
 
 
 def _must_wait(connection: Connection, count: int) -> bool:
-    """Returns whether `count` more commands must wait for the client's commands in flight, of which there are some.
+    """Returns whether `count` new commands of a client that has commands in flight must wait.
 
-    They wait for a script that may be resubmitted to other shards, and at the limit on commands in flight. That limit
-    is a number of commands, so a few short pipelines may be in flight together.
+    They wait while a script is in flight that may be rolled back and resubmitted as a cross-shard transaction, because
+    they could overtake it. They also wait if they would exceed the limit on commands in flight. That limit counts
+    commands, not segments, so a few short pipelines may be in flight together.
     """
     if type(connection.reply_queue[0]) is ScriptBatch:
         return True

@@ -21,8 +21,8 @@ _FLAGS = bytes((TENTATIVE,))
 class ScriptBatch(CrossClientBatch):
     """One script from each of several unpipelined clients of database 0, all for the same shard.
 
-    The batch is first in each client's reply queue. The client's later commands must wait for it, because they could
-    overtake a script that is resubmitted.
+    The batch is first in each client's reply queue, which holds unsent replies in command order. The client's later
+    commands must wait for it, because they could overtake a script that is resubmitted.
     """
 
     __slots__ = ("_refused", "_route")

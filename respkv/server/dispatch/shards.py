@@ -1,8 +1,8 @@
 """The rules for using a shard: admission control, read ordering and local reads.
 
 Admission control refuses writes while memory, disk space or file descriptors are low. The rules are shared by the
-batched route (simple key commands in bulk) and the general route (any command, one at a time). A *batch* is a sequence
-of one client's commands whose replies are written together.
+batched route (simple key commands in bulk) and the general route (any command, one at a time). A *handle* submits this
+node's commands to one shard. A *batch* is a sequence of one client's commands whose replies are written together.
 """
 
 from __future__ import annotations
@@ -70,14 +70,15 @@ def has_writes_in_flight(connection: Connection, batch: Caller, handle: ShardHan
 def read_local(
     handle: ShardHandle, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float
 ) -> Reply | LargeValue | NotLocal:
-    """Executes a read on this node's replica, provided that it holds the leader lease at `now`.
+    """Executes a read on this node's replica, provided that it holds the leader lease at the monotonic time `now`.
 
     The batched route passes the command's `keys`, and `args` as a client would send them. The general route passes
     None, because its `args` may be prefixed with the client's database or ACL user, and may have to raise `keymiss`
     notifications; it gets a `LargeValue` for a large string.
 
-    Returns `NOT_LOCAL` if there is no lease, the record is corrupt, or the result depends on an expiry, which only a
-    Raft log entry can decide. Raises RespError for the command's own error.
+    Returns `NOT_LOCAL` if there is no lease, the stored value is corrupt, or the read has to wait for the Raft log, for
+    example because a key has expired since the timestamp of the last log entry. Raises RespError for the command's own
+    error.
     """
     machine = handle.machine
     if machine is None or handle.lease.lease_until <= now:

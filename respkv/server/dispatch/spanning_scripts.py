@@ -11,8 +11,10 @@ LOCAL_RUNS_TO_FORGET: Final = 20
 class SpanningScripts:
     """Remembers the scripts that have used undeclared keys on other shards, by the hash of their text, SHA-1 or name.
 
-    They are sent to shard 0 at once, because a refusal makes the first shard execute its whole batch again. A script is
-    forgotten after `LOCAL_RUNS_TO_FORGET` consecutive runs that stayed on the shard of its declared keys.
+    A script is normally tried on the shard of its declared keys. If it needs another shard, it is rolled back and sent
+    to shard 0, which coordinates cross-shard transactions. Remembered scripts go to shard 0 directly, because the
+    rollback makes the first shard execute all other commands of the same log entry again. A script is forgotten after
+    `LOCAL_RUNS_TO_FORGET` consecutive executions that stayed on the shard of its declared keys.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,9 @@
 """The internal operations that add a blocked client to the leader's wait queues and remove it again.
 
-A blocked client waits in BLPOP or a similar command, and is *served* when a log entry executes that command. It is
-identified by its node and a number that the node never reuses. `known` is the last log index up to which the sender
-knows that the client was not served, or -1 if no leader has queued the client yet.
+An *internal operation* is a command that only the server can send to a shard. A blocked client waits in BLPOP or a
+similar command, and is *served* when a log entry executes that command. It is identified by its `node` and a `number`
+that the node never reuses. `known` is the last log index up to which the sender knows that the client was not served,
+or -1 if no leader has queued the client yet.
 """
 
 from __future__ import annotations
@@ -19,13 +20,12 @@ WITHDRAW_OP: Final = b"\0withdraw"
 PEEK_OP: Final = b"\0peek"
 """`PEEK_OP, command...` replies 1 if the blocking command would not wait, and otherwise null. It changes nothing.
 
-As the command of a `Block`, it notifies a client that is blocked on keys of several shards.
+A client that waits for keys of several shards sends each shard a `Block` with this as its command. The client's node
+thus learns when a key has data, and nothing is popped yet.
 """
 WAITING: Final = Simple(b"waiting")
 UNKNOWN: Final = Simple(b"unknown")
-"""The reply to `Block` or `Withdraw` if an entry after `known` may have served the client without the leader knowing
-it.
-"""
+"""The reply to `Block` or `Withdraw` if the leader cannot tell whether a log entry after `known` served the client."""
 _DIGITS_MAX: Final = 20
 
 
@@ -33,7 +33,8 @@ class Block(NamedTuple):
     """Executes a blocking command, and queues its client if there is nothing to return.
 
     The reply is that of the command, or `[WAITING, index, command...]`: the client was not served up to log index
-    `index`, and waits with `command`, in which stream IDs such as `$` have been resolved.
+    `index`, and waits with `command`, in which stream IDs such as `$` have been resolved. Queued clients are served in
+    the order of `arrived_ms`, the Unix time at which their command arrived.
     """
 
     node: str

@@ -1,18 +1,18 @@
 """The internal operations and the stored intent of cross-shard transactions (`respkv.shard.cross_shard`).
 
-All of them need cluster version 2 (of the peer protocol and file formats). A *round* is one two-phase commit, which
-shard 0's leader coordinates. An *intent* holds the writes that a shard has prepared. A `Transaction` is the watched
-keys and the commands of a MULTI/EXEC, and a *step* is the part of a multi-key command that one shard executes. A
-*stored key* includes its database prefix.
+An *internal operation* is a command that only the server can send to a shard. Those here need cluster version 2 (of the
+peer protocol and file formats). A *round* is one two-phase commit, which shard 0's leader coordinates. An *intent*
+holds the writes that a shard has prepared. A `Transaction` is the watched keys and the commands of a MULTI/EXEC, and a
+*step* is the part of a multi-key command that one shard executes. A *stored key* includes its database prefix.
 
-| operation        | arguments                      | reply                                                            |
-| ---------------- | ------------------------------ | ---------------------------------------------------------------- |
-| `CROSS_OP`       | a `Transaction` on any keys    | `[the shards that it used, EXEC's reply]`, or an error           |
-| `STEP_OP`        | an encoded step, a command     | that of the step (`respkv.shard.cross_shard.steps`)              |
-| `PARTICIPATE_OP` | none                           | none; it executes the requests of a round                        |
-| `OUTCOME_OP`     | a shard's number               | the id of the last committed round with that shard, or null      |
-| `STAMPED_OP`     | a read-only `Transaction`      | `[index, time, replies]`: the replies and the state that it read |
-| `VALIDATE_OP`    | an index, a time, stored keys  | 1 if no key has been written or has expired since, otherwise 0   |
+| operation        | arguments                        | reply                                                          |
+| ---------------- | -------------------------------- | -------------------------------------------------------------- |
+| `CROSS_OP`       | a `Transaction` on any keys      | `[the shards that it used, EXEC's reply]`, or an error         |
+| `STEP_OP`        | an encoded step, a command       | the step's result (`respkv.shard.cross_shard.steps`)           |
+| `PARTICIPATE_OP` | none                             | none; it executes what the coordinator sends during a round    |
+| `OUTCOME_OP`     | a shard's number                 | the id of the last committed round with that shard, or null    |
+| `STAMPED_OP`     | a read-only `Transaction`        | `[applied log index, shard's time in ms, replies]`             |
+| `VALIDATE_OP`    | that index and time, stored keys | 1 if no key has been written or has expired since, otherwise 0 |
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ class Intent(msgspec.Struct, array_like=True, gc=False):
     """What a shard stores when it prepares a round, and applies if that round commits.
 
     Attributes:
-        writes: the records that the round's commands wrote on this shard.
+        round: the id of the round.
+        writes: the storage records (new values and deletions) that the round's commands wrote on this shard.
         origins: the clients blocked in BLPOP or a similar command that these writes unblock, with their replies.
     """
 

@@ -1,15 +1,17 @@
 """The format of a shard's Raft entries, which hold the records that the leader's execution of commands wrote.
 
-An entry is a zero byte followed by the MessagePack array `[now_ms, origins, writes]`:
+A *record* is one write as the storage engine stores it: a key with its value, or a deletion. An entry is a zero byte
+followed by the MessagePack array `[now_ms, origins, writes]`:
 
 - `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.cluster.codec`, and
-  is empty if it would exceed `REPLIES_BYTES_MAX`. A negative `request` is the negated number of a blocked client that
-  the entry serves.
+  is empty if it would exceed `REPLIES_BYTES_MAX`. `request` is the number that `node` gave the request. A negative one
+  is the negated number of a client whose blocking command, such as BLPOP, the entry completes.
 - `writes`: storage records in *columns* (parallel lists), as `[0, buckets, keys, sizes, records, fields]`
-  (`storage.batch.Columns`). A bucket is the storage engine's group for a key, usually its hash slot. SETs without
-  options appear as the receiving node encoded them, without `fields`.
+  (`storage.batch.Columns`). A bucket is the storage engine's group for a key, usually its hash slot. `records` is the
+  concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker for a
+  deletion or a flush. SETs without options appear as the client's node encoded them, without `fields`.
 
 Large records go into the log in chunks before the entry (`respkv.raft.chunking`), whose `records` is then empty.
 
@@ -37,7 +39,7 @@ _MARK: Final = b"\0\x93"  # the zero byte, and MessagePack's header for an array
 
 
 class Written(msgspec.Struct, array_like=True, tag=0, gc=False):
-    """Storage records as parallel lists (`Columns`), in the form in which an entry holds them."""
+    """Storage records as parallel lists, in the form in which an entry holds them. `slots` has their buckets."""
 
     slots: list[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)]]
     keys: list[bytes]
@@ -65,15 +67,15 @@ _decode = msgspec.msgpack.Decoder(Entry).decode
 
 
 def encode_entry(now_ms: int, origins: Sequence[Origin], writes: Sequence[Any]) -> bytes:
-    """Encodes an entry. The leading zero byte marks a regular entry for PySyncObj.
+    """Encodes an entry. The leading zero byte marks a regular entry for PySyncObj, the Raft library.
 
-    `writes` holds `Written`, or `Puts`: SETs without options that the receiving node has encoded as records.
+    `writes` holds `Written`, or `Puts`: SETs without options that the client's node has encoded as records.
     """
     return b"\0" + _encode((now_ms, origins, writes))
 
 
 def is_entry(command: bytes) -> bool:
-    """Whether a Raft command is an entry in the current format, as opposed to that of version 0.1.0."""
+    """Whether `command`, the payload of a Raft entry, is in the current format rather than that of version 0.1.0."""
     return command.startswith(_MARK)
 
 

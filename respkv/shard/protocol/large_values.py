@@ -1,9 +1,9 @@
 """Handles large values without ever copying one as a whole.
 
 A batch of commands consists of segments called *runs*. A plain SET (without options) of `LARGE_BYTES` or more becomes a
-`LargePut` run of its own. The values of all such runs in a batch, as a list of parts, are the batch's *body*. The body
-travels next to the runs and is written to the Raft log and to storage piece by piece. A log entry with such a body is a
-*chunked* entry.
+`LargePut` run of its own. The values of all such runs in a batch are the batch's *body*, which is a list of byte
+strings called *parts*. The body travels next to the runs and is written to the Raft log and to storage piece by piece.
+A log entry with such a body is a *chunked* entry.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ LARGE_READ_BYTES = 4 << 20  # a GET of a value of at least this size is answered
 
 
 def split_columns(slots: list[int], keys: list[bytes], values: list[bytes]) -> tuple[list[Run], list[bytes]]:
-    """Converts plain SETs to runs, with a separate run for each large value. Returns the runs and their body."""
+    """Converts plain SETs to runs, with a separate run for each large value. Returns the runs and their body.
+
+    The arguments are parallel lists with the hash slot, key and value of each SET.
+    """
     runs: list[Run] = []
     body: list[bytes] = []
     start = 0
@@ -83,7 +86,7 @@ def in_chunks(columns: Columns, records: list[bytes | LargeRecord]) -> tuple[Col
 
 
 class ChunkedApplier:
-    """Applies chunked entries one at a time, in slices that run on another thread.
+    """Applies chunked entries one at a time. The work is split into *slices*: jobs that run on another thread.
 
     Args:
         offload: `offload(job, done)` runs the job on a thread, and then calls `done(error or None)` on the event loop.
@@ -101,7 +104,10 @@ class ChunkedApplier:
         self._wait: Wait
 
     def advance(self, begin: Callable[[], Slices]) -> bool:
-        """Continues the current entry, or starts one with `begin`. Returns whether the entry is fully applied."""
+        """Continues the current entry, or starts one. Returns whether the entry is fully applied.
+
+        To start an entry, it calls `begin`, which returns a generator of the entry's slices.
+        """
         slices = self._slices
         if slices is None:
             slices = self._slices = begin()
@@ -125,7 +131,7 @@ class ChunkedApplier:
             self._resume()
 
     def drop(self) -> None:
-        """Waits for the running slice and abandons the entry, because the files are about to be closed."""
+        """Waits for the running slice and abandons the entry, because the shard's data files are about to be closed."""
         if self._running:
             self._wait()
         self._slices = None

@@ -1,9 +1,13 @@
-"""The format of log entries written by version 0.1.0, which hold commands instead of records.
+"""The format of log entries written by version 0.1.0, which hold commands instead of the resulting writes.
 
 Any Raft log can still contain such entries. Each is a zero byte followed by the MessagePack array
 `[now_ms, seed, origins, runs]`; in a large entry, which is replicated in chunks, the array is the *head* that
-accompanies them. The runs are the sequences of commands defined in `respkv.shard.protocol.runs`, plus `[3, [[name,
-arg...]]]` for a transaction that watches keys.
+accompanies them. `now_ms` is the entry's Unix time. `seed` (for random choices) and `origins` (the requests that the
+commands came from) are not used any more.
+
+A *run* holds consecutive commands of one kind: SETs without options, one large SET, or other commands
+(`respkv.shard.protocol.runs`). This format also has the run `[3, [[name, arg...]]]` for a transaction that watches
+keys.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ _MARK: Final = b"\x94"  # MessagePack's header for an array of four
 
 
 class Guarded(Ops, tag=3):
-    """A transaction that watches keys. Its EXEC operation has no arguments if the leader aborted it."""
+    """A run with one transaction that watches keys. Its command has no arguments if the leader aborted it."""
 
 
 class LegacyEntry(msgspec.Struct, array_like=True, gc=False):

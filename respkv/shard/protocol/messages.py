@@ -1,7 +1,8 @@
 """The messages with which nodes forward a shard's commands to its leader, and their validation.
 
-On the wire a message is the array `[kind, shard, field...]`. Older nodes drop the link on an unknown kind or an extra
-field, so the encodings are fixed. `respkv.shard.protocol.validation` checks the commands inside a request.
+On the wire a message is the array `[kind, shard, field...]`. `request` is the number by which the sender matches a
+response to its request. Older nodes close the peer connection on an unknown kind or an extra field, so the encodings
+are fixed. `respkv.shard.protocol.validation` checks the commands inside a request.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ REFUSED: Final = 1  # the node does not lead in the requested term
 FAILED: Final = 2
 
 Send = Callable[[str, Any], bool]
-"""Sends a message in wire form to the named node. Returns False if there is no link to it."""
+"""Sends a message in wire form to the named node. Returns False if it is not connected."""
 
 _Term = Annotated[int, msgspec.Meta(ge=-1, lt=1 << 62)]
 _Args = Annotated[list[bytes], msgspec.Meta(min_length=1)]
@@ -100,7 +101,7 @@ class ReadResponse(Response, tag=READ_DONE):
 class Delayed(Message, tag=LATER):
     """The leader's notice that its response to `request` is delayed.
 
-    The request's deadline is extended to allow for the transfer of `value_bytes`.
+    The receiver extends the request's deadline, allowing for the transfer of a value of `value_bytes` bytes.
     """
 
     request: Count
@@ -108,7 +109,7 @@ class Delayed(Message, tag=LATER):
 
 
 class ClientServed(Message, tag=SERVED):
-    """The reply for the client, blocked in BLPOP or a similar command, that has this `number` on the receiver."""
+    """The reply to a blocking command such as BLPOP. `number` is the ID that the receiver gave the blocked client."""
 
     number: Count
     reply: Any

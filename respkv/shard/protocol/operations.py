@@ -1,8 +1,8 @@
 """The table of a shard's internal operations, and what can be known about a command without executing it.
 
 An internal operation is encoded like a command whose name starts with a zero byte, so no client can send one. To add
-one, give it a row in `OPERATIONS` and a handler in `respkv.shard.state.executor`. Older nodes drop the link if they are
-forwarded an operation that they do not know.
+one, give it a row in `OPERATIONS` and a handler in `respkv.shard.state.executor`. Older nodes close the peer connection
+if they are forwarded an operation that they do not know.
 
 A *stored key* is a client's key with the prefix of its database, which is empty for database 0.
 """
@@ -31,7 +31,7 @@ SWEEP_OP: Final = b"\0sweep"
 SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
 TRANSACTIONS: Final = (EXEC_OP, CROSS_OP, STAMPED_OP)
-"""The operations whose argument is a `Transaction`."""
+"""The operations whose argument is an encoded MULTI/EXEC transaction: its watched keys and its commands."""
 VERSION_DIGITS_MAX: Final = 18
 _INSPECTING: Final = frozenset(("exists", "expiretime", "object", "pexpiretime", "pttl", "ttl", "type"))
 
@@ -43,9 +43,12 @@ class Operation:
     is_valid: Callable[[list[bytes]], bool] = lambda _args: True
     """Whether the leader accepts these arguments from another node."""
     is_read: Callable[[list[bytes]], bool] = lambda _args: False
-    """Whether the operation may be served from the applied state, without a log entry."""
+    """Whether the operation only reads, so that it needs no Raft log entry."""
     keys: Callable[[list[bytes], bool], Sequence[bytes]] = lambda _args, _accessed: ()
-    """Returns the stored keys that the operation names; with a true second argument, only those for LRU and LFU."""
+    """Returns the stored keys that the operation names.
+
+    If the second argument is true, returns only those whose access counts for LRU and LFU eviction.
+    """
     growth: Callable[[list[bytes]], Growth] = lambda _args: Growth.FEW_BYTES
     """How much the operation may add to the stored data, which decides if it is refused when space is short."""
 

@@ -2,14 +2,15 @@
 
 A node builds its batches in this format, and forwards them in it to the shard's leader.
 
-| run       | on the wire                        | content                                              |
-| --------- | ---------------------------------- | ---------------------------------------------------- |
-| `Puts`    | `[0, slots, keys, sizes, records]` | plain SETs in columns, encoded as in the data files  |
-| `Ops`     | `[1, [[name, arg...], ...]]`       | other commands                                       |
-| `LargePut` | `[2, slot, key, value_bytes]`      | a plain SET whose large value travels in the body    |
+| run        | on the wire                        | content                                             |
+| ---------- | ---------------------------------- | --------------------------------------------------- |
+| `Puts`     | `[0, slots, keys, sizes, records]` | plain SETs in columns, encoded as in the data files |
+| `Ops`      | `[1, [[name, arg...], ...]]`       | other commands                                      |
+| `LargePut` | `[2, slot, key, value_bytes]`      | a plain SET whose large value travels in the body   |
 
 A plain SET is a SET without options; it is encoded as a storage record on arrival and needs no execution. Columns are
-parallel lists. The body is the list of a batch's large values, which is sent next to the runs.
+parallel lists, here of each SET's hash slot, key and record size; `records` is the concatenation of the records. The
+body is the list of a batch's large values, which is sent next to the runs.
 """
 
 from __future__ import annotations
@@ -25,14 +26,15 @@ from respkv.storage.record import OVERHEAD_BYTES
 BY_OP: Final = b"\0by"
 """`BY_OP, who, command...` wraps a command with information about its client.
 
-`who` is one byte with the database number and the bits below, followed by the tag that identifies the client for CLIENT
-TRACKING's NOLOOP, if any.
+`who` is one byte with the database number and the flags `CLUSTERED` and `TENTATIVE`, followed by the tag that
+identifies the client for CLIENT TRACKING's NOLOOP, if any.
 """
 CLUSTERED: Final = 0x80
-"""The command's scripts obey the rules of Redis Cluster."""
+"""A flag of `BY_OP`: the command's scripts obey the rules of Redis Cluster."""
 TENTATIVE: Final = 0x40
-"""If one of the command's scripts needs another shard, the command is rolled back, and its sender resubmits it as a
-cross-shard transaction. This bit needs cluster version 2 of the peer protocol.
+"""A flag of `BY_OP`: if one of the command's scripts needs another shard, the command is rolled back.
+
+The client's node then resubmits it as a cross-shard transaction. This flag needs version 2 of the peer protocol.
 """
 
 

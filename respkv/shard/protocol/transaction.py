@@ -5,8 +5,8 @@
 | `EXEC_OP`  | MessagePack `[watched, commands]` (`Transaction`) | the commands' replies, or a null array      |
 | `WATCH_OP` | keys                                              | for each key, its fingerprint and a version |
 
-A fingerprint is a checksum of a key's contents. A version is a number from the leader that stays valid until the key is
-written.
+An *internal operation* is a command that only the server can send to a shard. A fingerprint is a checksum of a key's
+contents. A version is a number from the leader that stays valid until the key is written.
 
 All writes of a transaction are in one Raft entry, so no read sees an intermediate state. As in Redis, a command's error
 is an element of the reply, and nothing is rolled back.
@@ -58,7 +58,7 @@ def transaction_of(args: Sequence[bytes]) -> Transaction:
 def is_valid(args: list[bytes], is_allowed: Callable[[list[bytes]], bool], operation: bytes | None = None) -> bool:
     """Whether an `EXEC_OP` is well-formed, and holds only commands that `is_allowed` accepts.
 
-    They must be client commands, or the one internal `operation`.
+    Each must also be a client command, unless it is the internal operation named `operation`.
     """
     if len(args) != 2:
         return False

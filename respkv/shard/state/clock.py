@@ -1,13 +1,13 @@
 """The clock by which a shard's keys expire: Unix time that never goes backwards and never stops.
 
-The leader gives each entry a timestamp, and a key that has expired for one entry stays expired. If the timestamp were
-just the maximum of the previous one and the wall clock, a wall clock that was briefly an hour ahead would stop the
-shard's time for an hour, and no key would expire. So the leader uses the later of:
+The leader gives each Raft log entry a timestamp, and a key that has expired for one entry stays expired. If the
+timestamp were just the maximum of the previous one and the wall clock, a wall clock that was briefly an hour ahead
+would stop the shard's time for an hour, and no key would expire. So the leader uses the later of:
 
 - the time of day, that is, the wall clock (`respkv.cluster.timeofday`);
-- the latest timestamp in the log, plus the time elapsed since then on the monotonic `Clock`.
+- the *log's time*: the latest timestamp in the log, plus the time elapsed since then on the monotonic `Clock`.
 
-While the log is ahead, its time runs slower by the fraction `SLEW` until the time of day catches up. So `SET key value
+While the log's time is ahead, it runs slower by the fraction `SLEW` until the time of day catches up. So `SET key value
 PX 1000` expires after one second, or 1 % later, whatever the wall clocks show. Unix times in commands and replies are
 shifted by the difference between the two clocks (`Db.ahead_ms`).
 """
@@ -25,7 +25,7 @@ SLEW: Final = 0.01
 
 
 class ShardTime:
-    """The clock of the shard stored in `engine`. `unix_ms` returns the time of day in milliseconds."""
+    """The clock of the shard whose storage engine is `engine`. `unix_ms` returns the time of day in milliseconds."""
 
     def __init__(self, engine: Engine, unix_ms: Callable[[], int]) -> None:
         self._engine = engine

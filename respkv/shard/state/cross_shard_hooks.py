@@ -1,6 +1,7 @@
 """The interface through which a shard's executor reaches `respkv.shard.cross_shard`, which is built on top of it.
 
-A *run* is the leader's execution of the commands for one log entry.
+The *executor* executes commands on one shard's keys. A *run* is the leader's execution of the commands for one log
+entry. Shard 0's leader is the *coordinator* of the two-phase commit that makes a cross-shard transaction atomic.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ class LocalShard(NamedTuple):
     """What cross-shard code may use of the executor that calls it.
 
     Attributes:
+        db: the shard's keyspace, with database 0 selected.
+        script_host: gives Lua scripts access to this shard and to others.
         run: executes a command or internal operation, and returns its reply.
     """
 
@@ -52,10 +55,11 @@ class CrossShardHooks(Protocol):
         """Executes the commands that the coordinator of a two-phase commit sends to this shard (`PARTICIPATE_OP`)."""
 
     def finish_run(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
-        """Called after a run's last command. Completes `replies`, and adds the commit decision to the run's writes.
+        """Called after a run's last command. Waits for the other shards, if the run has used any.
 
+        Their results complete `replies`, and the decision to commit is added to the run's writes.
         `admit(position, size)` returns whether a large reply is allowed.
         """
 
     def discard_run(self) -> None:
-        """Called when a run gets no log entry. Never suspends."""
+        """Called when a run is discarded without a log entry. Never yields to the event loop."""

@@ -1,9 +1,10 @@
 """Executes commands: on the leader those for the next Raft entry, and on any replica those that only read.
 
-A run is one execution of the commands for an entry. It produces replies and records, and leaves the applied state
-unchanged. If its entry is not committed, the run has no effect. A slow run is *suspended* between loop iterations, so
-that other clients are served. Parameters named `runs` are something else: the segments (`Run`) in which a batch holds
-its commands.
+A run is one execution of the commands for an entry. It produces replies and *records* (writes in the storage format),
+and leaves the *applied state*, the data as of the last applied entry, unchanged. If its entry is not committed, the run
+has no effect. A slow run is *suspended* between loop iterations, so that other clients are served. Parameters named
+`runs` are something else: the segments (`Run`) in which a batch holds its commands. An *internal operation* is a
+command that only the server can send, such as the removal of expired keys.
 """
 
 from __future__ import annotations
@@ -58,8 +59,9 @@ from respkv.storage.errors import Damaged, StorageError
 log = structlog.get_logger()
 
 SLOW_RUN_S: Final = 0.05
-"""A run stops after this long, if its batch can be split there, so that heartbeats are sent before the remaining
-commands execute.
+"""After this long, a run leaves its remaining commands to the next entry if possible.
+
+Raft heartbeats are then sent before those commands execute.
 """
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
@@ -161,9 +163,10 @@ class Executor:
         """Executes commands against the applied state at the time `now_ms`, without changing that state.
 
         Args:
+            body: the values of the large SETs in `runs`, in chunks.
             is_untouched: returns whether a watched key is unchanged. It replaces the usual check for WATCH.
             may_stop: once the run has taken `SLOW_RUN_S`, it stops after the n-th command if `may_stop(n)` is true.
-            admit: may refuse large replies (`respkv.shard.state.reply_budget`).
+            admit: `admit(position, size)` returns whether the command at `position` may have a large reply.
 
         Raises:
             CommandHitCorruption: a command needs a corrupt record.
@@ -195,8 +198,8 @@ class Executor:
         """Encodes the changes of the first `count` commands as records. Like a command, this may be suspended or fail.
 
         A failure is attributed to the last write that names the key being encoded. If none does, as with the undeclared
-        keys of a script, it is attributed to the last write. Each retry of the batch then fails one more write, until
-        the responsible one is removed.
+        keys of a script, it is attributed to the last write. Each retry of the commands then fails one more write,
+        until the responsible one is removed.
         """
         try:
             return self._db.end()
@@ -240,7 +243,10 @@ class Executor:
     def _run_all(
         self, commands: list[list[bytes]], result: Result, until: float, may_stop: Callable[[int], bool]
     ) -> bool:
-        """Executes `commands` and adds their replies to `result`. Returns whether the run stops early."""
+        """Executes `commands` and adds their replies to `result`. Returns whether the run stops early.
+
+        After the `perf_counter` time `until`, it stops as soon as `may_stop` allows, and may be suspended until then.
+        """
         db, context, replies = self._db, self.context, result.replies
         if db.usage is not None and db.usage.lfu:
             db.when_applied(
@@ -284,7 +290,10 @@ class Executor:
         return self._run_with_lookups(db, spec, args) if does_lookups(spec) else self._call(db, spec, args)
 
     def run_bounded(self, args: list[bytes], db: Db | None = None) -> Reply:
-        """Executes a command under the reply size limit. If a write exceeds it, raises `Ended` to discard the run."""
+        """Executes a command under the reply size limit.
+
+        If the reply of a write exceeds the limit, raises `Ended`, which aborts the command and discards the run.
+        """
         return bounded(args, self.run_command(args, db))
 
     def count_lookups(self, reply: Reply) -> None:
@@ -360,7 +369,10 @@ class Executor:
             host.clustered = host.is_tentative = False
 
     def _run_for(self, who: bytes, args: list[bytes]) -> Reply:
-        """Executes a command in its client's database, and attributes its writes to that client for NOLOOP."""
+        """Executes a command in its client's database, and attributes its writes to that client.
+
+        `who` is one byte with the database number, followed by the client's tag if it uses CLIENT TRACKING NOLOOP.
+        """
         db, observer = self._db.database(database_of(who)), self._db.observer
         if observer is None or len(who) == 1:
             return self.run_command(args, db)
@@ -408,10 +420,10 @@ class Executor:
         return is_unwritten and db.exists(key) == bool(watched.fingerprint)
 
     def _set_system_record(self, name: bytes, known: bytes, version: bytes, content: bytes) -> Reply:
-        """Compare-and-set on a system record (cluster-wide state, such as the ACL users): replaces version `known` with
-        the later `version`, and returns `version`.
+        """Compare-and-set on a system record, which holds cluster-wide state such as the ACL users.
 
-        If `known` is not the current version, changes nothing and returns the current `[version, content]`.
+        Replaces version `known` with the later `version`, and returns `version`. If `known` is not the current version,
+        changes nothing and returns the current `[version, content]`.
         """
         record = self._db.system_record(name)
         if not int(known) == record.version < int(version):
@@ -424,7 +436,8 @@ class Executor:
 def _adding_items() -> frozenset[Spec]:
     """Returns the commands that add their arguments to the collection at their first key.
 
-    A script can call them without bound, and their records are built only when the run ends.
+    The size of their arguments is counted against the run's memory limit as they execute, because a script can call
+    them any number of times and their records are built only when the run ends.
     """
     groups = ("list", "set", "sorted-set", "hash", "stream", "geo")
     return frozenset(spec for spec in COMMANDS.values() if spec.group in groups and "denyoom" in spec.flags)
@@ -432,9 +445,7 @@ def _adding_items() -> frozenset[Spec]:
 
 @cache
 def _direct() -> dict[bytes, Callable[..., Reply]]:
-    """Returns the handlers of the commands that count no keyspace hits or misses, and can therefore be called
-    directly.
-    """
+    """Returns the command handlers that can be called without `run_command`, as they count no hits or misses."""
     return {
         name: spec.fn for name, spec in COMMANDS.items() if spec.kind == "data" and spec.fn and not does_lookups(spec)
     }

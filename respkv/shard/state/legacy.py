@@ -1,7 +1,8 @@
 """Applies log entries written by version 0.1.0, whose commands every replica executes.
 
-The records that they write must equal those of version 0.1.0. So strings are stored whole instead of as deltas, and
-watched keys are compared by a checksum of their contents. `respkv.shard.protocol.legacy` has the format.
+The storage records that the commands write must equal those of version 0.1.0. So a partly changed string is stored
+whole instead of as a delta, and watched keys are compared by a checksum of their contents.
+`respkv.shard.protocol.legacy` has the format.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) 
 
 
 def apply_in_slices(machine: Machine, index: int, term: int, head: bytes, body: Sequence[memoryview]) -> Slices:
-    """Applies a large 0.1.0 entry in slices. `head` is the encoded entry, and `body` holds its large values.
+    """Applies a large 0.1.0 entry in steps. `head` is the encoded entry, and `body` holds its large values.
 
     Each yielded job must run, on any thread, before the generator is resumed.
     """

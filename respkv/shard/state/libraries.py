@@ -1,4 +1,6 @@
-"""The function libraries (FUNCTION LOAD) of one shard. Their code is stored in records and compiled on first use.
+"""The function libraries (FUNCTION LOAD) of one shard.
+
+Their code is stored as records in the shard's storage engine, and compiled on first use.
 
 A library keeps its local variables between calls while its shard has the same leader, unless those variables exhaust
 Lua's memory.
@@ -148,7 +150,10 @@ class Libraries:
         self._add(codes, kept)
 
     def _add(self, codes: Iterable[bytes], kept: dict[bytes, Library]) -> None:
-        """Stores new libraries along with `kept`. Raises RespError for a duplicate function or too much code."""
+        """Replaces the shard's libraries with those in `kept` and the new ones whose source is in `codes`.
+
+        Raises RespError for a duplicate function or too much code.
+        """
         names = {name for library in kept.values() for name in library.functions}
         found = dict(kept)
         for code in codes:

@@ -1,4 +1,4 @@
-"""Tracks which state machine of a shard applies entries on this node, and which one serves reads.
+"""Tracks which state machine of a shard applies log entries on this node, and which one serves reads.
 
 The two differ only while a *run*, the leader's execution of the commands for one log entry, is slow and has been
 suspended between loop iterations.
@@ -34,8 +34,8 @@ class LocalState:
 
     Attributes:
         writer: the machine that executes commands and applies entries.
-        reader: the machine that serves reads. It is `writer`, except while a run is suspended; the run then keeps the
-            collector of keyspace events, access tracking and encodings with which it began.
+        reader: the machine that serves reads. It is `writer`, except while a run is suspended. Changes made meanwhile
+            by `observe`, `track_usage` and `set_encodings` do not affect that run.
         get_plain, get_cached: the fast paths for GET, with and without disk access.
         on_change: called after `reader` or a fast path may have changed.
     """
@@ -48,7 +48,7 @@ class LocalState:
         self.use(machine)
 
     def use(self, machine: Machine | None) -> None:
-        """Replaces the state, for example after a snapshot was installed."""
+        """Makes `machine` both the writer and the reader, for example after a snapshot was installed."""
         self.writer = machine
         self._avoids_plain_reads = False
         if machine is not None:

@@ -1,6 +1,6 @@
 """The locks of a shard that has prepared a cross-shard transaction and does not know its outcome yet.
 
-Such a shard stores an `Intent`: the records to apply if the transaction commits. Other shards may have applied their
+Such a shard stores an `Intent`: the writes to apply if the transaction commits. Other shards may have applied their
 part already, so a read of a key in the intent must wait until the intent is resolved.
 
 A *stored key* is a client's key with its database prefix. `ChangeInFlight` tells the caller to repeat a read later.
@@ -21,7 +21,7 @@ from respkv.storage.errors import Damaged
 
 
 class Locks:
-    """Follows the intent that is stored in `engine`.
+    """Tracks the intent in the shard's storage engine, and the keys that it locks.
 
     Attributes:
         are_held: whether an intent is stored.
@@ -37,7 +37,7 @@ class Locks:
         self._keys: frozenset[bytes] | None = None
 
     def refresh(self) -> None:
-        """Must be called after an entry has stored or removed the intent."""
+        """Must be called after a Raft log entry has stored or removed the intent."""
         self.are_held = self._engine.has(INTENT_KEY, RECORDS_BUCKET)
         self._intent = self._keys = None
         self._changed_at = Clock.now()

@@ -1,4 +1,4 @@
-"""Remembers which keys the last few entries of a shard wrote, to validate reads that span shards.
+"""Remembers which keys the last few log entries of a shard wrote, to validate reads that span shards.
 
 Such a read fetches its values from each shard, and then asks each shard whether they are still current
 (`VALIDATE_OP`). If all are, they were current together at the moment between the two phases.
@@ -25,7 +25,7 @@ class RecentWrites:
         self._entries: deque[tuple[int, list[bytes]]] = deque()
 
     def note(self, index: int, columns: Columns) -> None:
-        """Records the keys that the applied entry `index` wrote."""
+        """Records the keys that the applied entry `index` wrote. `columns` holds its writes as parallel lists."""
         entries, fields = self._entries, columns.fields
         if len(columns.keys) > KEYS_MAX or (fields and fields[0] == CLEAR_FIELD):
             self._known_after = index

@@ -1,8 +1,9 @@
 """Implements `redis.call`: checks which commands and keys a script may use, executes them, and reports their errors.
 
-Raising `Ended` aborts the script with an error reply. A *data command* is one that a shard executes on its keys. A
-*tentative* script is tried on the shard of its declared keys; if it needs another shard, it is aborted, and the
-client's node resubmits it to the coordinator of cross-shard transactions.
+Raising `Ended` aborts the script with an error reply. A *data command* is one that a shard executes on its keys; a
+*server command*, such as PUBLISH, is executed by the node. A *tentative* script is tried on the shard of its declared
+keys; if it needs another shard, it is aborted, and the client's node resubmits it to the coordinator of cross-shard
+transactions.
 """
 
 from __future__ import annotations
@@ -124,7 +125,8 @@ def _not_local() -> RespError:
 class Running(msgspec.Struct, eq=False):
     """Describes a running script. While it is suspended between loop iterations, clients can inspect and kill it.
 
-    A script that is served as a read, without a log entry, is never suspended.
+    `name` is the script's SHA-1 or the function's name. A script that is served as a read, without a Raft log entry, is
+    never suspended.
     """
 
     name: bytes
@@ -167,7 +169,7 @@ class ScriptHost:
     run_command: Callable[[list[bytes], Db], Reply]
     db: Db  # database 0
     user: bytes | None = None  # whose ACL rules apply; None for an unrestricted user
-    clustered: bool = False  # whether the client uses the cluster view, so that the rules of Redis Cluster apply
+    clustered: bool = False  # whether the client uses `cluster-port`, so that the rules of Redis Cluster apply
     is_tentative: bool = False  # whether a script that needs another shard is aborted, to be resubmitted
     allows_oom: bool = False  # whether the running script has the `allow-oom` flag
     other_shards: OtherShards | None = None  # None restricts a script to the keys of its own shard
@@ -177,8 +179,8 @@ class Script(msgspec.Struct, eq=False):
     """Checks and executes the calls of one script invocation.
 
     `restriction` rejects writes while memory or disk space is short, but only until the script's first write has been
-    allowed. `reads` forbids all writes. `slots` holds the slots used so far if the script is limited to one slot, and
-    is None otherwise.
+    allowed. `reads` forbids all writes. `slots` holds the hash slots used so far if the script is limited to one slot,
+    and is None otherwise.
     """
 
     host: ScriptHost
@@ -192,7 +194,8 @@ class Script(msgspec.Struct, eq=False):
     def check(self) -> None:
         """Yields to the event loop if the script has used up its time slice. Raises `Ended` if it has been killed.
 
-        A script that is served as a read cannot yield. It raises `ReadTooSlow` and is executed again like a write.
+        A script that is served as a read cannot yield. It is aborted with `ReadTooSlow` instead, and is executed again
+        through the Raft log, like a write.
         """
         self.db.suspender.check()
         running = self.running
@@ -236,7 +239,8 @@ class Script(msgspec.Struct, eq=False):
     def _require_own_shard(self, spec: Spec, keys: Sequence[bytes]) -> None:
         """Raises RespError if `keys` are on another shard.
 
-        A tentative script is aborted instead, and also for a command such as FLUSHALL that applies to all shards.
+        For a tentative script, raises `Ended` instead. It also does so if such a script calls a command that applies to
+        all shards, such as FLUSHALL.
         """
         if not self.server.has(keys):
             raise self._needs_other_shard(_not_local())
@@ -319,7 +323,7 @@ def _has_block_option(words: list[bytes]) -> bool:
 
 
 def _unresolved(words: list[bytes], error: RespError) -> RespError:
-    """Converts an error of `resolve`, for an unknown command or a wrong arity, to the one that scripts get."""
+    """Converts the error that a client gets for an unknown command or a wrong arity to the one that a script gets."""
     if words[0] not in COMMANDS or "unknown subcommand" in error.text:
         return errors.generic("Unknown Redis command called from script")
     return errors.generic("Wrong number of args calling Redis command from script")

@@ -1,7 +1,7 @@
 """Stores and runs the Lua scripts of one shard.
 
-The leader runs a script as a command that calls other commands. Script bodies are records of the shard, so every
-replica has them, and they survive restarts, failovers and FLUSHALL.
+The leader runs a script as a command that calls other commands. Script bodies are stored as records in the shard's
+storage engine, so every replica has them, and they survive restarts, failovers and FLUSHALL.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ _NAMES: Final = frozenset((b"EVAL", b"EVALSHA", b"EVAL_RO", b"EVALSHA_RO", b"FCA
 
 
 def runs_scripts(args: list[bytes]) -> bool:
-    """Whether a command in a batch runs a script, including inside a transaction or an internal wrapper."""
+    """Whether a command that is sent to a shard runs a script.
+
+    It may be a whole transaction, and may be wrapped with the client's database or ACL user.
+    """
     if args[0] == BY_OP:
         args = args[2:]
     if args[0] in TRANSACTIONS:

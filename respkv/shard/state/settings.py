@@ -1,7 +1,7 @@
 """The settings and counters that all state machines of one replica share.
 
-A replica gets a new `Machine` when it installs a snapshot, and a second one that serves reads while a slow command is
-executing.
+A replica gets a new state machine when it installs a snapshot, and a second one that serves reads while a slow command
+is executing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class MachineSettings:
     busy_s: float = 0.0
     """Commands that wait for a script get BUSY once it has run for this long. 0 disables the limit."""
     on_system: Callable[[bytes, SystemRecord], None] = lambda _name, _record: None
-    """Called with each system record (cluster-wide state, such as the ACL users) that an entry changes."""
+    """Called with each system record (cluster-wide state, such as the ACL users) that a log entry changes."""
     script_server: ScriptServer = field(default_factory=NoServer)
     """What scripts need from the server: ACL checks, statistics and commands such as PUBLISH."""
     cross_shard: CrossShardHooks | None = None
@@ -33,7 +33,7 @@ class MachineSettings:
     restriction: Callable[[], Restriction | None] = lambda: None
     """Returns the rule that rejects the writes of scripts while memory or disk space is short, or None."""
     is_cluster_upgraded: Callable[[], bool] = lambda: True
-    """Returns whether SCAN may return a cursor that points inside a slot.
+    """Returns whether SCAN may return a cursor that points inside a hash slot.
 
     That requires every node to be newer than build `bf34db6`, which ends a SCAN at any cursor that is not a slot
     number.

@@ -2,9 +2,9 @@
 
 A client's node sends the command as a `Block` operation. If there is nothing to return, the leader adds a waiter to the
 queue of each key. Directly after a command, transaction or script that adds data to a key, the leader executes the
-commands in its queue in arrival order, while the key has data. Their writes and replies are in the same entry as the
-write that woke them, so all of it is atomic. A client whose command has completed is *served*. A *run* is the leader's
-execution of the commands for one entry.
+commands in its queue in arrival order, while the key has data. Their writes and replies are in the same Raft log entry
+as the write that woke them, so all of it is atomic. A client whose command has completed is *served*. A *run* is the
+leader's execution of the commands for one entry.
 
 A key has one queue for each distinct `Condition` (what a command needs from the key), such as one per consumer group.
 The queues are merged in arrival order, and the rest of a queue is skipped as soon as its first waiter cannot be served.
@@ -13,7 +13,7 @@ that keep waiting.
 
 Waiters exist only in the leader's memory; `respkv.shard.pipeline.blocked` registers them again with the next leader.
 Every replica remembers the last `_SERVED_MAX` clients that entries have served, so that no leader serves a client
-twice. A leader whose history does not reach back far enough replies `UNKNOWN`.
+twice. A leader that cannot tell from this history whether a client was served replies `UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -85,7 +85,10 @@ class WaitQueues:
         self._undo_log = []
 
     def block(self, args: list[bytes], db: Db, run: Callable[[list[bytes]], Reply]) -> Reply:
-        """Executes a `Block` operation: runs the command, and queues its client if there is nothing to return."""
+        """Executes a `Block` operation: runs the command, and queues its client if there is nothing to return.
+
+        `run` executes a command. A queued client gets `[WAITING, applied log index, command...]` instead of a reply.
+        """
         node, number, arrived_ms, known, command = Block.decode(args)
         name, is_new = (node, number), known < 0
         if name in self._waiters:
@@ -125,7 +128,10 @@ class WaitQueues:
         return served
 
     def _reply_to(self, name: Name, known: int) -> Any:
-        """Returns `[reply]` if a client that is not queued was served, None if it was not, or `UNKNOWN`."""
+        """Returns `[reply]` if a client that is not queued was served, None if it was not, or `UNKNOWN`.
+
+        `known` is the log index up to which the client's node knows that it was not served.
+        """
         if name in self._now_served:
             return [self._now_served[name]]
         if name in self._served:
@@ -193,7 +199,7 @@ class WaitQueues:
     # -- outside a run
 
     def note(self, index: int, name: Name, reply: bytes) -> None:
-        """Records that entry `index` has served a client. `reply` is the output of `encode_replies`."""
+        """Records that entry `index` has served a client. `reply` is its encoded reply, or empty if too large."""
         self._served[name] = index, reply
         if len(self._served) > _SERVED_MAX:
             self.known_from = self._served.pop(next(iter(self._served)))[0]
@@ -209,7 +215,7 @@ class WaitQueues:
         self.applied()
 
     def lose(self, node: str) -> None:
-        """Drops the waiters of a node whose link has broken. That node will register them again."""
+        """Drops the waiters of a node whose peer connection has broken. That node will register them again."""
         for waiter in [waiter for name, waiter in self._waiters.items() if name[0] == node]:
             self._dequeue(waiter)
         self._undo_log = [(waiter, added) for waiter, added in self._undo_log if waiter.name[0] != node]

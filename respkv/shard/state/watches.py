@@ -4,7 +4,7 @@ WATCH gets versions (`watch_versions`) from the leader, and EXEC presents them a
 leader does not have one of them: the key was written, another leader issued the version, it is older than `WATCH_S`, or
 more than `VERSIONS_MAX` keys are watched. Aborting is always safe, because clients retry.
 
-Versions exist only in the leader's memory. A key's expiry counts as a change; the later removal of its record does not.
+Versions exist only in the leader's memory. A key's expiry counts as a change; its later removal from storage does not.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class Watches:
     def applied(self, keys: Iterable[bytes], changes: Changes | None) -> None:
         """Invalidates the versions of the keys that an applied Raft entry wrote.
 
-        `changes` is given if this node executed the entry's commands.
+        `changes` is given if this node executed the entry's commands. It tells which keys they changed, and holds the
+        versions that a WATCH among them issued for keys that the entry had already written.
         """
         watch_versions = self.watch_versions
         if changes is not None and changes.batch.forgot:
