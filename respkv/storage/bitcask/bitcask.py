@@ -292,6 +292,9 @@ class Bitcask(KeydirQueries):
         locations = locate_all(active.number, offset, sizes)
         if not fields or min(fields) > CLEAR_FIELD:
             keydir.put_all(buckets, keys, locations, fields)
+        elif max(fields) == TOMBSTONE_FIELD:
+            keydir.delete_all(buckets, keys)
+            tombstone_bytes_added = sum(sizes)
         else:
             for bucket, key, location, size, field in zip(buckets, keys, locations, sizes, fields, strict=True):
                 if field > CLEAR_FIELD:

@@ -16,9 +16,10 @@ import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import compress
 from math import isqrt
+from operator import contains
 from typing import Any, Final
 
-from respkv.storage.bitcask.table import LEAF_KEYS_MAX, Leaf, Positions, SplitTable, Table, bounded, leaves_of
+from respkv.storage.bitcask.table import LEAF_KEYS_MAX, Leaf, Positions, SplitTable, Table, bounded, leaves_of, select
 
 _NEVER: Final = 1 << 62
 _BLOCK_BUCKETS: Final = 128
@@ -91,9 +92,10 @@ class Deadlines:
 
     # --- writing
 
-    def set_all(self, buckets: Iterable[int], keys: Iterable[bytes], deadlines: Iterable[int]) -> None:
+    def set_all(self, buckets: Sequence[int], keys: Iterable[bytes], deadlines: Iterable[int]) -> None:
         """Sets the deadline of each key, in order. A deadline of 0 removes it."""
         tables, horizons_ms, count = self.tables, self._horizon_ms, self.count
+        select(tables, buckets)  # loads the tables into the CPU cache faster than the loop below would
         for bucket, key, at_ms in zip(buckets, keys, deadlines, strict=True):
             table = tables[bucket]
             if not at_ms:
@@ -131,6 +133,12 @@ class Deadlines:
     def remove(self, bucket: int, key: bytes) -> None:
         if self.tables[bucket].pop(key, None):
             self.count -= 1
+
+    def remove_all(self, buckets: Sequence[int], keys: Sequence[bytes]) -> None:
+        """Removes the deadline of each key that has one."""
+        if self.count:
+            for index in compress(range(len(keys)), map(contains, select(self.tables, buckets), keys)):
+                self.remove(buckets[index], keys[index])
 
     def clear(self, buckets: range) -> list[dict[bytes, Any]]:
         """Removes the deadlines of `buckets`, and returns the dicts that held them, for the caller to free."""

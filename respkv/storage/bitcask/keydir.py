@@ -18,8 +18,7 @@ from array import array
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, count, islice, pairwise, repeat
-from operator import contains, itemgetter, or_
-from typing import TypeVar
+from operator import or_, setitem
 
 from respkv.fileio.checksum import crc32
 from respkv.storage.bitcask.chain import extended
@@ -33,14 +32,13 @@ from respkv.storage.bitcask.table import (
     bounded,
     leaves_of,
     preserve,
+    select,
     walk,
 )
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import expiry_of
 from respkv.storage.errors import UnknownGroup
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD
-
-T = TypeVar("T")
 
 NUMBER_SHIFT = 44
 OFFSET_MASK = 0xFFFFFFFF
@@ -173,41 +171,40 @@ class Keydir:
         `expire_ms`). Without `fields`, none of the keys has an expiry.
 
         The cost is almost all CPU cache misses, so the work is split into passes that do little per bucket, which lets
-        the CPU overlap the misses. The passes find the dicts, touch their tables, and then update them.
+        the CPU overlap the misses.
         """
-        chosen = itemgetter(*buckets)(self.buckets) if len(buckets) > 1 else [self.buckets[one] for one in buckets]
-        largest = max(map(len, chosen)) if chosen else 0
-        if largest <= LEAF_KEYS_MAX:  # a `SplitTable` would gain nothing
-            deque(map(contains, chosen, repeat(b"")), maxlen=0)
+        chosen = select(self.buckets, buckets)
         expiries = fields
         if fields and min(fields) < 0:
-            expiries = list(map(expiry_of, fields))
-            for position, (bucket, key, location) in enumerate(zip(chosen, keys, locations, strict=True)):
-                field = fields[position]
+            expiries = []
+            for table, key, location, field in zip(chosen, keys, locations, fields, strict=True):
                 if field >= 0:
-                    bucket[key] = location
-                elif (before := bucket.get(key)) is not None:
-                    bucket[key] = extended(before, location, field)
+                    table[key] = location
+                    expiries.append(field)
+                elif (before := table.get(key)) is not None:
+                    table[key] = extended(before, location, field)
+                    expiries.append(expiry_of(field))
                 else:  # as in `put`
-                    expiries[position] = 0
+                    expiries.append(0)
         else:
-            for bucket, key, location in zip(chosen, keys, locations, strict=True):
-                bucket[key] = location
-        if largest + len(keys) > LEAF_KEYS_MAX:
+            deque(map(setitem, chosen, keys, locations), maxlen=0)
+        if chosen and max(map(len, chosen)) > LEAF_KEYS_MAX:
             for number in set(buckets):
                 self.buckets[number] = bounded(self.buckets[number])
-        deadlines = self.deadlines
         if expiries:
-            deadlines.set_all(buckets, keys, expiries)
-        elif deadlines.count:
-            tables = deadlines.tables
-            for number, key in zip(buckets, keys, strict=True):
-                if key in tables[number]:
-                    deadlines.remove(number, key)
+            self.deadlines.set_all(buckets, keys, expiries)
+        else:
+            self.deadlines.remove_all(buckets, keys)
 
     def delete(self, bucket: int, key: bytes) -> None:
         self.buckets[bucket].pop(key, None)
         self.deadlines.remove(bucket, key)
+
+    def delete_all(self, buckets: list[int], keys: list[bytes]) -> None:
+        """Does `delete` for each key, with the corresponding element of `buckets`."""
+        for table, key in zip(select(self.buckets, buckets), keys, strict=True):
+            table.pop(key, None)
+        self.deadlines.remove_all(buckets, keys)
 
     def load(
         self, number: int, keys: list[bytes], extents: Sequence[int], fields: Sequence[int], pause: Callable[[], None]
@@ -229,8 +226,8 @@ class Keydir:
             for bucket, rows in rows_of.items():
                 for at in range(0, len(rows), LEAF_KEYS_MAX):
                     part = rows[at : at + LEAF_KEYS_MAX]
-                    locations = map(or_, _select(extents, part), repeat(base))
-                    self.load_bucket(bucket, _select(keys, part), locations, _select(fields, part) if fields else ())
+                    locations = map(or_, select(extents, part), repeat(base))
+                    self.load_bucket(bucket, select(keys, part), locations, select(fields, part) if fields else ())
                     pause()
             if stop < len(keys):
                 self.clear(keys[stop])
@@ -256,10 +253,6 @@ def _rows_of_clears(fields: Sequence[int], pause: Callable[[], None]) -> Iterato
     for start in range(0, len(fields), LOAD_SLICE_KEYS):
         yield from compress(count(start), map(CLEAR_FIELD.__eq__, fields[start : start + LOAD_SLICE_KEYS]))
         pause()
-
-
-def _select(column: Sequence[T], rows: Sequence[int]) -> Sequence[T]:
-    return itemgetter(*rows)(column) if len(rows) > 1 else [column[row] for row in rows]
 
 
 def split_keys(blob: bytes | bytearray, lengths: Iterable[int]) -> list[bytes]:

@@ -58,7 +58,7 @@ def _slices(entries: list[int]) -> Iterator[list[int]]:
     if entries and max(entries) >= CHAIN_MIN:
         found: list[int] = []
         for entry in entries:
-            found += links(entry)
+            found += (entry,) if entry < CHAIN_MIN else links(entry)
             if len(found) >= SLICE_KEYS:
                 yield found
                 found = []

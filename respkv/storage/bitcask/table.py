@@ -11,16 +11,18 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, MutableMapping
+from collections.abc import Iterable, Iterator, MutableMapping, Sequence
 from itertools import accumulate, chain, islice
+from operator import itemgetter
 from sys import getsizeof
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from respkv.storage.engine import SCAN_KEYS_MAX, hash_of
 
 LEAF_KEYS_MAX: Final = SCAN_KEYS_MAX
 _SAMPLE_RANGES: Final = 16
 
+T = TypeVar("T")
 Leaf = dict[bytes, int]
 
 
@@ -138,6 +140,11 @@ Table = Leaf | SplitTable
 def bounded(table: Table) -> Table:
     """Returns `table`, or the `SplitTable` that must replace it if it is a dict with too many keys."""
     return SplitTable(table) if isinstance(table, dict) and len(table) > LEAF_KEYS_MAX else table
+
+
+def select(items: Sequence[T], indexes: Sequence[int]) -> Sequence[T]:
+    """Returns the items at `indexes`. They are fetched in one tight loop, in which the CPU overlaps cache misses."""
+    return itemgetter(*indexes)(items) if len(indexes) > 1 else [items[index] for index in indexes]
 
 
 def leaves_of(tables: Iterable[Table]) -> list[Leaf]:
