@@ -128,12 +128,14 @@ class Db(StringOps, CollectionOps):
         changes = self._begin_write(key, keeps_value=True)
         batch = changes.batch
         state = batch.changes.get(key)
-        plain = self._cached_value(key) if state is None else state
+        plain: object = self._cached(key) if state is None else state
+        if type(plain) is tuple:  # a cached string with an expiry
+            plain = plain[1]
         if 0 < at_ms <= self.now_ms:
             batch.delete(key)
-        elif isinstance(state, Patch):
+        elif type(state) is Patch:
             state.expire_ms = at_ms
-        elif isinstance(plain, bytes) and len(plain) <= REWRITTEN_BYTES_MAX:
+        elif type(plain) is bytes and len(plain) <= REWRITTEN_BYTES_MAX:
             if self.is_raw(key):
                 changes.raws.add(key)
             batch.put(key, plain, STRING, at_ms)
@@ -149,10 +151,6 @@ class Db(StringOps, CollectionOps):
                 changes.raws.add(key)
             batch.put(key, record.value, record.type, at_ms)
         return True
-
-    def _cached_value(self, key: bytes) -> bytes | None:
-        held = self._cached(key)
-        return held[1] if isinstance(held, tuple) else held
 
     def memory_usage(self, key: bytes, samples: int) -> int:
         """The bytes that MEMORY USAGE with this SAMPLES count reports for `key`: the disk space of its records plus the

@@ -113,7 +113,7 @@ class ReadView:
         batch = self.batch
         if batch is not None and (batch.cleared or key in batch.changes):
             return batch.is_live(key, self.now_ms)
-        return isinstance(self._cached(key), bytes) or self.engine.is_live(key, self.now_ms)
+        return type(self._cached(key)) is bytes or self.engine.is_live(key, self.now_ms)
 
     def has_record(self, key: bytes) -> bool:
         """Whether `key` has a record, expired or not."""

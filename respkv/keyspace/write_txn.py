@@ -137,7 +137,7 @@ class WriteTxn(ReadView):
             return False
         return batch.forgot or batch.changes.get(key, EXPIRED) is not EXPIRED
 
-    def _begin_write(self, key: bytes | None = None, *, keeps_value: bool = False) -> Changes:
+    def _begin_write(self, key: bytes | None = None, keeps_value: bool = False) -> Changes:
         """Returns the open transaction's changes. If `key` is given, first signals it as ready to any clients blocked
         on it, removes it from `watch_versions` and, unless `keeps_value`, stops reporting its OBJECT ENCODING as
         `raw`."""
@@ -188,11 +188,12 @@ class WriteTxn(ReadView):
     def delete(self, key: bytes) -> bool:
         """Removes `key`. Returns whether it existed and had not expired."""
         batch = self._begin_write(key).batch
-        if not batch.has(key):
+        at_ms = batch.stored_expiry(key)
+        if at_ms is None:
             return False
         if self.observer is not None:
             self.observer.writing(self, key, puts=False)
-        was_live = not 0 < batch.expire_of(key) <= self.now_ms
+        was_live = not 0 < at_ms <= self.now_ms
         batch.remove(key, expired=not was_live)
         self.pages.drop(key)
         self._cancel_timer(key)

@@ -42,7 +42,9 @@ def single_command(data: bytes) -> list[bytes] | None:
             return [name, key, value]
     elif data[:3] in _STARS:
         words = data.split(_CRLF, _WORDS_OF_NINE)
+        if words[-1]:
+            return None
         lengths, args = words[1:-1:2], words[2:-1:2]
-        if words[0] == b"*%d" % len(args) and not words[-1] and list(map(_length_of, lengths)) == list(map(len, args)):
+        if words[0] == b"*%d" % len(args) and list(map(_length_of, lengths)) == list(map(len, args)):
             return args
     return None

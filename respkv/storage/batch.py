@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from respkv.storage import delta, record
 from respkv.storage.engine import Engine
@@ -35,6 +35,7 @@ from respkv.storage.record import (
     LargeRecord,
     Record,
     encode_puts,
+    make_record,
 )
 
 __all__ = ["CLEAR_FIELD", "EXPIRED", "GONE", "Batch", "Columns", "Patch", "State", "is_expiry"]
@@ -126,7 +127,7 @@ class Batch:
             raise ValueError(f"records of type {type} do not hold values")
         if expire_ms < 0:
             raise ValueError("expire_ms must not be before the epoch")
-        self.changes[key] = Record(type, expire_ms, value)
+        self.changes[key] = make_record((type, expire_ms, value))
 
     def put_record(self, key: bytes, written: Record) -> None:
         """Sets `key` to an existing `Record`, which may be a delta."""
@@ -185,7 +186,7 @@ class Batch:
 
     def expire(self, key: bytes, expire_ms: int) -> None:
         """Changes only the expiry of an existing key that this batch has not written. 0 removes the expiry."""
-        self.changes[key] = Record(record.STRING, delta.flagged(expire_ms, empty=True), b"")
+        self.changes[key] = make_record((STRING, delta.flagged(expire_ms, empty=True), b""))
 
     def patch(self, key: bytes) -> Patch:
         """Starts a partial update of a stored string of at least `engine.LARGE_BYTES`, whose value this batch has not
@@ -265,6 +266,13 @@ class Batch:
             return expire_ms if expire_ms and self._reads_through(key) else 0
         return delta.expiry_of(state.expire_ms) if isinstance(state, _EXPIRING) else 0
 
+    def stored_expiry(self, key: bytes) -> int | None:
+        """Like `expire_of`, but returns None if `key` is absent. A key that has expired is not absent."""
+        state = self.changes.get(key)
+        if state is None:
+            return None if self.cleared and not self._reads_through(key) else self._engine.stored_expiry(key)
+        return None if _is_gone(state) else self.expire_of(key)
+
     def keys_in(self, bucket: int) -> Iterable[bytes]:
         """Returns the keys of one bucket as of this batch."""
         keys = self.changed_in(range(bucket, bucket + 1)).get(bucket)
@@ -320,9 +328,12 @@ class Batch:
         """Encodes the batch as `Columns`, the form in which a storage engine appends it."""
         keys, states = self._resolved_states()
         buckets = list(map(self._engine.bucket_of, keys))
-        if set(map(type, states)) <= {bytes}:
+        kinds = set(map(type, states))
+        if kinds <= {bytes}:
             return Columns(buckets, keys, *encode_puts(keys, states))  # type: ignore[arg-type]  # all are bytes
-        rows = [state if type(state) is Record else (record.STRING, 0, _value(state)) for state in states]
+        rows: Sequence[Any] = states
+        if kinds != {Record}:
+            rows = [state if type(state) is Record else (STRING, 0, _value(state)) for state in states]
         types, expiries, values = zip(*rows, strict=True)
         return Columns(buckets, keys, *record.encode_all(keys, types, expiries, values), _fields(types, expiries))
 
@@ -407,6 +418,7 @@ def _value(state: Written) -> bytes:
 def _fields(types: Sequence[int] = (), expiries: Sequence[int] = ()) -> Sequence[int]:
     """Returns `Columns.fields`: each record's `expire_ms`, or a marker for a tombstone or a clear. The result is empty
     if all records are strings without expiry."""
-    if _FIELDS.keys() & set(types):
-        return [_FIELDS.get(one, expire_ms) for one, expire_ms in zip(types, expiries, strict=True)]
-    return expiries if any(expiries) or set(types) != {record.STRING} else ()
+    distinct = set(types)
+    if not distinct.isdisjoint(_FIELDS):
+        return list(map(_FIELDS.get, types, expiries))
+    return expiries if any(expiries) or distinct != {record.STRING} else ()

@@ -44,17 +44,17 @@ class ReadCache:
         """
         values, free_bytes = self._values, self._free_bytes
         for key in filter(values.__contains__, keys):
-            old, new = values[key], written.get(key)
-            free_bytes += len(old if isinstance(old, bytes) else old[1])
+            new = written.get(key)
             if type(new) is bytes:
-                values[key] = new
+                old, values[key] = values[key], new
                 free_bytes -= len(new)
-            elif isinstance(new, Record) and new.type == STRING and new.expire_ms > 0:
-                values[key] = new.expire_ms, new.value
+            elif type(new) is Record and new.type == STRING and new.expire_ms > 0:
+                old, values[key] = values[key], (new.expire_ms, new.value)
                 free_bytes -= len(new.value)
             else:
-                del values[key]
+                old = values.pop(key)
                 free_bytes += len(key) + ENTRY_BYTES
+            free_bytes += len(old if isinstance(old, bytes) else old[1])
         self._free_bytes = free_bytes
 
     def clear(self) -> None:

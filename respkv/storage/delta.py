@@ -59,7 +59,7 @@ class BadDelta(Exception):
 
 def flagged(expire_ms: int, *, joined: bool = False, empty: bool = False) -> int:
     """Returns the `expire_ms` field of a delta with this expiry and these flags."""
-    return ~(expire_ms | joined * JOINED | empty * EMPTY)
+    return ~(expire_ms | (JOINED if joined else 0) | (EMPTY if empty else 0))
 
 
 def expiry_of(field: int) -> int:

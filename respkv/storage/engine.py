@@ -195,6 +195,9 @@ class Engine(Protocol):
     def is_live(self, key: bytes, now_ms: int) -> bool:
         """Whether `key` is stored and has not expired at `now_ms`."""
 
+    def stored_expiry(self, key: bytes) -> int | None:
+        """The expiry of `key` in milliseconds, even if it has passed; 0 if it has none, and None if it is absent."""
+
     expiry: Callable[[bytes], int | None]
     """Maps a key to its expiry in milliseconds; None if it has none or is absent. A write may replace the callable."""
 

@@ -23,7 +23,8 @@ This module only encodes and decodes records. The layout of data files is define
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import repeat
 from struct import Struct
 from typing import NamedTuple
@@ -78,6 +79,10 @@ class Record(NamedTuple):
     type: int
     expire_ms: int
     value: bytes
+
+
+make_record: Callable[[tuple[int, int, bytes]], Record] = partial(tuple.__new__, Record)
+"""Like `Record._make`, for per-command paths: it makes no Python call, and takes two thirds as long as `Record()`."""
 
 
 class BadRecord(Exception):

@@ -135,6 +135,7 @@ def test_an_absent_key_is_absent_for_every_query(engine: Engine) -> None:
         assert not any((key in engine, engine.has(key, 0), engine.is_live(key, 0), engine.is_short(key)))
         assert {engine.get(key), engine.get_plain(0, key), engine.find(key), engine.base(key, 0)} == {None}
         assert {
+            engine.stored_expiry(key),
             engine.record_version(key),
             engine.value_version(key),
             engine.base_version(key),
@@ -327,6 +328,7 @@ def test_expired_keys_stay_stored_and_are_due_until_deleted(engine: Engine) -> N
     put(engine, b"0late", expire_ms=9000)
     put(engine, b"0plain")
     assert (engine.is_live(b"0early", 999), engine.is_live(b"0early", 1000), b"0early" in engine) == (True, False, True)
+    assert [engine.stored_expiry(key) for key in (b"0early", b"0plain", b"0absent")] == [1000, 0, None]
     assert engine.deadlines.due(999, 9) == []
     assert len(engine.deadlines.due(1000, 1)) == 1
     assert sorted(engine.deadlines.due(1000, 9)) == [b"0early", b"8timer"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
@@ -35,14 +36,15 @@ _SET_OPTIONS = frozenset((*_MSETEX_OPTIONS, *CONDITIONS, b"GET"))
 _CACHED_BYTES_MAX = 20  # the maximum length of a time argument
 
 
+@dataclass(slots=True)
 class Options:
     """The options of SET, GETEX and MSETEX: at most one kind of expiry and one condition, each of which may repeat."""
 
-    condition = b""  # NX, XX, or one of `CONDITIONS`
-    expected = b""
-    get = False
-    expire_kind = b""  # EX, PX, EXAT, PXAT, KEEPTTL, PERSIST, or none
-    expire_text = b""
+    condition: bytes = b""  # NX, XX, or one of `CONDITIONS`
+    expected: bytes = b""
+    get: bool = False
+    expire_kind: bytes = b""  # EX, PX, EXAT, PXAT, KEEPTTL, PERSIST, or none
+    expire_text: bytes = b""
 
     def at_ms(self, name: str, db: Db) -> int:
         """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY. `name` appears in errors."""
@@ -81,12 +83,10 @@ def _options(args: Sequence[bytes], known: AbstractSet[bytes]) -> Options:
     Short option lists such as `EX 60` are common, and are cached because parsing is slow relative to the command.
     """
     is_short = 0 < len(args) <= 2 and len(args[-1]) <= _CACHED_BYTES_MAX
-    return _parse_cached(known, *args) if is_short else Options.parse(args, known)
+    return _parse_cached(tuple(args), known) if is_short else Options.parse(args, known)
 
 
-@lru_cache(1024)
-def _parse_cached(known: AbstractSet[bytes], *args: bytes) -> Options:
-    return Options.parse(args, known)
+_parse_cached: Final = lru_cache(1024)(Options.parse)
 
 
 @command(
@@ -127,7 +127,8 @@ def set_(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if exists == (options.condition == b"NX"):
             return old
     db.set_string(key, value, db.expire_at_ms(key) if options.expire_kind == b"KEEPTTL" else at_ms)
-    _notify_set(db, key, expires=at_ms != NO_EXPIRY)
+    if db.observer is not None:
+        _notify_set(db, key, expires=at_ms != NO_EXPIRY)
     return old if options.get else OK
 
 

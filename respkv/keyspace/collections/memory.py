@@ -193,8 +193,7 @@ class Pages:
 
     def drop(self, key: bytes) -> None:
         """Discards all cached pages of `key`."""
-        root = self._take(key)
-        if isinstance(root, Root):
+        if (key in self._newer or key in self._older) and isinstance(root := self._take(key), Root):
             self._gone += root.parts, root.older
             root.parts, root.older, root.held_bytes = {}, {}, 0
 

@@ -50,8 +50,12 @@ class KeydirQueries(Reader):
     def is_live(self, key: bytes, now_ms: int) -> bool:
         """Whether `key` is stored and has not expired at `now_ms`."""
         bucket = self.bucket_of(key)
-        at_ms = self._expiries[bucket].get(key)
-        return at_ms > now_ms if at_ms else key in self.buckets[bucket]
+        return key in self.buckets[bucket] and not 0 < self._expiries[bucket].get(key, 0) <= now_ms
+
+    def stored_expiry(self, key: bytes) -> int | None:
+        """The expiry of `key`, even if it has passed; 0 if it has none, and None if it is absent."""
+        bucket = self.bucket_of(key)
+        return self._expiries[bucket].get(key, 0) if key in self.buckets[bucket] else None
 
     def record_version(self, key: bytes) -> int | None:
         """The location of the newest record of `key`; None if it is absent."""

@@ -30,7 +30,7 @@ from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
 from respkv.storage.engine import LARGE_BYTES, Measure
 from respkv.storage.errors import Damaged, Failed
-from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record
+from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record, make_record
 
 _PIECE_BYTES = 1 << 20
 _MEASURED_MAX = 1000
@@ -91,7 +91,7 @@ class Reader:
         """
         value = self._cached(key)
         if value is not None:
-            return value if isinstance(value, bytes) else Record(STRING, *value)
+            return value if isinstance(value, bytes) else make_record((STRING, value[0], value[1]))
         bucket = self.bucket_of(key)
         location = self.buckets[bucket].get(key)
         if location is None:
@@ -110,7 +110,7 @@ class Reader:
         value = data[HEADER_BYTES + len(key) : -TRAILER_BYTES]
         if data[0] == STRING:
             self._add_to_cache(key, (expire_ms, value) if expire_ms else value)
-        return Record(data[0], expire_ms, value) if expire_ms or data[0] != STRING else value
+        return make_record((data[0], expire_ms, value)) if expire_ms or data[0] != STRING else value
 
     def type_of(self, key: bytes) -> int:
         """Returns the record type of `key`, expired or not; 0 if it is absent.
