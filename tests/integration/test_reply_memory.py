@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import select
 import socket
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from respkv.resp.encoder import encode_commands
-from tests.support.cluster import TestCluster, running_cluster, wait_until
+from tests.support.cluster import STABLE_LEADERS, TestCluster, running_cluster, wait_until
 
 LIMIT_BYTES = 40 << 20
 MGET = [b"MGET", *[b"value"] * 16]
@@ -28,7 +29,8 @@ REQUESTS = {
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     constants = {"respkv.server.clients.reply_memory.LIMIT_BYTES": LIMIT_BYTES}
-    with running_cluster(tmp_path_factory.mktemp("replies"), 2, 1, replicas=1, constants=constants) as cluster:
+    directory = tmp_path_factory.mktemp("replies")
+    with running_cluster(directory, 2, 1, replicas=1, constants=constants, **STABLE_LEADERS) as cluster:
         for key, size in (("value", 1 << 20), ("large", 16 << 20)):
             cluster.leader(0).call("SET", key, bytes(size), timeout_s=60)
         yield cluster
@@ -44,6 +46,7 @@ def is_answered(client: socket.socket) -> bool:
         data = client.recv(1000, socket.MSG_PEEK)
     except ConnectionError:
         return True
+    assert not re.search(rb"-(CLUSTERDOWN|TIMEOUT)", data), data
     is_closed = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01"
     return is_closed or len(data) == 1000 or b"-ERR pending replies" in data
 

@@ -131,9 +131,12 @@ def test_a_script_of_several_seconds_completes_without_a_leader_change(
     cluster: TestCluster, client: redis.Redis
 ) -> None:
     term = cluster.leader(0)
-    script = "local n = 0 for i = 1, 3e8 do n = n + 1 end redis.call('SET', KEYS[1], n) return 1"
+    script = """
+        local began = redis.call('TIME')[1]
+        repeat for _ = 1, 3e7 do end until redis.call('TIME')[1] - began > 3
+        return redis.call('INCR', KEYS[1])"""
     assert client.eval(script, 1, "a") == 1
-    assert client.get("a") == b"300000000"
+    assert client.get("a") == b"1"
     assert cluster.leader(0) is term
 
 
