@@ -244,7 +244,7 @@ class Server:
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
         self.handlers = Handlers(self.timekeeper)
-        self.cross_shard_route = CrossShardRoute(self.router, self.cross_shard.stats, self._is_version_2)
+        self.cross_shard_route = CrossShardRoute(self.router, self.cross_shard, self._is_version_2)
         general = GeneralRoute(
             cross_shard=self.cross_shard_route,
             config=self.config,

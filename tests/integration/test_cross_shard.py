@@ -393,6 +393,17 @@ async def test_a_cross_shard_command_is_ordered_with_the_rest_of_its_pipeline(no
 
 
 @with_node
+async def test_info_reflects_the_cross_shard_write_before_it(node: Node) -> None:
+    with patch.object(participant, "SETTLE_OVERDUE_S", 100):
+        pipeline = node.client.pipeline(transaction=False)
+        for _ in range(10):
+            pipeline.mset({node.a: 1, node.b: 1, node.c: 1}).info("keyspace").flushall().info("keyspace")
+        replies = await pipeline.execute()
+    assert [each["db0"]["keys"] for each in replies[1::4]] == [3] * 10
+    assert replies[3::4] == [{}] * 10
+
+
+@with_node
 async def test_large_writes_cross_shards(node: Node) -> None:
     values = {node.a: "a" * 3_000_000, node.b: "b" * 6_000_000, node.c: "c" * 3_000_000}
     keys = [f"key{number}" for number in range(30_000)]

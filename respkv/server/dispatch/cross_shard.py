@@ -22,6 +22,7 @@ from respkv.keyspace.system import client_key
 from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cross_shard_read import OptimisticRead, SplitRead
 from respkv.server.dispatch.hooks import for_shard, noloop_mark
@@ -33,7 +34,7 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 from respkv.shard.cross_shard.messages import BYTES_PER_TICK, TICK_S
 from respkv.shard.cross_shard.ownership import changes_data
-from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import SingleCaller, finish
 from respkv.shard.protocol.cross_shard import (
@@ -48,6 +49,10 @@ from respkv.shard.protocol.transaction import Watched, exec_args
 from respkv.shard.state.scripts import runs_scripts
 
 RETRY_S: Final = 0.05  # the pause before a transaction is resubmitted because one of its shards is unavailable
+RECHECK_S: Final = 0.001
+_INSPECTING: Final = frozenset(
+    ("info", "debug", "memory|stats", "cluster|countkeysinslot", "cluster|getkeysinslot", "cluster|slot-stats")
+)
 
 Done = Callable[[Any], None]
 """Receives the list of a transaction's replies, a null array if a watched key has changed, or one error for all."""
@@ -57,12 +62,13 @@ class CrossShardRoute:
     """Decides which commands need cross-shard execution, and submits them.
 
     `is_upgraded` returns whether the cluster version (of the peer protocol and disk formats) allows cross-shard
-    operations.
+    operations. `service` is this node's coordinator and participants of two-phase commits.
     """
 
-    def __init__(self, router: SlotRouter, stats: CrossShardStats, is_upgraded: Callable[[], bool]) -> None:
+    def __init__(self, router: SlotRouter, service: CrossShard, is_upgraded: Callable[[], bool]) -> None:
         self.router = router
-        self.stats = stats
+        self.stats = service.stats
+        self._service = service
         self.is_upgraded = is_upgraded
         self.spanning_scripts = SpanningScripts()
 
@@ -94,6 +100,17 @@ class CrossShardRoute:
         Each of `scripts` is the `hash()` of a script's text or SHA-1, or of a function's name.
         """
         return not self.spanning_scripts.has_any(scripts) and self.is_upgraded()
+
+    def hold_if_stale(self, call: Call) -> bool:
+        """Delays a command such as INFO and returns True, if it would miss an acknowledged cross-shard write.
+
+        These commands inspect the local replicas without regard to locks, and a shard applies its part after the reply.
+        """
+        if call.spec.name not in _INSPECTING or not self._service.is_about_to_apply():
+            return False
+        call.connection.flow.pause(HELD)
+        asyncio.get_running_loop().call_later(RECHECK_S, call.connection.resume, HELD)
+        return True
 
     def check_admission(self, spec: Spec, args: list[bytes]) -> None:
         """Raises an admission error, such as OOM, if one of the shards that a command is known to use refuses it."""

@@ -135,6 +135,8 @@ class GeneralRoute:
                 return False
             if connection.slow_path_reasons and self._hooks.hold_if_paused(connection, call):
                 return False
+            if self._router.only_handle is None and self._cross_shard.hold_if_stale(call):
+                return False
         if session.reply_mode == REPLY_SKIP:
             session.reply_mode = REPLY_ON
             self._execute(batch, call, args)

@@ -59,6 +59,7 @@ from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 
 ASK_AFTER_TICKS: Final = 3  # a prepared shard asks for the outcome once the coordinator has been silent for this long
+SETTLE_OVERDUE_S: Final = 2.0  # a shard that has been prepared for this long is stalled, or its round is very large
 OFFER_TICKS: Final = 3  # for how long a shard holds back its writes for a round that a slow command has turned away
 
 
@@ -148,6 +149,12 @@ class Participant:
     def _role(self) -> LeaderRole:
         assert self._handle.leader_role is not None
         return self._handle.leader_role
+
+    @property
+    def is_about_to_apply(self) -> bool:
+        """Whether a round has committed, and this shard is expected to apply its writes within moments."""
+        part = self._part
+        return part is not None and bool(part.is_committed) and self._machine.locks.held_s < SETTLE_OVERDUE_S
 
     # -- called by the leader role
 

@@ -69,6 +69,10 @@ class CrossShard:
         """Returns what executes the cross-shard operations of `shard`, or None if it is the only shard."""
         return self._hooks[shard] if self.participants else None
 
+    def is_about_to_apply(self) -> bool:
+        """Whether a shard that this node leads has yet to apply its part of a round that has just committed."""
+        return any(each.is_about_to_apply for each in self.participants.values())
+
     def _send(self, node: str, message: Message) -> bool:
         if node != self._node:
             return self._send_to_peer(node, message.wire())
