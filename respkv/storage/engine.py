@@ -40,6 +40,9 @@ from respkv.storage.record import Columns, LargeRecord, Record
 LARGE_BYTES: Final = 1024
 """A string of at least this length is large: a partial update is written as a delta, not as a new base."""
 
+BUSY_RUNS: Final = 240
+"""The write load counts as heavy if it would fill a data file within this many calls of `Engine.maintain`."""
+
 SCAN_KEYS_MAX: Final = 4096
 """The maximum number of keys that `Engine.scan` yields at once."""
 

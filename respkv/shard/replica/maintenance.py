@@ -21,15 +21,13 @@ from collections.abc import Callable
 from respkv.config import Config
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
-from respkv.storage.engine import Engine
+from respkv.storage.engine import BUSY_RUNS, Engine
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
 SYNC_EVERY_S = 10.0
 SYNC_EVERY_BYTES = 8 << 20
 """Kept small so that each sync is short: clients wait for journal syncs, which go to the same disk."""
-BUSY_ROUNDS = 240
-"""The write load counts as heavy if it would fill a data file within this many rounds."""
 VERIFIED_FOR_S = 5.0
 MEMBERS_CONNECTED_S = 10.0
 """An entry counts as stored by all members once they have all stayed connected for this long after it was replicated.
@@ -99,7 +97,7 @@ class ReplicaMaintenance:
 
     async def _run_round(self) -> None:
         engine = self.engine
-        engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_ROUNDS >= engine.segment_bytes
+        engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_RUNS >= engine.segment_bytes
         self._seen_bytes = engine.written_bytes
         self._track_members()
         try:

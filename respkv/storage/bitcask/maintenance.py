@@ -20,7 +20,8 @@ files are merged first.
 A *run* is one call of `Bitcask.maintain`, and a *segment* is the target size of a data file. Tallies are due after a
 segment's worth of writes. Deletes write little, so there is also a periodic *sweep*: it tallies, and rotates the active
 file if that is worth merging. A sweep happens every `SWEEP_RUNS` runs (less often for a large keydir) if anything was
-written since the last one and the load is not heavy.
+written since the last one and the load is not heavy. A burst of writes postpones it, so a load that is heavy on average
+causes no sweeps in its pauses.
 
 To *reclaim* space on a nearly full disk, even a small gain justifies a merge, and the active file is rotated early if
 much of it is dead. Merges and hints leave `Bitcask.reserve_bytes` free; those that do not fit are not chosen.
@@ -51,6 +52,7 @@ from respkv.storage.bitcask.log import Log
 from respkv.storage.bitcask.merge import Merge
 from respkv.storage.bitcask.slices import Steps, Task, slices
 from respkv.storage.columns import SIZE_MASK
+from respkv.storage.engine import BUSY_RUNS
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger(__name__)
@@ -84,6 +86,7 @@ class Maintenance:
         self._runs = 0
         self._swept_at = NEVER  # `written_bytes` at the last sweep
         self._next_sweep_run = SWEEP_RUNS
+        self._last_run_at = 0  # `written_bytes` at the start of the last run
         self._merges_from = self._hints_from = 0  # the first run that may try each again
         self._corrupt_files: set[Path] = set()
         self.reclaiming = False
@@ -92,6 +95,8 @@ class Maintenance:
     def run(self) -> Iterator[Task | None]:
         """Runs the work that is due. Yields None after each slice, or a blocking task to run before resuming."""
         self._runs += 1
+        if not self._closed:
+            self._postpone_sweep()
         while not (self._closed or self._cask.failed):
             if self._task is not None and not self._task.done:  # the previous caller did not run it
                 yield self._task
@@ -166,6 +171,14 @@ class Maintenance:
                 yield from self._merge(run)
                 return True
         return False
+
+    def _postpone_sweep(self) -> None:
+        """Postpones the next sweep until the writes since the last run no longer amount to a heavy load on average, but
+        by at most `SWEEP_RUNS`."""
+        cask = self._cask
+        runs = (cask.written_bytes - self._last_run_at) * BUSY_RUNS // cask.segment_bytes
+        self._last_run_at = cask.written_bytes
+        self._next_sweep_run = max(self._next_sweep_run, self._runs + min(runs, SWEEP_RUNS))
 
     def _sweep_is_due(self) -> bool:
         cask = self._cask

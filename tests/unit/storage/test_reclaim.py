@@ -57,6 +57,18 @@ def test_reclaim_frees_dead_bytes_in_the_active_file(tmp_path: Path) -> None:
         assert cask.put(b"more", b"1") is None
 
 
+def test_a_sweep_waits_until_a_bursty_load_has_ended(tmp_path: Path) -> None:
+    with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
+        for _ in range(12):
+            fill(cask, range(40))  # over the five runs, twice the rate that counts as heavy
+            for _ in range(5):
+                keep_up(cask)
+        assert cask.file_bytes > cask.written_bytes, "nothing was merged in the pauses"
+        for _ in range(maintenance.SWEEP_RUNS):
+            keep_up(cask)
+        assert cask.file_bytes < cask.written_bytes // 10
+
+
 def test_a_full_reclaim_continues_while_it_frees_any_space(tmp_path: Path) -> None:
     left = []
     for wholly in (False, True):
