@@ -207,24 +207,39 @@ def taskiq_streams(port: int) -> Step:
 # --- messages
 
 
-def channels(port: int, kind: str = "core.RedisChannelLayer") -> Step:
+def channels(
+    port: int, kind: str = "core.RedisChannelLayer", joined: Callable[[str], Awaitable[None]] | None = None
+) -> Step:
+    """`joined` waits until the first member of the named group can receive messages."""
     from importlib import import_module
 
     module, name = kind.split(".")
     layer = getattr(import_module(f"channels_redis.{module}"), name)(hosts=[("127.0.0.1", port)])
 
     async def step(number: int) -> None:
-        channel = await layer.new_channel()
-        await layer.group_add("group", channel)
-        await layer.group_send("group", {"type": "text", "value": number})
+        group, channel = f"group{number}", await layer.new_channel()
+        await layer.group_add(group, channel)
+        if joined is not None:
+            await joined(group)
+        await layer.group_send(group, {"type": "text", "value": number})
         assert (await asyncio.wait_for(layer.receive(channel), 3))["value"] == number
-        await layer.group_discard("group", channel)
+        await layer.group_discard(group, channel)
 
     return steps(step)
 
 
 def channels_pubsub(port: int) -> Step:
-    return channels(port, "pubsub.RedisPubSubChannelLayer")
+    """The layer does not wait for the reply to SUBSCRIBE, so a PUBLISH on its other connection could overtake it."""
+    from redis.asyncio import Redis
+
+    client = Redis(port=port)
+
+    async def subscribed(group: str) -> None:
+        async with asyncio.timeout(3):
+            while not await client.pubsub_channels(f"asgi__group__{group}"):  # noqa: ASYNC110 - the layer has no event
+                await asyncio.sleep(PAUSE_S)
+
+    return channels(port, "pubsub.RedisPubSubChannelLayer", subscribed)
 
 
 # --- caches and sessions
