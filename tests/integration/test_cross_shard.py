@@ -28,7 +28,7 @@ from respkv.resp.encoder import encode_commands
 from respkv.server.dispatch.spanning_scripts import LOCAL_RUNS_TO_FORGET
 from respkv.shard.cross_shard import participant, steps
 from respkv.shard.cross_shard import round as rounds
-from respkv.shard.cross_shard.messages import CoordinatorAlive, Execute, Executed, Outcome, Probe
+from respkv.shard.cross_shard.messages import Available, CoordinatorAlive, Execute, Executed, Outcome, Probe
 from respkv.shard.protocol.cross_shard import NEEDS_COORDINATOR
 from respkv.shard.state.restriction import Restriction
 from tests.support.nodes import running_nodes, single_node_config
@@ -109,6 +109,46 @@ async def test_concurrent_transactions_share_rounds_and_single_shard_commands_us
     await asyncio.gather(*(client.mset({node.b: n, node.c: n}) for n, client in enumerate(clients)))
     assert node.stats.rounds <= 10
     assert len(set(await node.client.mget(node.b, node.c))) == 1
+
+
+async def delay_a_round(node: Node) -> list[asyncio.Future[Any]]:
+    """Commits a round while another transaction waits, and drops the message that reports the round as settled.
+
+    A third transaction arrives afterwards. Returns the futures of the two that wait.
+    """
+    home, pairs = node.core.handles[0], {node.a: 1, node.b: 1}
+
+    async def submit(waiting: int) -> asyncio.Future[Any]:
+        reply = asyncio.ensure_future(node.connect().mset(pairs))
+        await until(lambda: home.batched + sum(len(batch.sinks) for batch in home.inflight.queue) == waiting)
+        return reply
+
+    node.drops = lambda message: isinstance(message, Executed | Available)
+    with patch.object(participant, "ASK_AFTER_TICKS", 10**9), patch.object(rounds, "SILENT_TICKS", 10**9):
+        first = asyncio.ensure_future(node.client.mset(pairs))
+        await until(lambda: any(isinstance(message, Executed) for message in node.messages))
+        second = await submit(1)
+        node.deliver(node.service.cuts.node, next(each for each in node.messages if isinstance(each, Executed)))
+        await first
+    await until(lambda: Available(1) in node.messages)
+    node.drops = lambda _message: False
+    return [second, await submit(2)]
+
+
+@with_node
+async def test_transactions_that_arrive_while_a_round_settles_share_the_next_round(node: Node) -> None:
+    with patch.object(node.service.coordinator.pacer, "reset"):
+        waiting = await delay_a_round(node)
+        node.deliver(node.service.cuts.node, Available(1))
+        await asyncio.gather(*waiting)
+    await until(lambda: node.stats.rounds == 2)
+
+
+@with_node
+async def test_the_next_round_begins_even_if_a_shard_does_not_report_that_it_has_settled(node: Node) -> None:
+    with patch.object(node.service.coordinator.pacer, "reset"):
+        waiting = await delay_a_round(node)
+    assert await asyncio.gather(*waiting) == [True, True]
 
 
 @with_node

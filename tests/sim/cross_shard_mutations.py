@@ -15,6 +15,7 @@ from respkv.server.dispatch.execution import Execution
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.cross_shard.messages import Executed, Outcome
+from respkv.shard.cross_shard.pacer import RoundPacer
 from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
@@ -84,6 +85,7 @@ def intent_not_taken_over(replace: Replace) -> None:
 @found_in(scripts.continuous_rounds, "a round begins although writes have waited for the previous one")
 def no_entry_between_rounds(replace: Replace) -> None:
     replace(Participant, "_is_next_due", property(lambda self: self._next is not None))
+    replace(RoundPacer, "advance", lambda _self: False)  # its delay between rounds usually lets the writes through too
 
 
 # --- reads of locked keys ---

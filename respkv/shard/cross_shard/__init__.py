@@ -23,6 +23,7 @@ rules that make this safe.
 | `steps`       | the internal operations that those commands execute on a single shard         |
 | `coordinator` | begins and ends rounds, and tracks which shards can take part                 |
 | `round`       | one round on the coordinator: its requests, responses and timeouts            |
+| `pacer`       | delays the next round until the previous one is settled, for larger batches   |
 | `participant` | executes, prepares and settles the rounds of one shard                        |
 | `messages`    | the messages between coordinator and participants                             |
 | `cuts`        | snapshots of all shards at one point in time, for `respkv export`             |

@@ -34,6 +34,7 @@ from respkv.shard.cross_shard.messages import (
     ToCoordinator,
     Unavailable,
 )
+from respkv.shard.cross_shard.pacer import RoundPacer
 from respkv.shard.cross_shard.round import Branch, Deferred, Round
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
@@ -57,6 +58,7 @@ class Coordinator:
     ) -> None:
         self._handles = handles
         self._home = handles[COORDINATOR_SHARD]
+        self.pacer = RoundPacer(self._home)
         self._send = send
         self._is_reachable = is_reachable
         self._stats = stats
@@ -145,6 +147,7 @@ class Coordinator:
     def _on_committed(self, decided: Round) -> None:
         self._decided = None
         self._stats.rounds += 1
+        self.pacer.on_committed(decided.branches)
         decided.announce(is_committed=True)
 
     def discard(self) -> None:
@@ -169,6 +172,7 @@ class Coordinator:
         shard = message.shard
         if isinstance(message, Available):
             self._unavailable.discard(shard)
+            self.pacer.on_settled(shard)
             return
         if isinstance(message, Unavailable) and (message.leader is None or message.leader[0] != peer):
             self._handles[shard].leadership.refused(peer, message.leader)
@@ -207,6 +211,7 @@ class Coordinator:
     def tick(self) -> None:
         """Sends keepalives and probes, and aborts the round if a participant is silent or no longer leads."""
         self._ticks += 1
+        self.pacer.reset()
         role = self._home.leader_role
         if role is None or not self._home.leads:
             self._decided = None

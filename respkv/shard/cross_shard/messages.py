@@ -94,7 +94,7 @@ class Unavailable(Message, tag=106):
 
 
 class Available(Message, tag=107):
-    """The sender leads the shard and can take part in rounds."""
+    """The sender leads the shard and can take part in rounds. It is also sent when the shard has settled a round."""
 
 
 class ParticipantAlive(Message, tag=108):

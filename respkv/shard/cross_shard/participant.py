@@ -216,6 +216,8 @@ class Participant:
         if part.phase is Phase.SETTLING:
             self._machine.db.pages.new_names.update(part.new_collections)
             self._end(part)
+            if part.coordinator and self._next is None:  # the coordinator may be delaying its next round
+                self._send(part.coordinator, Available(self._shard))
         elif part.phase is Phase.PREPARED and part.is_committed is not None:
             self._settle(part)
 

@@ -63,6 +63,8 @@ class CrossShard:
                     handle, handles[COORDINATOR_SHARD], self._send, self.stats, self.announce_stall
                 )
                 self.participants[handle.shard] = handle.hooks.participant = participant
+        if self.participants:
+            handles[COORDINATOR_SHARD].hooks.participant = self.coordinator.pacer
         self._hooks = [_ShardHooks(self, handle.shard, ownership) for handle in handles]
 
     def hooks_for(self, shard: int) -> CrossShardHooks | None:

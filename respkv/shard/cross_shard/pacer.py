@@ -1,0 +1,48 @@
+"""Delays the next cross-shard round (one two-phase commit) until the participants of the previous one have settled it.
+
+A round that began earlier would only wait for them, and could take no further transactions meanwhile. The clients that
+the previous round has answered would miss it, so concurrent clients would alternate between two half-full rounds.
+
+The delay is only an optimization. It applies only if a transaction is already waiting, so never to a single client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.cross_shard import CROSS_OP
+from respkv.shard.protocol.runs import Ops, command_of
+
+
+class RoundPacer:
+    """Holds back the writes of shard 0, whose handle is `home`, between two rounds (`RoundParticipant`)."""
+
+    is_active = False  # shard 0 is never a participant
+
+    def __init__(self, home: ShardHandle) -> None:
+        self._home = home
+        self._settling: set[int] = set()  # the shards for which the next round waits
+
+    def on_committed(self, shards: Iterable[int]) -> None:
+        """Starts the delay, if another transaction is waiting. `shards` took part in the round that has committed."""
+        home = self._home
+        home.inflight.close(home.batcher)
+        runs = (run for batch in home.inflight.queue for run in batch.runs if type(run) is Ops)
+        if any(command_of(command)[1][0] == CROSS_OP for run in runs for command in run.commands):
+            self._settling = set(shards)
+
+    def on_settled(self, shard: int) -> None:
+        if self._settling == {shard}:
+            self._home.wake()
+        self._settling.discard(shard)
+
+    def advance(self) -> bool:
+        """Returns whether shard 0's writes are held back."""
+        return bool(self._settling)
+
+    def reset(self) -> None:
+        """Ends the delay. Call it on every tick too, because a participant may be slow or may have failed."""
+        if self._settling:
+            self._settling.clear()
+            self._home.wake()
