@@ -21,7 +21,7 @@ from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.pipeline.batcher import finish
 from respkv.shard.protocol import operations
-from respkv.shard.protocol.cross_shard import OUTCOME_OP, VALIDATE_OP
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
 from respkv.shard.state import locks, recent_writes
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.locks import Locks
@@ -322,7 +322,7 @@ def abort_keeps_libraries(replace: Replace) -> None:
 @found_in(scripts.write_of_a_watched_key, "watched keys on other shards are not compared")
 def remote_watches_ignored(replace: Replace) -> None:
     def are_unchanged(original: Any, self: CrossShardTransaction, watched: list[Any]) -> bool:
-        return bool(original(self, [each for each in watched if self._owner_of(each) == self.home]))
+        return bool(original(self, [each for each in watched if self._owner_of(each) == COORDINATOR_SHARD]))
 
     _wrap(replace, CrossShardTransaction, "_are_unchanged", are_unchanged)
 
