@@ -86,6 +86,7 @@ class Maintenance:
         self._runs = 0
         self._swept_at = NEVER  # `written_bytes` at the last sweep
         self._next_sweep_run = SWEEP_RUNS
+        self._quiet_from = 0  # the first run for which the recent writes average out to a light load
         self._last_run_at = 0  # `written_bytes` at the start of the last run
         self._merges_from = self._hints_from = 0  # the first run that may try each again
         self._corrupt_files: set[Path] = set()
@@ -173,16 +174,15 @@ class Maintenance:
         return False
 
     def _postpone_sweep(self) -> None:
-        """Postpones the next sweep until the writes since the last run no longer amount to a heavy load on average, but
-        by at most `SWEEP_RUNS`."""
+        """Postpones sweeps until the recent writes average out to a light load, but by at most `SWEEP_RUNS` runs."""
         cask = self._cask
         runs = (cask.written_bytes - self._last_run_at) * BUSY_RUNS // cask.segment_bytes
         self._last_run_at = cask.written_bytes
-        self._next_sweep_run = max(self._next_sweep_run, self._runs + min(runs, SWEEP_RUNS))
+        self._quiet_from = min(max(self._quiet_from, self._runs) + runs, self._runs + SWEEP_RUNS)
 
     def _sweep_is_due(self) -> bool:
         cask = self._cask
-        if self._runs < max(self._next_sweep_run, self._merges_from) or cask.is_busy:
+        if self._runs < max(self._next_sweep_run, self._quiet_from, self._merges_from) or cask.is_busy:
             return False
         return self._swept_at != cask.written_bytes and cask.file_bytes > cask.segment_bytes // _END_DIVISOR
 
