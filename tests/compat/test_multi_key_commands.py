@@ -119,7 +119,7 @@ def events_until_now(client: SocketTarget, subscriber: SocketTarget) -> dict[byt
     markers = {key_on(shard, "end") for shard in range(3)}
     client.run([[b"SET", key, b""] for key in markers])
     events = defaultdict(list)
-    while not markers <= events.keys():
+    while not all(b"__keyevent@0__:set" in events[key] for key in markers):  # a `new` event may precede it
         _, _, channel, key = parse_reply(subscriber.file)
         events[key].append(channel)
     return events
