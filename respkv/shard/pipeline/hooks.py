@@ -39,7 +39,7 @@ class ServerHooks:
     that request.
     """
     participant: RoundParticipant | None = None
-    """None for the shard that coordinates cross-shard transactions, which is also the case with only one shard."""
+    """None with only one shard. For shard 0, which coordinates cross-shard transactions, it only paces them."""
     backlog: Backlog = field(default_factory=Backlog)
     step_down_recipients: Callable[[], list[str]] = list
     """Returns the peers that a leader notifies when it steps down (`SteppedDown`)."""
