@@ -213,6 +213,8 @@ class _Submission:
         self._declared = shards or {COORDINATOR_SHARD}
         if len(shards) > 1 or not route.may_stay_local(self._scripts):
             return None
+        if self._declared == {COORDINATOR_SHARD} and not all(map(can_read, commands)):
+            return None  # it goes through shard 0's log either way
         return router.handles[min(self._declared)]
 
     def _try_on(self, handle: ShardHandle, args: list[bytes], database: int, done: Done) -> None:
