@@ -189,7 +189,7 @@ class Executor:
             result.served = self._wait_queues.take_served()
             if observer is not None:
                 result.observed = observer.take()
-            self._counts = self._lookups
+            self._counts, self._admit = self._lookups, None
         result.hits += result.changes.hits
         result.misses += result.changes.misses
         return result
