@@ -22,9 +22,10 @@ class ApplyLoop:
     """Advances one replica's applied index towards its commit index.
 
     Args:
+        core: the replica's Raft state: its log, commit index and applied index.
         apply, apply_configuration: called with (index, term, command) for an ordinary and for a configuration entry.
         apply_chunked: called with (index, term, head, body) for a large command, in each `run` until it returns True.
-        on_configuration: called with each committed configuration after it was applied.
+        on_configuration: called with each committed Raft configuration (set of members) after it was applied.
         wake: requests another `run`.
     """
 

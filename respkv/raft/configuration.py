@@ -1,8 +1,9 @@
-"""A shard's Raft configuration, the log entry that changes it, and which configuration is in effect.
+"""A shard's Raft configuration (its members), the log entry that changes it, and which configuration is in effect.
 
 A configuration entry is the byte 8 followed by a `Configuration` in MessagePack. It takes effect as soon as it is in a
 replica's log, committed or not, and is reverted if it is truncated (Ongaro's thesis, 4.1). The log of a shard whose
-members have never changed holds no such entry; the founding members then count as a configuration at index 0.
+members have never changed holds no such entry; the *founding members*, with which the shard was created, then count as
+a configuration at index 0.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ only exception is an election that the leader requested after giving up its leas
 *lease* is the period in which a leader serves reads without contacting a majority.
 
 A leader that expects to be silent for longer than the election timeout asks for an extension (`EXTEND_TIMEOUT`). Its
-followers do not campaign during the extension as long as their links to it stay up.
+followers do not campaign during the extension as long as their connections to it stay up.
 
 Only a voter campaigns, and it counts only the votes of the voters in its latest configuration. A replica votes for any
 node that asks, whatever its own configuration says, because the candidate's may be newer (thesis, 4.1).
@@ -45,7 +45,7 @@ class Elections:
         last_leader_contact: when this replica last heard from a leader.
         prevotes: during a PreVote, the proposed term and the replicas that have granted it.
         accepts_leadership: false once this node is shutting down and must not become the leader.
-        stopping_peers: the other replicas that are shutting down. Each is forgotten when its link closes.
+        stopping_peers: the other replicas that are shutting down. Each is forgotten when its connection closes.
         transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
     """
 
@@ -95,7 +95,7 @@ class Elections:
 
     @property
     def is_deferred(self) -> bool:
-        """Whether the election timeout has passed, but the leader's extension has not."""
+        """Whether the election timeout has passed, but the extension that the leader asked for has not."""
         return self._is_timeout_extended and self._core.election_deadline <= Clock.now()
 
     @property

@@ -1,8 +1,9 @@
 """How a follower handles a leader's `APPEND` (Raft's AppendEntries), and when it responds.
 
-By itself, PySyncObj would truncate a log that matches, accept a commit index beyond the entries that were compared,
-and respond before anything is durable. It is therefore given only the entries that the log lacks, following an entry
-that is known to match. Its responses are held here until the entries and the term that they reflect are durable.
+By itself, the Raft library PySyncObj would truncate a log that matches, accept a commit index beyond the entries that
+were compared, and respond before anything is durable. It is therefore given only the entries that the log lacks,
+following an entry that is known to match. Its responses are held here until the entries and the term that they reflect
+are durable.
 """
 
 from __future__ import annotations
@@ -123,9 +124,10 @@ class Follower:
     # -- responses
 
     def acknowledge(self, name: str, next_index: int) -> None:
-        """Responds to the last `APPEND`: rejects it, or acknowledges the entries before `next_index`.
+        """Responds to the last `APPEND` from leader `name`: rejects it, or acknowledges entries below `next_index`.
 
-        The acknowledgement covers only `verified` entries, and is held until they are durable.
+        The acknowledgement covers only entries known to match the leader's (`verified`), and is held until they are
+        durable.
         """
         log, term, sent = self._core.log, self._core.term, self._echo
         if self._reject is not None:

@@ -12,7 +12,7 @@ from respkv.raft.log import ShardLog, VoterStatus
 
 
 def force_configuration(shard_log: ShardLog, identity: Identity, configuration: Configuration, term: int) -> int:
-    """Appends `configuration` as an entry of `term`, lets the replica vote again, and returns the entry's index.
+    """Appends `configuration` as an entry of `term`, marks the replica as allowed to vote, and returns the index.
 
     The configuration is in effect at the next start. If it makes this replica the only voter, the replica then elects
     itself and commits its whole log. The log must not end before the last entry applied to the replica's data, and the

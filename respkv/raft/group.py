@@ -1,7 +1,7 @@
 """One replica of a shard's Raft group: PySyncObj's algorithm, driven by respkv's event loop and hardened around it.
 
-The library (`pysyncobj_adapter`) keeps terms, votes, roles, the log and the followers' indexes. The modules around it
-decide which messages it sees and when its responses leave the node. They enforce these rules:
+PySyncObj, a Raft library that `pysyncobj_adapter` wraps, keeps terms, votes, roles, the log and the followers' indexes.
+The modules around it decide which messages it sees and when its responses leave the node. They enforce these rules:
 
 1. An acknowledgement or a vote is sent only after the entries, term and vote that it reflects are durable. The leader's
    own entries likewise count towards the commit index only once they are durable (`follower`, `elections`,
@@ -13,12 +13,13 @@ decide which messages it sees and when its responses leave the node. They enforc
    of hearing from a leader or of starting (`elections`). A leader steps down if no majority responds for one election
    timeout.
 5. The *lease*, during which the leader serves reads locally, starts at the send time of the newest `APPEND` that a
-   majority acknowledged (thesis, 6.4.1). It runs on `CLOCK_BOOTTIME` and is shortened by `DRIFT`. No read is served
-   before the leader's own first entry is applied (`lease`).
+   majority acknowledged (thesis, 6.4.1). It runs on `CLOCK_BOOTTIME` and is shortened to allow for clock drift. No read
+   is served before the leader's own first entry is applied (`lease`).
 6. Replication is flow controlled: each follower has at most `WINDOW_BYTES` in flight, in messages of about
    `MESSAGE_BYTES` (`replication`).
 7. Committed entries are applied one at a time and in order (`apply`). An exception from that is fatal to the node.
-8. A large command is appended, sent and applied in chunks (`chunking`), so that it does not block other work.
+8. A *large command* (over 1 MiB) is appended, sent and applied in chunks, one per entry (`chunking`), so that it does
+   not block other work. Its *body* is the list of chunks, and its *head* is the proposer's metadata.
 9. The latest configuration entry in the log decides who the members are (`configuration`). Non-voters receive entries,
    but count for neither the commit index, the lease, an election nor the leader's step-down check.
 
@@ -73,14 +74,14 @@ class Group:
         shard: the shard's number, sent with every message.
         node: this node's id.
         committed: the newest configuration known to be committed, which is at least as new as any that is applied.
-        shard_log: the shard's log from the node's journal.
+        shard_log: the shard's Raft log.
         applied: the last index that the state machine has stored; applying resumes after it.
         apply: called as `apply(index, term, command)` for each committed entry.
         apply_configuration: called like `apply`, and instead of it, for each committed configuration entry.
         apply_chunked: called as `apply_chunked(index, term, head, body)` for each committed large command, in every
             `pump` until it returns True. It requests those pumps itself.
         send: called as `send(node_id, message)`; may drop the message.
-        wake: requests a `pump` in this loop iteration.
+        wake: requests a call of `pump`, which commits, applies and sends entries, in this event loop iteration.
         role_changed: called after leadership was gained or lost.
         members_changed: called after another configuration has taken effect.
         eager: campaign before the other replicas do; set on the shard's preferred leader.
@@ -96,7 +97,9 @@ class Group:
         is_replicated: false if this replica is the only voter.
     """
 
-    # Read-only views of the library's state. `PySyncObjAdapter` documents them.
+    # Read-only views of the library's state. `readable`: this replica leads and has applied an entry of its term.
+    # `votes`: it may vote, as it is not new and has lost no data. `is_voter`: the configuration lists it as a voter.
+    # `nodes`: the other members, by node id.
     term: int = _from_core("term")
     commit: int = _from_core("commit")
     applied: int = _from_core("applied")
@@ -208,7 +211,7 @@ class Group:
 
     @property
     def committed_configuration_index(self) -> int:
-        """The index of `committed_configuration`."""
+        """The log index of the newest configuration known to be committed."""
         return self._configurations.committed.at
 
     @property
@@ -378,7 +381,7 @@ class Group:
         self._follow_configuration()
 
     def on_entries(self, entries: list[Entry]) -> None:
-        """Applies the configuration entries among `entries`, which replace the log from their first index on."""
+        """Puts into effect any configuration among `entries`, which have replaced the log from their first index on."""
         self._configurations.truncate(entries[0][1])
         self._configurations.append(entries)
         self._follow_configuration()

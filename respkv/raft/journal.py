@@ -1,13 +1,13 @@
 """The node's journal: the Raft logs of all its shards in one append-only set of files, with group commit.
 
-The files are called *segments*. Each write is one *frame*, which has a sequence number and holds records of any shards.
-A shard's *base* is the newest entry that has been trimmed from its log. A *spare* is an unused segment file that is
-kept for the next rollover.
+The files are called *segments*. Each write is one *frame*, which has a sequence number and holds *records* of any
+shards: log entries, truncations, terms and votes. A shard's *base* is the newest entry that has been trimmed from its
+log. A *spare* is an unused segment file that is kept for the next rollover.
 
-`Journal.open` recovers everything that `flush` wrote in frames with a sequence number at or below `synced`. A loop
-iteration costs one write and at most one fdatasync, however many shards it touched. A disk error is reported once to
-`on_failure`, and nothing counts as durable afterwards. Trimming never rewrites data: a segment whose entries are all at
-or below their shards' bases is recycled. `respkv.raft.segment` describes the format.
+`Journal.open` recovers everything that `flush` wrote in frames with a sequence number at or below `synced`. An event
+loop iteration costs one write and at most one fdatasync, however many shards it touched. A disk error is reported once
+to `on_failure`, and nothing counts as durable afterwards. Trimming never rewrites data: a segment whose entries are all
+at or below their shards' bases is recycled. `respkv.raft.segment` describes the format.
 
 Opening compacts the journal: the live records are written to a fresh segment and synced, and the old segments are
 deleted. A torn tail is therefore never appended to, and data that a failed fdatasync left only in the page cache is not
@@ -95,9 +95,9 @@ class Journal:
         """Reads and compacts the journal in `directory`, creating it if necessary, and returns it ready for appending.
 
         `shards` are the shards that the node is configured to hold. Those that the journal does not contain start
-        empty, with the voter status `status_if_new`, which says whether the replica may vote. With None, the node holds
-        whichever shards the journal contains. `locked` is called once the directory is locked, before anything is
-        allocated.
+        empty, with the voter status `status_if_new`, which says whether the replica may vote. If `shards` is None, the
+        node holds whichever shards the journal contains. `locked` is called once the directory is locked, before
+        anything is allocated.
 
         Raises:
             ForeignJournal: it contains a shard that is not among `shards`.
@@ -144,7 +144,7 @@ class Journal:
         return tuple(segment.fd for segment in self._files.unsynced)
 
     def count_written(self) -> list[ShardLog]:
-        """Counts written frames as durable (`appendfsync` other than `always`).
+        """Counts written frames as durable without a sync, for `appendfsync` settings other than `always`.
 
         Returns the logs in which entries, the term or the vote became durable.
         """
@@ -167,7 +167,7 @@ class Journal:
 
     @property
     def rolled(self) -> bool:
-        """Whether a segment other than the active one still needs a sync."""
+        """Whether a segment older than the one being appended to still needs a sync."""
         return len(self._files.unsynced) > 1
 
     def flush_and_wait(self) -> None:
@@ -186,9 +186,9 @@ class Journal:
     # -- membership changes
 
     def add(self, shard: int) -> int:
-        """Starts an empty log for `shard`, which continues from its tombstone if there is one.
+        """Starts an empty log for `shard`, with the term and vote of its tombstone if there is one.
 
-        Returns the sequence number that `synced` must reach before any file of the replica is created.
+        Returns the sequence number that `synced` must reach before any of the shard's data files is created.
         """
         assert shard not in self.logs
         tombstone = self.tombstones.pop(shard, None) or Tombstone(0, 0, None, VoterStatus.NEW)
@@ -201,7 +201,8 @@ class Journal:
     def drop(self, shard: int, removed_at: int) -> int:
         """Replaces the log of `shard`, which must not be used again, with a tombstone.
 
-        Returns the sequence number that `synced` must reach before any file of the replica is deleted.
+        `removed_at` is the log index of a Raft configuration that excludes this node. Returns the sequence number that
+        `synced` must reach before any of the shard's data files is deleted.
         """
         self.flush()  # a rollover must not write the tombstone ahead of the shard's buffered records
         shard_log = self.logs.pop(shard)

@@ -4,9 +4,9 @@ The journal is the write-ahead log that holds the Raft logs of all the node's sh
 and a *frame* is one write to it, which this module knows only as bytes with a sequence number. `respkv.raft.journal`
 decides what they contain and when they are synced, and `respkv.raft.segment` describes the format.
 
-Compaction writes the live records to a fresh segment, syncs it and deletes the old segments. If the disk is too full
-for a segment of the usual size, a small one is used. If the fresh segment does not fit next to the old ones at all,
-those are rewritten in place and continued.
+Compaction writes the log entries, terms and votes that are still needed to a fresh segment, syncs it and deletes the
+old segments. If the disk is too full for a segment of the usual size, a small one is used. If the fresh segment does
+not fit next to the old ones at all, those are rewritten in place and continued.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ FREE_SPACE_DIVISOR: Final = 8
 fills, and one large allocation would skip the stages in which clients can still delete keys."""
 
 CLEARED_BYTES: Final = 8 << 20
-"""How much of the first segment startup fills with zeros, after its opening frame. `Resizer.zero_fill_tail` does the
-rest."""
+"""How many bytes after the first frame of a compacted segment are zero-filled during startup. A worker thread fills the
+rest later (`Resizer.zero_fill_tail`)."""
 
 
 @dataclass(slots=True)
@@ -63,8 +63,9 @@ class Segment:
         last: the sequence number of its newest frame.
         asked: the sequence number of the newest sync request that included this segment.
         top: by shard, the highest Raft log index in this segment.
-        kept_until: it must not be freed before this frame, which drops one of its shards, is synced.
-        may_grow: it was made small because the journal was idle, so `Resizer.grow` may extend it.
+        kept_until: the sequence number of a frame that removes one of its shards from the node. The segment must not be
+            freed before that frame is synced.
+        may_grow: it was made small because the journal was idle, so it may be extended when writes resume.
     """
 
     number: int
@@ -161,7 +162,10 @@ class SegmentFiles:
         return True
 
     def continue_in_place(self, frames: list[Frame]) -> None:
-        """Rewrites `frames` in place, so that the next sync is certain to cover them, and continues after them."""
+        """Reopens the old segments for appending, when there is no room to compact them.
+
+        `frames`, which were read from them, are rewritten in place, so that the next sync is certain to cover them.
+        """
         paths = {frame.file for frame in frames}
         for number, path in list_segments(self.directory):
             head = head_of(number, path)
@@ -200,7 +204,10 @@ class SegmentFiles:
     # -- appending
 
     def write_frame(self, sequence: int, synced: int, parts: list[bytes]) -> int:
-        """Appends a frame to the active segment, which must have room for it. Returns the frame's size."""
+        """Appends a frame to the active segment, which must have room for it. Returns the frame's size.
+
+        `parts` are the frame's content, and `synced` is the number of the newest frame known to be on the disk.
+        """
         return self._append(encode_frame(self.segments[-1].frame_key, self.offset, sequence, synced, parts), sequence)
 
     def _append(self, frame: bytes, sequence: int) -> int:
@@ -217,7 +224,8 @@ class SegmentFiles:
     def roll(self, sequence: int, synced: int, parts: list[bytes], frame_bytes: int) -> int:
         """Starts a new active segment whose first frame holds `parts`, with room for `frame_bytes` more.
 
-        Returns the number of bytes written.
+        `sequence` is that frame's number, and `synced` the number of the newest frame known to be on the disk. Returns
+        the number of bytes written.
         """
         number = self.segments[-1].number + 1
         head = Head(self._salt, number, fresh=False)
@@ -275,7 +283,10 @@ class SegmentFiles:
         return size
 
     def forget_entries(self, shard: int, sequence: int) -> None:
-        """Lets segments be freed although they hold entries of a dropped shard, once frame `sequence` is synced."""
+        """Stops the entries of a removed `shard` from keeping segments in use.
+
+        `sequence` is the frame that records the removal. Those segments may be freed only once it is synced.
+        """
         for segment in self.segments:
             if segment.top.pop(shard, None) is not None:
                 segment.kept_until = sequence

@@ -1,8 +1,8 @@
 """Reads the Raft logs and tombstones from a journal's frames, for startup and for offline tools.
 
-The journal is a node's write-ahead log, and a *frame* is one write to it. A *tombstone* keeps the term and vote of a
-shard that the node has dropped. Nothing here changes a file. `respkv.raft.journal` describes the journal, and
-`respkv.raft.segment` its format.
+The journal is a node's write-ahead log, and a *frame* is one write to it, made of *records*: log entries, terms and
+votes. A *tombstone* keeps the term and vote of a shard that the node has dropped. Nothing here changes a file.
+`respkv.raft.journal` describes the journal, and `respkv.raft.segment` its format.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ def replay(
 ) -> tuple[dict[int, ShardLog], dict[int, Tombstone]]:
     """Returns the logs and the tombstones in `frames`. `shards`, if given, are the only shards that may occur.
 
-    Raises ForeignJournal if another shard occurs, and JournalCorrupt if a record is invalid.
+    `new_log(shard)` creates an empty log. Raises ForeignJournal if a shard outside `shards` occurs, and JournalCorrupt
+    if a record is invalid.
     """
     logs: dict[int, ShardLog] = {}
     tombstones: dict[int, Tombstone] = {}
@@ -70,8 +71,8 @@ def read_tombstones(directory: Path) -> dict[int, Tombstone]:
 def check(directory: Path) -> tuple[list[Finding], dict[int, int]]:
     """Checks the journal of a stopped node without changing it.
 
-    Returns the corruption and torn writes found, and for each shard the index that its data files must reach to leave
-    no gap before the log.
+    Returns the corruption and torn writes found, and for each shard the index of the newest entry trimmed from its log.
+    The shard's data files must include that entry, or writes are missing.
     """
     if not list_segments(directory):
         return [Finding(directory, 0, "damage", "the journal's segments are missing")], {}

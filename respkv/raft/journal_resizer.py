@@ -1,7 +1,8 @@
 """Changes the size of a journal's files in a worker thread: zero-fills, grows and shrinks its segments.
 
 The journal is a node's write-ahead log. A *segment* is one of its files, and a *frame* is one write to it. Frames are
-appended to the *active* segment, and the *spare* is an unused file that becomes the next one.
+appended to the *active* segment, and the *spare* is an unused file that becomes the next one. Segments are filled with
+zeros in advance, so that a sync does not have to write file metadata.
 
 Only space that holds no frames is affected, so a failure here loses nothing. `respkv.node.idle_journal` decides when to
 grow and when to shrink.
@@ -22,14 +23,14 @@ _GROWTH_FACTOR: Final = 4
 _ZERO_FILL_STEP_BYTES: Final = 1 << 20  # a sync of the journal may have to wait for this much
 
 Submit = Callable[[Callable[[], None], Callable[[BaseException | None], None]], object]
-"""Runs the first argument in a thread, then calls the second on the event loop with the job's error or None."""
+"""`submit(job, done)` runs `job` in a thread, then calls `done` on the event loop with the job's error or None."""
 
 
 class Resizer:
     """Resizes the segments of one journal, with at most one job in flight.
 
     Args:
-        roll: makes the journal roll over to the spare segment, unless it has buffered records.
+        roll: makes the journal roll over to the spare segment, unless it has buffered writes.
         has_failed: whether the journal has had a disk error or is closed.
     """
 
@@ -59,7 +60,7 @@ class Resizer:
         """Shrinks the journal towards one segment of `IDLE_SEGMENT_BYTES` and no spare, by one step per call.
 
         An active segment with few frames is truncated. Otherwise the journal rolls over to a small segment, and the
-        old one is freed as usual once the logs are trimmed. Slow file operations run in a thread.
+        old one is freed once its Raft log entries are trimmed. Slow file operations run in a thread.
         """
         if self._is_resizing or self._has_failed():
             return

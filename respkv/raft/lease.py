@@ -42,7 +42,8 @@ class Lease:
     def record_ack(self, name: str, sent: float) -> bool:
         """Records that follower `name` acknowledged the message sent at `sent`.
 
-        Returns whether it had acknowledged no message sent that late. The acknowledgement of a non-voter is ignored.
+        Returns whether `sent` is later than any send time that it acknowledged before. The acknowledgement of a
+        non-voter is ignored.
         """
         news = sent > self._acknowledged.get(name, inf)
         if news:
@@ -60,7 +61,10 @@ class Lease:
         self._released_term = term
 
     def until(self, term: int, confirmed: float) -> float | None:
-        """Returns when the lease of the leader of `term` expires, or None if it has no lease."""
+        """Returns when the lease of the leader of `term` expires, or None if it has no lease.
+
+        `confirmed` is the latest send time that a majority has acknowledged.
+        """
         if not self._used or term == self._released_term:
             return None
         return confirmed + self._duration_s if self._acknowledged else inf

@@ -1,10 +1,10 @@
-"""One shard's Raft log in memory, as PySyncObj reads and writes it, and how much of it is durable.
+"""One shard's Raft log in memory, as the Raft library PySyncObj reads and writes it, and how much of it is durable.
 
 The log is a list of `(command, index, term)`. Its first element is the *base*: the newest trimmed entry (entry 1 of
 term 0 in an empty log), kept only for its index and term. Every change is buffered as a record for the node's
-*journal*, the write-ahead log, which writes the records of all shards once per loop iteration, as one numbered *frame*.
-`durable` is the highest index whose record has been synced. A truncation also lowers the indexes that syncs in flight
-will mark as durable.
+*journal*, the write-ahead log, which writes the records of all shards once per event loop iteration, as one numbered
+*frame*. `durable` is the highest index whose record has been synced. A truncation also lowers the indexes that syncs in
+flight will mark as durable.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _pack = RECORD.pack
 
 
 class VoterStatus(IntEnum):
-    """Whether a replica may vote and acknowledge entries, given the state it has lost (`respkv.raft.rejoin`).
+    """Whether a replica may vote and acknowledge entries, given any durable state it has lost (`respkv.raft.rejoin`).
 
     The values are stored on disk.
     """
@@ -53,7 +53,7 @@ class Tombstone(NamedTuple):
     voter_status: VoterStatus
 
     def record(self, shard: int) -> list[bytes]:
-        """Returns the journal record. Its payload is the voter status in one byte, followed by the vote."""
+        """Returns the tombstone as a journal record: the header, then one byte of voter status and the vote."""
         payload = bytes([self.voter_status]) + (self.voted_for or "").encode()
         return [_pack(TOMBSTONE, shard, self.removed_at, self.term, len(payload)), payload]
 
@@ -66,7 +66,16 @@ class Tombstone(NamedTuple):
 
 
 class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
-    """The log of one shard on this node. `respkv.raft.journal.Journal` creates and owns it."""
+    """The log of one shard on this node. The node's journal creates and owns it.
+
+    Args:
+        records: the journal's write buffer, to which every change is appended.
+        dirty: called with this log at its first change since the journal last wrote a frame.
+
+    Attributes:
+        state_durable: whether the current term, vote and voter status are durable.
+        durable_base: the index of the newest base whose record has been synced.
+    """
 
     def __init__(self, shard: int, records: list[bytes], dirty: Callable[[ShardLog], None]) -> None:
         super().__init__([(NO_OP, 1, 0)])

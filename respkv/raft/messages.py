@@ -1,7 +1,7 @@
 """The messages that the replicas of one shard exchange.
 
 Each message is a named tuple that starts with its kind and its shard, and travels as a MessagePack array of its fields.
-Nodes of an earlier version close the link on any other shape, so the fields are frozen. `respkv.raft.validation`
+Nodes of an earlier version close the connection on any other shape, so the fields are frozen. `respkv.raft.validation`
 enforces the annotated ranges on receipt.
 """
 
@@ -129,7 +129,8 @@ class Stopping(NamedTuple):
 class SnapshotBegin(NamedTuple):
     """Starts the snapshot transfer numbered `transfer`. Each file is (name, size in bytes).
 
-    The number of files is limited because the receiver holds a descriptor open for each.
+    The snapshot ends at log entry (`last_index`, `last_term`). The number of files is limited because the receiver
+    holds a descriptor open for each.
     """
 
     kind: Literal[8]
@@ -154,7 +155,7 @@ class SnapshotChunk(NamedTuple):
 
 
 class SnapshotEnd(NamedTuple):
-    """Ends a transfer that consisted of `chunks` chunks."""
+    """Ends a snapshot transfer that consisted of `chunks` chunks."""
 
     kind: Literal[10]
     shard: Count
@@ -163,7 +164,10 @@ class SnapshotEnd(NamedTuple):
 
 
 class SnapshotAck(NamedTuple):
-    """The number of chunks received in order, plus one once the snapshot is installed; -1 aborts the transfer."""
+    """The follower's response to each message of a snapshot transfer.
+
+    `chunks` is the number of chunks received in order, plus one once the snapshot is installed; -1 aborts the transfer.
+    """
 
     kind: Literal[11]
     shard: Count
@@ -174,8 +178,9 @@ class SnapshotAck(NamedTuple):
 class Introduce(NamedTuple):
     """Tells another replica whether the sender has lost state (`respkv.raft.rejoin`).
 
-    `incarnation` is the random id of the sender's journal, which changes if the journal is lost. `status` is its
-    `VoterStatus`, which says whether it may vote and acknowledge entries.
+    `incarnation` is the random id of the sender's journal, which changes if the journal is lost. The journal is the
+    node's write-ahead log, with its Raft logs, terms and votes. `status` is the sender's `VoterStatus`, which says
+    whether it may vote and acknowledge entries. `request` is a number that the response echoes.
     """
 
     kind: Literal[12]

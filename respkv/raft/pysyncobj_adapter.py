@@ -1,9 +1,9 @@
-"""The adapter for PySyncObj 0.3.17, and the only module that uses the library's private names.
+"""The adapter for the Raft library PySyncObj 0.3.17, and the only module that uses the library's private names.
 
 The library keeps terms, votes, roles, the log and the followers' indexes. `PySyncObjAdapter` gives it respkv's
 monotonic clock and Raft log, passes it the messages that `respkv.raft` has checked (`take`), and receives every message
-that it wants to send (`outgoing`). The library's replication and apply loop are replaced by `replication` and `apply`.
-Its log compaction, dump file, threads and sockets are disabled.
+that it wants to send (`outgoing`). The library's replication and apply loop are replaced by the modules `replication`
+and `apply`. Its log compaction, dump file, threads and sockets are disabled.
 
 Importing this module fails with any other release of the library, or if a private name that it uses is missing.
 """
@@ -132,7 +132,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     Args:
         node: this node's id.
-        shard_log: the shard's log from the node's journal.
+        shard_log: the shard's Raft log.
         applied: the last index that the state machine has stored; applying resumes after it.
         timing: the election timeout and the heartbeat interval.
         first_election_s: how long this replica waits for a leader before its first campaign.
@@ -230,7 +230,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     @property
     def votes(self) -> bool:
-        """Whether this replica may vote and campaign. False while it is new or recovers lost data (`rejoin`)."""
+        """Whether this replica may vote and campaign. False while it is new or is recovering lost data."""
         return self.log.voter_status is VoterStatus.VOTER
 
     @property

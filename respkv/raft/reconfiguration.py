@@ -1,4 +1,4 @@
-"""Chooses a leader's next configuration entry on the way to a target set of voters. Everything here is pure.
+"""Chooses a Raft leader's next membership change on the way to a target set of voters. All functions are pure.
 
 The order of the steps keeps as many healthy voters as possible: new members first catch up as non-voters, are then
 promoted, and only then are the old voters removed. `docs/membership-design.md` explains why each rule is needed.
@@ -25,10 +25,12 @@ class Member(NamedTuple):
     """What the leader knows about a node.
 
     Attributes:
-        is_connected: there is a link to the node.
+        is_connected: there is a connection to the node.
         is_responsive: its replica has responded to this leader within the last election timeout.
         is_replicating: its replica has acknowledged entries in this term, and needs no snapshot.
-        status, incarnation: as its replica reported them over the current link; None and empty if it has not.
+        status, incarnation: as its replica reported them over the current connection; None and empty if it has not. The
+            status is `VOTER` if it may vote, `LEARNER` while it is refilled, and `STRANGER` or `NEW` if it is wiped or
+            new.
         lag: the number of entries that it has not acknowledged.
     """
 
@@ -107,7 +109,7 @@ def is_caught_up(member: Member) -> bool:
 
 
 def promoted_together(current: Configuration) -> int:
-    """The number of non-voters that one entry promotes.
+    """The number of non-voters that one configuration entry promotes.
 
     A single voter goes straight to three if it can, because two voters tolerate no failure.
     """
@@ -126,7 +128,8 @@ def has_quorum(voters: Iterable[str], members: Mapping[str, Member]) -> bool:
 def _update_non_voters(situation: Situation) -> Step | None:
     """Makes the non-voters exactly the target nodes that do not vote yet, and records their incarnations.
 
-    The same entry records a new epoch. It changes no voter, so it needs no further check.
+    The same configuration entry records a new topology version (`epoch`). It changes no voter, so it needs no further
+    check.
     """
     current, members = situation.current, situation.members
     non_voters = {

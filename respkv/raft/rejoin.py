@@ -2,8 +2,8 @@
 
 Raft depends on three guarantees that every replica keeps on its disk: it has every entry that it acknowledged, it votes
 at most once per term, and its term never decreases. A replica X that has lost some of this state must not act as if it
-had not. Its *voter status* is stored in the *journal* (the node's write-ahead log), so that no crash can raise it, and
-limits what it may do:
+had not. Its *voter status* is stored in the *journal* (the node's write-ahead log), so that it survives a crash, and
+limits what X may do:
 
 | status     | has lost                        | may                                         | until                 |
 | ---------- | ------------------------------- | ------------------------------------------- | --------------------- |
@@ -38,15 +38,15 @@ it by another. If one does, X is a stranger. Any two sets of more than half of t
 voter in an earlier incarnation, one of the responders knows that incarnation. A new cluster of three therefore starts
 once all three nodes have exchanged incarnations, and needs only two of them afterwards.
 
-*After the first configuration entry* the last two arguments fail, because X cannot know who "the others" are. The
-learner's holds for any sequence of configurations: at its target, X's log is what it would be had X only been slow.
-Replicas therefore stop responding to strangers and new replicas, and a stranger has one way out, *admission*: a
-leader's `Invitation` message whose committed configuration lists it as a non-voter with its current incarnation. That
-entry was written after the loss, and after any earlier incarnation had been removed from the voters, so no vote or
-acknowledgement that X has forgotten can complete a majority any more. X continues as a learner in the inviting leader's
-term, so it votes only once it holds that entry, and then refuses every candidate whose configuration still counts its
-predecessor. Every replica that is created by an invitation starts as a stranger, because it cannot tell whether it had
-a predecessor.
+*After the first configuration entry* (membership change) the stranger's and the new replica's arguments fail, because X
+cannot know who "the others" are. The learner's argument holds for any sequence of configurations: at its target, X's
+log is what it would be had X only been slow. Replicas therefore stop responding to strangers and new replicas, and a
+stranger has one way out, *admission*: a leader's `Invitation` message whose committed configuration lists it as a
+non-voter with its current incarnation. That entry was written after the loss, and after any earlier incarnation had
+been removed from the voters, so no vote or acknowledgement that X has forgotten can complete a majority any more. X
+continues as a learner in the inviting leader's term, so it votes only once it holds that entry, and then refuses every
+candidate whose configuration still counts its predecessor. Every replica that is created by an invitation starts as a
+stranger, because it cannot tell whether it had a predecessor.
 
 If a majority has lost its state, no safe recovery exists. The shard stays without a leader and logs that it is waiting.
 """
@@ -94,7 +94,7 @@ class VoterRecovery:
     """Manages one replica's voter status: queries the others until it is a voter, and answers their queries.
 
     Attributes:
-        reports: the newest report of each connected node.
+        reports: the incarnation and voter status that each connected node last sent.
     """
 
     def __init__(
@@ -175,7 +175,7 @@ class VoterRecovery:
             log.warning("replica_waiting", shard=self._group.shard, **fields)
 
     def introduce(self, peer: str) -> None:
-        """Sends `peer` this replica's incarnation and voter status. Also called for each new link.
+        """Sends `peer` this replica's incarnation and voter status. Also called for each new connection.
 
         The response carries the peer's term, whether it knows another incarnation, and a leader's last log index.
         """

@@ -2,7 +2,8 @@
 
 At most `WINDOW_BYTES` are in flight to a follower, in messages of about `MESSAGE_BYTES` (at least one entry each), so a
 slow or unresponsive follower costs its leader no more than one window. A follower that needs trimmed entries is listed
-in `needs_snapshot` and receives only heartbeats. A non-voter's backlog is paced (`respkv.raft.catch_up`).
+in `needs_snapshot` and receives only heartbeats. The entries that a non-voter lacks are spread over a few seconds
+(`respkv.raft.catch_up`).
 
 A lost message is detected by the next heartbeat, which names the last entry sent, so the follower asks for what it
 lacks. While the window is full, a heartbeat names the last acknowledged entry instead, because it may overtake a large
@@ -40,7 +41,7 @@ class _Window:
     Attributes:
         sent: the last index and the size of each unacknowledged message.
         rewound_at: when the follower last asked for a retransmission.
-        progress_at: when it last acknowledged something, or was sent something while the window was empty.
+        progress_at: when the follower last acknowledged something, or was sent something while the window was empty.
         timeout_s: how long after `progress_at` the messages are presumed lost. It doubles on each consecutive timeout,
             up to a minute.
         catch_up: the schedule that paces a non-voter's backlog, from when sending to it last started or resumed.
@@ -151,7 +152,7 @@ class Replicator:
             self.announce_commit()
 
     def tick(self) -> None:
-        """Sends the entries that have become due for non-voters, and announces the commit index."""
+        """Sends each non-voter the next part of its paced backlog, and announces the commit index."""
         core = self._core
         for name, node in core.nodes.items():
             if name not in core.other_voters and node in core.connected_nodes:
@@ -218,8 +219,9 @@ class Replicator:
     def acknowledged(self, name: str, next_index: int, sent: float, *, success: bool, reset: bool) -> None:
         """Handles a follower's response, in this leader's term, to the message sent at `sent`.
 
-        The follower either has every entry before `next_index` or asks for a retransmission from there. Rejections of
-        messages sent before the last retransmission began are ignored, because their entries are already being resent.
+        The follower either has every entry before `next_index` (`success`) or asks for a retransmission from there
+        (`reset`). Rejections of messages sent before the last retransmission began are ignored, because their entries
+        are already being resent.
         """
         core, node = self._core, self._core.nodes[name]
         next_before = core.next[node]

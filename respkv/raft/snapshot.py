@@ -2,12 +2,12 @@
 
 The sender reads from open descriptors, so a compaction that deletes the files does no harm, and keeps at most `WINDOW`
 chunks in flight. The receiver writes them to a separate directory and installs it once every byte has arrived; until
-then the old state is untouched. A transfer that stalls, loses its link or is refused is dropped and started again. A
-follower refuses a snapshot that does not fit on its disk next to the old state; it keeps that state and lags.
+then the old state is untouched. A transfer that stalls, loses its connection or is refused is dropped and started
+again. A follower refuses a snapshot that does not fit on its disk next to the old state; it keeps that state and lags.
 
 The leader sends `SnapshotBegin`, the `SnapshotChunk`s and `SnapshotEnd`, and the follower responds to each with a
-`SnapshotAck` (see `respkv.raft.messages`). The peer link checksums each message, and the files' own CRCs are checked
-when they are opened.
+`SnapshotAck` (see `respkv.raft.messages`). The connection between the nodes checksums each message, and the files' own
+CRCs are checked when they are opened.
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class Source(Protocol):
-    """A snapshot provided by the storage engine. Each file has a `name`, a descriptor `fd` and a `length`."""
+    """A snapshot provided by the storage engine. Each file has a `name`, a descriptor `fd` and a `length`.
+
+    `index` and `term` identify the last log entry that it includes.
+    """
 
     index: int
     term: int
@@ -103,7 +106,7 @@ class SnapshotSender:
                 yield position, offset, os.pread(file.fd, min(CHUNK_BYTES, file.length - offset), offset)
 
     def acknowledged(self, transfer: int, chunks: int, now: float) -> None:
-        """Handles the follower's acknowledgement of the first `chunks` chunks."""
+        """Handles the follower's acknowledgement of the first `chunks` chunks of transfer number `transfer`."""
         if transfer != self._transfer or self.finished:
             return
         if chunks < 0 or chunks > self._sent + self._ended:  # the follower aborts, or acknowledges too much
@@ -181,10 +184,10 @@ class _Incoming:
 class SnapshotReceiver:
     """Receives one snapshot at a time into `directory`.
 
-    `install(index, term)` is called when the snapshot is complete and synced. If it returns true, it continues in the
-    background and ends with `report_install` or `refuse_install`. Until then it owns the directory, and new transfers
-    are refused. `available_bytes` returns how much may still be written. It is called repeatedly during a transfer,
-    because other writers use the disk too.
+    `install(index, term)` is called when the snapshot is complete and synced. If it returns true, the installation
+    continues in the background and ends with `report_install` or `refuse_install`. Until then the installer owns the
+    directory, and new transfers are refused. `available_bytes` returns how much may still be written. It is called
+    repeatedly during a transfer, because other writers use the disk too.
     """
 
     def __init__(
@@ -212,7 +215,10 @@ class SnapshotReceiver:
         return self._incoming is not None or self._is_installing
 
     def receive(self, peer: str, message: SnapshotMessage, applied: int) -> None:
-        """Handles a leader's message. Raises OSError for a disk error other than lack of space or descriptors."""
+        """Handles a message from leader `peer`. A snapshot that does not go beyond the `applied` index is refused.
+
+        Raises OSError for a disk error other than lack of space or descriptors.
+        """
         transfer = message.transfer
         if message.kind == SNAPSHOT_BEGIN:
             self._begin(peer, message, applied)

@@ -7,7 +7,7 @@ The handle creates these components and connects them. None of them calls the ha
 | `Batcher`         | collects this node's writes into a batch                          |
 | `InFlightBatches` | tracks each batch until it is applied or fails                    |
 | `LeaderHint`      | knows which node leads, and whether this one holds the lease      |
-| `LeaderRole`      | on the leader: executes batches and proposes their records        |
+| `LeaderRole`      | on the leader: executes batches and proposes their writes         |
 | `ForwardClient`   | on other nodes: sends batches and reads to the leader             |
 | `ForwardServer`   | on the leader: accepts what other nodes forward                   |
 | `Applier`         | applies committed entries                                         |
@@ -16,7 +16,8 @@ The handle creates these components and connects them. None of them calls the ha
 | `LocalState`      | selects the state machine that serves reads                       |
 
 A batch is a group of client commands that is proposed or forwarded as a unit; the *open* batch is the one that still
-collects commands. The batches of one node enter the Raft log in the order in which they were created.
+collects commands. The batches of one node enter the Raft log in the order in which they were created. The *lease* is
+the period in which a leader may serve reads without contacting a majority.
 """
 
 from __future__ import annotations
@@ -169,7 +170,9 @@ class ShardHandle:
         fatal: Callable[[BaseException], None] = _raise,
         pace: BatchPacer | None = None,
     ) -> LeaderRole:
-        """Connects a local replica, and returns its `LeaderRole`. Requests in flight still get the leader's response.
+        """Connects a local replica, given as its Raft group and state machine, and returns its `LeaderRole`.
+
+        Requests that were already forwarded still get their outcome from the leader's response.
 
         `wake` schedules a call of `pump`, `offload` runs a job on another thread, and `fatal` stops the node if such a
         job fails. `pace` decides whether a batch waits for more writes before it is proposed.
@@ -278,7 +281,7 @@ class ShardHandle:
             self.wake()
 
     def pump(self) -> None:
-        """Proposes or forwards the open batch and serves pending reads. Call it once per loop iteration."""
+        """Proposes or forwards the open batch and serves pending reads. Call it once per event loop iteration."""
         self.leadership.review()
         leads = self.leader_role is not None and self.leader_role.pump()
         if not leads and (self.batcher.callers or self.inflight.queue or self.reads):
@@ -306,7 +309,7 @@ class ShardHandle:
             self.wake()
 
     def _unavailable(self) -> RespError:
-        """Returns the error for a command that has waited in vain and was not applied."""
+        """Returns the error for a command that has timed out and was certainly not applied."""
         machine = self.state.writer
         if machine is not None and machine.locks.are_held and self.leadership.leader() is not None:
             return errors.cluster_down("the shard waits for shard 0 to report the outcome of a transaction")
@@ -336,7 +339,7 @@ class ShardHandle:
         """Handles a message that node `peer` sent for this shard.
 
         Raises:
-            BadMessage: the message is invalid and had no effect. The caller must close the link to `peer`.
+            BadMessage: the message is invalid and had no effect. The caller must close the connection to `peer`.
         """
         match message := parse(wire):
             case Forward():
@@ -370,8 +373,8 @@ class ShardHandle:
     def installed(self) -> None:
         """Handles a snapshot that has replaced the replica's state.
 
-        The local log no longer shows the outcome of batches in flight, and blocked clients are registered with the
-        leader again.
+        The local log no longer shows the outcome of batches in flight, and the commands of blocked clients are sent to
+        the leader again.
         """
         self.inflight.installed()
         self.blocked.register_again()

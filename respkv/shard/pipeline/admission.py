@@ -2,8 +2,10 @@
 
 Reaching `maxmemory` refuses commands that add data. A filling disk refuses more and more kinds of command, and those
 that remove data last (`respkv.server.limits.disk_space`). A command's *growth* (`Growth`) ranks how much space it can
-consume, from none to new data. A batch consists of *runs*: sequences of commands, or of SETs without options that are
-already encoded as records.
+consume, from none to new data. A *restriction* rejects every command of at least a given growth.
+
+A batch is a group of client commands that is replicated as a unit. It consists of *runs*: sequences of commands, or of
+*plain SETs*, which have no options and are already encoded for storage.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ __all__ = ["Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
 
 Resource = Literal["disk", "files", "memory", "shard"]
 """What can cause writes to be refused. "files" means that the data files use too many file descriptors, and "shard"
-that a script keeps the shard busy.
+that a long script keeps the shard busy (BUSY).
 """
 
 

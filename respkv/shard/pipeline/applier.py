@@ -1,7 +1,8 @@
 """Applies committed Raft entries to a replica's state, and delivers the replies in them to this node's clients.
 
-An entry carries the replies to the commands that were forwarded to the leader. A *chunked* entry is a large one that
-was replicated in pieces; it is written to storage in slices, on another thread.
+An entry holds the writes that the leader produced by executing commands. It also carries the replies to commands that
+other nodes forwarded to the leader, and to clients that were blocked in commands such as BLPOP. A *chunked* entry is a
+large one that was replicated in pieces; it is written to storage in slices, on another thread.
 """
 
 from __future__ import annotations
@@ -73,7 +74,10 @@ class Applier:
         self._note_term(term)
 
     def apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
-        """Applies the next slice of a chunked entry, and returns whether the entry is now fully applied."""
+        """Applies the next slice of a chunked entry, and returns whether the entry is now fully applied.
+
+        `head` is the encoded entry without its large data, and `body` is that data, in chunks.
+        """
         machine = self._state.writer
         assert machine is not None
         if is_legacy(head):
@@ -94,7 +98,10 @@ class Applier:
         return True
 
     def _applied(self, entry: Entry, proposal: Proposal | None) -> None:
-        """Delivers the outcomes in an applied entry to the clients of this node that wait for them."""
+        """Delivers the replies of an applied entry to the clients of this node that wait for them.
+
+        `proposal` holds the entry's commands and their replies if this node proposed it, and is None otherwise.
+        """
         if proposal is not None:
             self._inflight.complete_proposal(proposal)
             self._blocked.applied(proposal.result)

@@ -17,7 +17,7 @@ _WAIT_QUEUE_OPS: Final = (BLOCK_OP, WITHDRAW_OP)
 
 
 class Backlog:
-    """Reports the replies that the node has not delivered yet. This base class reports none.
+    """The interface through which a shard asks how many reply bytes still await a client. This base class reports none.
 
     A client is a connection, or the name of a node that forwards commands.
     """
@@ -52,8 +52,9 @@ class RunBudget:
     def admit(self, position: int, size: int) -> bool:
         """Returns whether the command at `position`, counted across the batches, may have a reply of `size` bytes.
 
-        If it may not, the client's later commands in the batches are refused too, without being executed. Otherwise
-        each of them could build a large reply only to be refused, which makes the leader execute the batches again.
+        If it may not, the client's later commands in the batches are refused too, without being executed. If they were
+        executed, each could build a large reply and be refused in turn, and every refusal makes the leader execute the
+        batches again.
         """
         if not self._clients:
             self._clients = [caller.client_of(token) for batch in self._batches for caller, token in batch.sinks]

@@ -1,11 +1,14 @@
-"""Collects the writes of a node's clients to one shard into batches, which are proposed or forwarded as a unit.
+"""Collects the writes of a node's clients to one shard into batches.
+
+A batch is proposed to Raft as a unit or, if another node leads the shard, forwarded to that node.
 
 A `Caller` waits for replies. A `ClientBatch` holds commands of several callers, which are applied or fail together. The
 `Batcher` builds the next batch, called the *open* batch. A *token* is the number by which a caller matches a reply to
 its command.
 
-A *plain SET* has no options. It is encoded as a storage record here, and gets a provisional `+OK` that is replaced with
-an error if the batch fails. A batch stores its commands as *runs*: sequences of plain SETs, or of other commands.
+A *plain SET* has no options. It is encoded here as a *record*, the form in which a write is replicated and stored. It
+gets a provisional `+OK` that is replaced with an error if the batch fails. A batch stores its commands as *runs*:
+sequences of plain SETs, or of other commands.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ class Caller:
 
     Attributes:
         pending: the number of unfinished batches and reads. `done` is called when it reaches zero.
-        handles: the shards that hold writes of this caller.
+        handles: the shards to which this caller has submitted writes, each as the `owner` of its `Batcher`.
         size: the size of its commands in bytes, for back-pressure.
     """
 
@@ -160,14 +163,14 @@ class ClientBatch:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the batch holds only plain SETs, which are already encoded as log records."""
+        """Whether the batch holds only plain SETs, which are already encoded as records."""
         return all(type(run) is Puts for run in self.runs)
 
     @property
     def delays_later_writes(self) -> bool:
         """Whether this forwarded batch counts towards the limit on batches in flight, and so holds back later writes.
 
-        It does not once the link to the leader has broken or the leader has reported a delay.
+        It stops counting once the connection to the leader has broken or the leader has reported a delay.
         """
         return not (self.link_lost or self.is_delayed)
 
@@ -181,7 +184,7 @@ class ClientBatch:
         return self.origin is None and all(type(run) is Ops for run in self.runs)
 
     def cut(self, count: int, deadline: float) -> ClientBatch:
-        """Keeps the first `count` commands, and returns a new batch with the remaining ones."""
+        """Keeps the first `count` commands, and returns the rest as a new batch that times out at `deadline`."""
         commands = [args for run in self.runs for args in run.commands]
         rest = ClientBatch(
             [Ops(commands[count:])], self.sinks[count:], list(self.callers), self.ok, deadline, self.size
@@ -223,8 +226,8 @@ def replace_command(batches: list[ClientBatch], position: int, args: list[bytes]
 class Batcher:
     """Collects the writes of this node's clients to one shard, in order.
 
-    Plain SETs are stored in parallel lists: call `join`, then `put`, or extend `slots`, `keys` and `values`
-    directly. Their provisional reply is the object `ok`. All other commands go through `write`.
+    Plain SETs are stored in the parallel lists `slots` (hash slots), `keys` and `values`: call `join`, then `put` or
+    extend the lists directly. Their provisional reply is the object `ok`. All other commands go through `write`.
 
     `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
     `Caller.handles`, so that the server can tell which shards hold writes of a caller.
@@ -284,7 +287,7 @@ class Batcher:
         self.size += caller.size
 
     def put(self, slot: int, key: bytes, value: bytes) -> None:
-        """Adds a plain SET of the caller that joined last."""
+        """Adds a plain SET for the caller that was last passed to `join`. `slot` is the key's hash slot."""
         self.slots.append(slot)
         self.keys.append(key)
         self.values.append(value)

@@ -2,11 +2,12 @@
 
 A client is *served* when a Raft log entry executes its command, for example by popping an element for it. To *register*
 a client is to send its command to the leader as a `Block` operation, which serves the client or queues it as a
-*waiter*.
+*waiter*. To *withdraw* it is to ask the leader to remove it from the wait queues.
 
-The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken link,
-this node therefore registers its unserved clients again. It knows which clients were served from its own log, or
-otherwise from a leader's last reply. A node without a replica registers its clients again every few seconds.
+The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken
+connection to a peer, this node therefore registers its unserved clients again. It knows which clients were served from
+its own log, or otherwise from a leader's last reply. A node without a replica registers its clients again every few
+seconds.
 
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
@@ -99,7 +100,10 @@ class BlockedClients:
     def block(
         self, client: Any, arrived_ms: int, command: list[bytes], answer: Callable[[Reply], None]
     ) -> BlockedClient:
-        """Submits a command that may block. `answer` may be called before this returns."""
+        """Submits a command that may block, which arrived at the Unix time `arrived_ms`.
+
+        `answer` is called with its reply, possibly before this returns.
+        """
         self._number += 1
         blocked = BlockedClient(client, self._number, arrived_ms, command, answer)
         self._clients[self._number] = blocked
@@ -138,7 +142,11 @@ class BlockedClients:
         return machine.applied
 
     def _on_registered(self, blocked: BlockedClient, reply: Any, known: int, *, is_stale: bool) -> None:
-        """Handles the reply to a `Block` operation. With `is_stale`, its leader may have lost the waiter since."""
+        """Handles the leader's reply to a registration.
+
+        `known` is the index up to which the registration declared the client unserved. `is_stale` means that the leader
+        has changed or a connection has broken since, so the waiter may be lost.
+        """
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
             if is_stale and not blocked.is_withdrawing:
@@ -240,7 +248,10 @@ class BlockedClients:
         self._batcher.write(SingleCaller(None, lambda _reply: None, on_failure), 0, command)
 
     def applied(self, result: Result | None) -> None:
-        """Answers the blocked clients that an entry proposed by this node has served, once that entry is applied."""
+        """Answers the blocked clients that an entry proposed by this node has served, once that entry is applied.
+
+        `result` is the outcome of executing the entry's commands, which lists those clients and their replies.
+        """
         machine = self._state.reader
         if result is None or machine is None:
             return
@@ -252,7 +263,10 @@ class BlockedClients:
                 self._send(node, ClientServed(self._shard, number, reply).wire())
 
     def record_served(self, origin: Origin) -> None:
-        """Records that an entry of another leader has served a blocked client, and answers it if it is on this node."""
+        """Records that an entry of another leader has served a blocked client, and answers it if it is on this node.
+
+        `origin` is the part of the entry that holds the client's node, its negated number and its reply.
+        """
         machine = self._state.reader
         assert machine is not None
         machine.wait_queues.note(machine.applied, (origin.node, -origin.request), origin.replies)
@@ -268,7 +282,7 @@ class BlockedClients:
             self.restore(command)
 
     def register_again(self) -> None:
-        """Registers all waiting clients again, after a leader change or a broken link."""
+        """Registers all waiting clients again, after a leader change or a broken connection to a peer."""
         self._changes += 1
         for blocked in [
             blocked for blocked in self._clients.values() if blocked.known >= 0 and not blocked.is_withdrawing
@@ -276,19 +290,25 @@ class BlockedClients:
             self._register(blocked)
 
     def confirm_unserved(self, numbers: list[int], index: int) -> None:
-        """Records a former leader's report that these clients were not served up to entry `index`."""
+        """Records a former leader's report that the clients numbered `numbers` were not served up to entry `index`."""
         for number in numbers:
             blocked = self._clients.get(number)
             if blocked is not None and blocked.known >= 0:
                 blocked.known = max(blocked.known, index)
 
     def keep_log_evidence(self) -> None:
-        """Remembers how far the local log shows each client as unserved. Call it before the replica is detached."""
+        """Remembers up to which index the local log shows each client as unserved.
+
+        Call it before this node's replica of the shard is removed.
+        """
         for blocked in self._clients.values():
             blocked.known = self._known(blocked)
 
     def tick(self, now: float) -> None:
-        """Periodically registers all waiting clients again, on a node with no current replica to see leader changes."""
+        """Registers all waiting clients again every `REGISTER_EVERY_S`.
+
+        It is for a node that cannot see leader changes, because it has no up-to-date replica of the shard.
+        """
         if self._clients and now - self._registered_at >= REGISTER_EVERY_S:
             self._registered_at = now
             self.register_again()

@@ -1,8 +1,8 @@
 """Forwards the writes and reads of this node's clients to the shard's leader, and handles the responses.
 
-Writes are forwarded in batches. Each batch is one message, and so are all reads of a loop iteration. A batch names the
-Raft term that it is meant for, and is refused in any other term. So no later batch of the same term can overtake a
-refused one. `respkv.shard.pipeline.forward_server` is the leader's side.
+Writes are forwarded in batches. Each batch is one message, and so are all reads of an event loop iteration. A batch
+names the Raft term that it is meant for, and is refused in any other term. So no later batch of the same term can
+overtake a refused one. `respkv.shard.pipeline.forward_server` is the leader's side.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class ForwardClient:
         return True
 
     def _limit_scripts(self, batch: ClientBatch) -> None:
-        """Splits a batch after `SCRIPTS_MAX` scripts, because the leader cannot split a slow forwarded batch."""
+        """Splits a batch after `SCRIPTS_MAX` scripts, because the leader must run a forwarded batch to its end."""
         if len(batch.sinks) > SCRIPTS_MAX and batch.is_divisible:
             commands = [args for run in batch.runs for args in run.commands]
             positions = [position for position, args in enumerate(commands) if runs_scripts(args)]
@@ -110,7 +110,7 @@ class ForwardClient:
                 self._inflight.queue.insert(1, batch.cut(positions[SCRIPTS_MAX], deadline))
 
     def client_of(self, request: int, position: int) -> object:
-        """Returns the sender of the command at `position` of a forwarded request; None unless it is in flight."""
+        """Returns the client that sent command `position` of batch number `request`; None unless that is in flight."""
         batch = self._inflight.forwards.get(request)
         if batch is None or position >= len(batch.sinks):
             return None
@@ -141,7 +141,7 @@ class ForwardClient:
             self._on_failed(batch, content)
 
     def on_delayed(self, delayed: Delayed) -> None:
-        """Extends the deadline of a forwarded batch whose response is delayed."""
+        """Extends the deadline of a forwarded batch after the leader has reported that its response is delayed."""
         batch = self._inflight.forwards.get(delayed.request)
         if batch is not None:
             batch.deadline = self._batcher.later(batch.deadline, delayed.value_bytes)
@@ -161,7 +161,7 @@ class ForwardClient:
         self._inflight.fail(batch, error)
 
     def link_lost(self, peer: str) -> None:
-        """Handles a broken link to `peer`, which may or may not have executed the requests that it was sent."""
+        """Handles a broken connection to `peer`, which may or may not have executed the requests that it was sent."""
         self._reads.link_lost(peer)
         for batch in self._inflight.forwards.values():
             batch.link_lost = batch.link_lost or batch.target == peer

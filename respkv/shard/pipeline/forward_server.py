@@ -43,7 +43,7 @@ SLOW_RESPONSE_BYTES = 32 << 20  # encoding a response of this size blocks the ev
 
 
 class Responder(NamedTuple):
-    """The dependencies that a forwarded request needs in order to send its response."""
+    """What is needed to respond to a forwarded request: the known leader, the server's callbacks and the transport."""
 
     leadership: LeaderHint
     hooks: ServerHooks
@@ -53,7 +53,7 @@ class Responder(NamedTuple):
 class Forwarded(Caller):
     """Collects the replies to another node's batch or reads, and sends them in one response.
 
-    Reads that fail are reported as refused, so that the node sends them again.
+    Reads that fail are reported as refused, so that the forwarding node sends them again.
     """
 
     __slots__ = ("_kind", "_peer", "_request", "_responder", "_values", "commands", "failed", "value_bytes")
@@ -111,7 +111,7 @@ class Forwarded(Caller):
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
-        """Truncates the response at the first read that was refused because too many reply bytes await the peer.
+        """Truncates the response at the first read that was refused because of the limit on undelivered replies.
 
         The forwarding node sends the unanswered reads again. At least one reply is kept.
         """
@@ -216,7 +216,10 @@ class ForwardServer:
         finish(caller)
 
     def _plain_value(self, args: list[bytes]) -> bytes | Literal[False] | None:
-        """Answers a GET straight from storage: the value, None for a missing key, or False if it must be executed."""
+        """Answers a GET straight from storage. Returns the value, None for a missing key, or False.
+
+        False means that `args` needs normal execution, for example because it is not a GET or other reads are waiting.
+        """
         machine = self._state.reader
         if machine is None or machine.db.observer is not None or args[0] != b"GET":
             return False

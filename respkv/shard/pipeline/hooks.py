@@ -1,4 +1,4 @@
-"""The callbacks through which a shard reaches the server, which is created after it."""
+"""The callbacks through which a shard calls the client-facing server, which is created after the shards."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ class RoundParticipant(Protocol):
 
     @property
     def is_active(self) -> bool:
-        """Whether a cross-shard transaction holds the shard or waits for it."""
+        """Whether a cross-shard transaction has reserved the shard, or is waiting to do so."""
 
     def advance(self) -> bool:
         """Advances the shard's two-phase commit, if any. Returns whether it blocks the proposal of other writes."""
 
     def reset(self) -> None:
-        """Discards the in-memory state, after this node's role or term has changed."""
+        """Discards the in-memory state of transactions, after this node's Raft role or term has changed."""
 
 
 @dataclass(slots=True)
@@ -39,7 +39,10 @@ class ServerHooks:
     that request.
     """
     participant: RoundParticipant | None = None
-    """None with only one shard. For shard 0, which coordinates cross-shard transactions, it only paces them."""
+    """The shard's part in cross-shard transactions; None if there is only one shard.
+
+    Shard 0 coordinates those transactions, so its participant only decides when the next one may start.
+    """
     backlog: Backlog = field(default_factory=Backlog)
     step_down_recipients: Callable[[], list[str]] = list
     """Returns the peers that a leader notifies when it steps down (`SteppedDown`)."""

@@ -1,9 +1,13 @@
 """Tracks each batch of client commands for one shard until it has one of three outcomes:
 
-- *Applied*: its entry was applied on this node, or the leader reports that it was.
+- *Applied*: its Raft log entry was applied on this node, or the leader reports that it was.
 - *Not applied*: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
   retried until its deadline; then its clients get `-CLUSTERDOWN`.
 - *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried.
+
+On the shard's leader a batch is *proposed* as part of an entry. Any other node *forwards* it to the leader, and learns
+the outcome from the leader's response or, if it has a replica, from its own log. A *link* is the connection between two
+nodes.
 """
 
 from __future__ import annotations
@@ -48,13 +52,13 @@ def protect_next_leader(batch: ClientBatch) -> None:
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """An entry that this node has proposed in `term`."""
+    """A Raft entry that this node has proposed in `term`, with the timestamp `now_ms`."""
 
     term: int
     now_ms: int
     batches: list[ClientBatch]  # emptied when they have their outcome
-    columns: Columns | None  # the entry's records; None if they are large and were proposed in chunks
-    result: Result | None  # of executing the commands; None if the entry holds only plain SETs
+    columns: Columns | None  # the entry's encoded writes; None if they are large and were proposed in chunks
+    result: Result | None  # of executing the commands; None if the entry holds only SETs without options
 
 
 class InFlightBatches:
@@ -100,8 +104,8 @@ class InFlightBatches:
     def has_capacity(self, term: int, in_flight: int, batched_bytes: int) -> bool:
         """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
 
-        At least as many bytes must be waiting as are in flight, because a Raft entry has a high fixed cost.
-        `batched_bytes` is the size of the batch that is still collecting writes.
+        Their number is limited. Also, at least as many bytes must be waiting as are in flight, because a Raft entry has
+        a high fixed cost. `batched_bytes` is the size of the batch that is still collecting writes.
         """
         if in_flight >= (IN_FLIGHT_MAX if self._leadership.follows_log else 1) or self._older_in_flight(term):
             return False
@@ -266,7 +270,7 @@ class InFlightBatches:
             self.complete(batch, batch.replies)
 
     def complete_forwarded(self, request: int, encoded: bytes) -> None:
-        """Completes a forwarded batch that the log shows as applied.
+        """Completes the forwarded batch number `request`, whose entry was applied and holds the `encoded` replies.
 
         If its replies were too large for the entry, the batch keeps waiting for the leader's response.
         """

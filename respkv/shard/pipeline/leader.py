@@ -4,8 +4,9 @@ A *record* is the storage encoding of one write: the log replicates records, not
 
 A batch is a group of commands from one node; the *open* batch is the one that this node is still collecting. One
 execution of batches is called a *run*. A run starts only when the whole log is applied; commands that arrive meanwhile
-are batched. A slow run is suspended at the end of the loop iteration and resumed in the next one
-(`respkv.keyspace.suspension`). Other clients are served in between, and read the state from before the run.
+are batched. A slow run is suspended at the end of the event loop iteration and resumed in the next one
+(`respkv.keyspace.suspension`). Other clients are served in between, and read the state from before the run. A batch is
+*forwarded* if another node sent it here for its own clients.
 
 Plain SETs (without options) are already encoded as records and need no execution, so up to three entries of them may be
 in flight, each at least as large as the earlier ones together. Writes are also held back while clients are still
@@ -49,7 +50,9 @@ HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting fo
 def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
     """Proposes the records of a run.
 
-    Returns the entry's index and its records. The records are None if they are large and are proposed in chunks.
+    `changes` holds them, `now_ms` is the entry's timestamp, and `origins` are the replies that the entry carries to
+    other nodes and to blocked clients. Returns the entry's index and its records. The records are None if they are
+    large and are proposed in chunks.
     """
     if changes.value_bytes <= LARGE_BYTES:
         columns = changes.batch.columns()
@@ -64,7 +67,11 @@ def served_origins(result: Result) -> list[Origin]:
 
 
 def _may_stop(batches: list[ClientBatch], count: int) -> bool:
-    """Whether a run of `batches` may stop early, after the first `count` commands. False after the last command."""
+    """Whether a run of `batches` may stop early, after the first `count` commands.
+
+    It may stop inside a batch that can be split, or after a batch that does not end with plain SETs. False after the
+    last command.
+    """
     if count == sum(len(batch.sinks) for batch in batches):
         return False
     for batch in batches:
@@ -77,8 +84,9 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
 class LeaderRole:
     """Does the leader's work for one shard. `proposed` counts the entries that it has proposed.
 
-    `set_busy` is called with the restriction that rejects commands while a script keeps the shard busy, and with None
-    afterwards. `stepped_down` is called when this node has stopped leading, before its wait queues are cleared.
+    `set_busy` is called with a rule that rejects commands with BUSY while a long script runs, and with None afterwards.
+    `stepped_down` is called when this node has stopped leading, before its queues of blocked clients (BLPOP and
+    similar) are cleared.
     """
 
     def __init__(
@@ -114,7 +122,7 @@ class LeaderRole:
         self.is_suspended = False
         """Whether a run is suspended, because it is slow or waits for another shard. `pump` resumes it."""
         self.is_slow = False
-        """Whether the suspended run has used up a time slice."""
+        """Whether the run was suspended for taking too long, and not only to wait for another shard."""
         self._running: list[ClientBatch] = []  # the batches of the suspended run
         self._suspended_at = 0.0
         self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
@@ -150,7 +158,7 @@ class LeaderRole:
 
     @property
     def _is_in_round(self) -> bool:
-        """Whether a cross-shard transaction holds the shard or waits for it."""
+        """Whether a cross-shard transaction has reserved the shard, or is waiting to do so."""
         return self._hooks.participant is not None and self._hooks.participant.is_active
 
     @property
@@ -160,7 +168,7 @@ class LeaderRole:
 
     @property
     def _reader(self) -> Machine:
-        """The state machine that serves reads. During a suspended run it is a second one, with the current settings."""
+        """The state machine that serves reads: during a suspended run, a second instance on the same stored data."""
         assert self._state.reader is not None
         return self._state.reader
 
@@ -371,7 +379,10 @@ class LeaderRole:
         return True
 
     def tick(self) -> None:
-        """While a run is suspended, extends the deadlines of waiting batches, or fails queued ones with BUSY."""
+        """While a run is suspended, extends the deadlines of waiting batches.
+
+        Once a script has run past the busy threshold, the queued batches fail with BUSY instead.
+        """
         batcher, now = self._batcher, self._batcher.now()
         if not self.is_suspended:
             return
@@ -395,7 +406,7 @@ class LeaderRole:
                 caller.postpone()
 
     def _end_run(self) -> None:
-        """Switches reads back to the main state machine after a suspended run."""
+        """Ends a suspended run: lifts BUSY, and switches reads back to the state machine that executed the run."""
         self.is_suspended = self.is_slow = False
         self._running = []
         self._state.read_from(self._machine)
@@ -476,7 +487,7 @@ class LeaderRole:
         self._wake()
 
     def _on_corruption(self, batches: list[ClientBatch], hit: CommandHitCorruption) -> None:
-        """Handles a command that needs a corrupt record.
+        """Handles a command that has read a corrupt record from the disk.
 
         A shard with other replicas requeues the batches until leadership has moved to an intact replica. Otherwise the
         command fails and the others run again.

@@ -24,12 +24,12 @@ class NoLease:
 class LeaderHint:
     """This node's view of a shard's leader.
 
-    The node either *follows the log* of its local replica, which names the leader and shows the outcome of forwarded
-    batches, or it relies on the responses of other nodes. The latter applies without a replica, and also while the
-    replica does not vote yet and may be far behind, or is being removed and may receive no more entries.
+    The node either *follows the log* of its local replica, which names the leader and shows the outcome of the
+    forwarded write batches, or it relies on the responses of other nodes. The latter applies without a replica, and
+    also while the replica does not vote yet and may be far behind, or is being removed and may receive no more entries.
 
     Attributes:
-        replicas: the nodes on which the topology places the shard.
+        replicas: the nodes to which the cluster topology assigns the shard. The first is the *preferred leader*.
     """
 
     def __init__(self, shard: Shard, node: str) -> None:
@@ -51,7 +51,7 @@ class LeaderHint:
         self.lease = group or NoLease()
 
     def follow(self, shard: Shard, nodes: Sequence[str]) -> None:
-        """Adopts the shard's replicas in a new topology.
+        """Updates `replicas` from `shard`, after the cluster topology has changed.
 
         `nodes` are all nodes of the cluster, because during a membership change any of them may hold a replica.
         """
@@ -62,7 +62,7 @@ class LeaderHint:
         self.review()
 
     def retire(self) -> None:
-        """Stops following the log of the local replica, which is about to be dropped."""
+        """Stops following the log of the local replica, which is about to be removed from this node."""
         self._is_retired = True
         self.review()
 

@@ -2,9 +2,9 @@
 
 A Raft entry has a high fixed cost. Clients that were answered together write again together, while the writes of the
 other clients are being replicated. Without a delay the two groups would alternate forever, each in a half-full entry.
-So a batch waits for an iteration that brings nothing new, for at most `HOLD_MAX_S`. It does not wait if it already has
-as many writes as recent batches. After `TRUSTED` such batches in a row, one waits anyway, since each of them may have
-held the writes of only one of the two groups.
+So a batch waits until an iteration adds no writes, for at most `HOLD_MAX_S`. It does not wait if it already has as many
+writes as recent batches had. After `TRUSTED` batches in a row have skipped the wait, the next one waits anyway, since
+the recent size may reflect only one of the two groups.
 """
 
 from __future__ import annotations

@@ -1,13 +1,17 @@
 """Holds the reads of one shard that cannot be answered immediately.
 
 A read waits for the leader lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
-response, or for a large value to be read from disk. A read of a collection that the entry in flight changes waits until
-that entry is applied, and is answered before the next one is proposed. At its deadline a read gets `-CLUSTERDOWN`.
+response, or for a large value to be read from disk. The *entry in flight* is the Raft entry that the leader has
+proposed and not yet applied. A read of a collection that it changes waits until it is applied, and is answered before
+the next entry is proposed. At its deadline a read gets `-CLUSTERDOWN`.
 
 A read must not see later writes of its own client. So pending reads join the batch of writes that is about to be
 proposed, and a batch that is forwarded to the leader includes the pending reads of its clients.
 
-A read must not see an older state than the previous read either. So only one read request is in flight at a time.
+A read must not see an older state than the previous read either. So only one request with forwarded reads is in flight
+to the leader at a time.
+
+A *caller* is the object that receives replies for a client, and a *token* is its number for one command.
 """
 
 from __future__ import annotations
@@ -99,7 +103,7 @@ class _InFlight(NamedTuple):
 
 
 class LargeReads:
-    """Serves GETs of large values one after the other, a few pieces per loop iteration.
+    """Serves GETs of large values one after the other, a few 1 MiB pieces per event loop iteration.
 
     Args:
         on_corruption: called with a read whose value turns out to be corrupt.
@@ -227,7 +231,7 @@ class Reads:
         self.wake()
 
     def _on_corruption(self, read: Read, corruption: Damaged) -> None:
-        """Keeps a read of a corrupt record for another replica to answer, or fails it if there is none."""
+        """Requeues a read of corrupt data until an intact replica leads, or fails it if there is no other replica."""
         if self._leadership.is_replicated:
             self.waiting.append(read)
         else:
@@ -281,7 +285,7 @@ class Reads:
             self._inflight.queue.insert(0, self._batch_of(need_log))
 
     def as_batch(self) -> ClientBatch:
-        """Removes all waiting reads and returns them as a batch, to be executed with the next entry."""
+        """Removes all waiting reads and returns them as a batch, to be executed before the next entry's writes."""
         reads, self.waiting = self.waiting, []
         return self._batch_of(reads)
 
@@ -311,8 +315,9 @@ class Reads:
     # -- forwarding reads
 
     def forward(self, name: str, term: int, request: int) -> bool:
-        """Sends the waiting reads to node `name`, unless a request to it is in flight. Returns False if there is no
-        link.
+        """Sends the waiting reads as request number `request` to node `name`, the presumed leader in `term`.
+
+        Does nothing if a request to that leader is in flight. Returns False if the node is not connected.
         """
         if self.asked is not None:
             if self.asked.is_for(name, term):
@@ -380,14 +385,15 @@ class Reads:
             read.deadline = max(read.deadline, until)
 
     def link_lost(self, peer: str) -> None:
-        """Requeues the reads that were sent to `peer`, whose link has broken."""
+        """Requeues the reads that were sent to `peer`, whose connection has broken."""
         if self.asked is not None and self.asked.name == peer:
             self.recall(link_lost=True)
 
     def recall(self, *, link_lost: bool = False) -> None:
-        """Requeues the forwarded reads after a leader change or a broken link.
+        """Requeues the forwarded reads after a leader change or a broken connection.
 
-        If the leader may have failed, scripts fail instead, because one of them may have made it hang.
+        If the leader may have failed, the scripts among them get an error instead, because one of them may have made it
+        hang.
         """
         if self.asked is not None:
             may_have_hung = link_lost or self._leadership.may_have_failed(self.asked.term)

@@ -1,1 +1,1 @@
-"""A shard's replica on one node: its data directory, maintenance, snapshots, repair and leader placement."""
+"""A shard's replica on one node: its data directory, maintenance, snapshots, repair and leadership transfers."""

@@ -3,9 +3,9 @@
 Buckets are the storage engine's numbered groups of keys, which are mostly hash slots.
 
 The checksum is the sum, over all stored keys, of the SHA-1 of `key length, type, expiry, key, value`. It includes
-internal keys (parts of large collections, scripts, functions and cluster-wide state) and expired keys that no entry has
-deleted yet, so it depends neither on clocks nor on the layout of files. Unlike `respkv.keyspace.digest`, it reads a
-*frozen view*: a point-in-time snapshot of the buckets.
+internal keys (parts of large collections, scripts, functions and cluster-wide state) and expired keys that no log entry
+has deleted yet, so it depends neither on clocks nor on the layout of files. It is computed from a *frozen view*: a
+point-in-time snapshot of the buckets.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class ChecksumJob:
     """Waits until `replica` has applied entry `index`, freezes `buckets`, and computes their checksum in slices.
 
     A replica can have only one unfinished job. The view is closed on the thread of `worker`, because that may free the
-    disk blocks of files that a merge has deleted.
+    disk blocks of files that a Bitcask merge has deleted.
 
     Attributes:
         checksum: None until the replica has reached the index.
@@ -74,7 +74,10 @@ class ChecksumJob:
         self.poll()
 
     def poll(self) -> None:
-        """Freezes the buckets if the replica has applied the index. On an idle shard, no later entry triggers that."""
+        """Freezes the buckets if the replica has applied entry `index`.
+
+        That normally happens just before the next entry is applied, but an idle shard has no next entry.
+        """
         if self.checksum is None and not self.is_done and self.replica.group.applied >= self._index:
             self._freeze()
 

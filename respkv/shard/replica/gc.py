@@ -1,8 +1,9 @@
-"""Garbage collection for deleted large collections. Such a collection is stored as many *pages*, one record each, and
-deleting it removes only its root record. Every replica frees the cached pages, and the leader proposes entries that
-remove their records. Both are done in short slices, so that even a huge collection does not block the event loop.
+"""Garbage collection for deleted large collections. Such a collection is stored as many *pages*, one storage record
+each. Deleting it removes only the record of the key itself. Every replica frees the cached pages, and the leader
+proposes Raft entries that remove their records. Both are done in short slices, so that even a huge collection does not
+block the event loop.
 
-A round starts about once a second. It takes a few milliseconds if there is nothing to do.
+One pass over both is a *round*, and starts about once a second. It takes a few milliseconds if there is nothing to do.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class GarbageCollector(Caller):
         """Ignores the reply to the removal request, which is the number of records that it removed."""
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Ignores the error. The next round finds the same records again."""
+        """Ignores a failed removal request. The next round finds the same records again."""
 
     def done(self) -> None:
         self._is_waiting = False

@@ -1,4 +1,4 @@
-"""Starts the leadership transfers of one replica: for leader placement, before a repair and before a shutdown.
+"""Starts the leadership transfers of one replica: for leader placement, on corruption and before a shutdown.
 
 Leader placement (`Placement`) chooses the node that should lead: the shard's first replica, or the node through which
 most commands arrive. `respkv.raft.elections` carries out a transfer.
@@ -39,7 +39,7 @@ class LeaderTransfers:
         self._elected_at = self._retry_at = now()
 
     def follow(self, shard: Shard) -> None:
-        """Adopts the shard's replicas in a new topology."""
+        """Takes the shard's new list of replicas from `shard`, after the cluster topology has changed."""
         self._shard = shard
         self.placement.follow(shard.replicas)
 
@@ -53,7 +53,7 @@ class LeaderTransfers:
         """Transfers leadership to the node that `Placement` chooses.
 
         The transfer waits until that node has caught up, this replica has led for `min_tenure_s`, and no slow command
-        is still executing here.
+        is still executing here. Without `follow_clients`, the shard's first replica is always chosen.
         """
         group, placement, now = self._group, self.placement, self._now()
         if not group.leader or group.transferring is not None or self._role.is_suspended:

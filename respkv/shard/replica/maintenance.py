@@ -2,11 +2,11 @@
 
 The journal is the write-ahead log, in segment files, that holds the Raft logs of all shards on the node. A round syncs
 the storage engine if enough was written, enough time has passed, or the journal needs trimming. It then trims the
-journal up to the synced index, verifies the data files if a follower needs them as a snapshot, and runs the engine's
-own maintenance (Bitcask hint files and merges).
+shard's Raft log up to the *synced index*, the last entry whose writes are durable in the data files, verifies the data
+files if a follower needs them as a snapshot, and runs the engine's own maintenance (Bitcask hint files and merges).
 
-Trimming normally leaves a tail of `journal-keep-bytes` for followers. If that tail keeps an old segment of an idle
-journal from being deleted, the entries that all members have are trimmed too.
+Trimming normally leaves a tail of `journal-keep-bytes` for followers. If few writes are arriving and that tail keeps an
+old segment from being deleted, the entries that all members of the shard have are trimmed too.
 
 Blocking work runs as jobs in the worker thread. Each job holds the lock `files`, and so does the code that closes the
 engine.
@@ -80,7 +80,8 @@ class ReplicaMaintenance:
         return self._now() - self._verified_at < VERIFIED_FOR_S
 
     def use(self, engine: Engine) -> None:
-        """Switches to another engine. Call `stop` first."""
+        """Switches to the storage engine that replaces the current one after a snapshot or repair. Call `stop`
+        first."""
         self.engine = engine
         self._synced_bytes = self._seen_bytes = engine.written_bytes
         self._verified_at = float("-inf")
@@ -194,7 +195,7 @@ class ReplicaMaintenance:
         self._candidate = now, min([group.applied, *map(group.matched, group.nodes if group.leader else ())])
 
     def _trim(self) -> None:
-        """Trims the journal up to the synced index, except for a tail that followers may still need."""
+        """Trims the shard's Raft log up to the synced index, except for a tail that followers may still need."""
         shard_log = self.group.log
         synced = min(self.engine.synced, self.group.applied)
         index = max(self._tail(self._trimmable(synced), 1), self._tail(synced, KEEP_TIMES_MAX))

@@ -1,10 +1,10 @@
 """Moves a shard's Raft configuration towards the *target*: the replicas that the cluster's topology assigns to it.
 
-The leader takes one step at a time (`respkv.raft.reconfiguration`) and sends an `Invitation` to each member that may
-lack a replica, which makes its node create one. It stops sending entries to a member as soon as it appends the member's
-removal, so a replica learns of its removal only from a `Dismissal`. A replica that hears from no leader asks for a
-`Dismissal` by *introducing* itself: it sends its peers its voter status, which says whether it may vote or has lost
-state.
+The leader takes one *step* at a time, which is a configuration entry or a leadership transfer
+(`respkv.raft.reconfiguration`). It also sends an `Invitation` message to each member that may lack a replica, which
+makes its node create one. It stops sending entries to a member as soon as it appends the member's removal, so a replica
+learns of its removal only from a `Dismissal` message. A replica that hears from no leader asks for a `Dismissal` by
+*introducing* itself: it sends its peers its voter status, which says whether it may vote or has lost state.
 
 Nothing here sends a message or writes an entry while the topology has epoch (version number) 1, that is, before the
 cluster's first membership change. See `docs/membership-design.md`.
@@ -53,7 +53,8 @@ class ShardProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         configuration: the committed configuration.
-        is_complete: `configuration` was made for the epoch of the target, has exactly its voters and no non-voters.
+        is_complete: `configuration` was made for the current epoch, its voters are exactly the target, and it has no
+            non-voters.
         members: the progress of each non-voter.
         waiting_for: a sentence that says what the next step waits for; empty if there is nothing to do.
     """
@@ -71,11 +72,11 @@ def prepare_start(
 ) -> Indexed:
     """Returns the committed Raft configuration that a starting replica knows before it opens its data files.
 
-    The configuration is also stored durably in `identity`, the node's identity file.
+    The configuration is also stored durably in `identity`, a small file next to the node's Raft logs.
 
-    `founders` are the shard's replicas if the topology has epoch 1. A replica that is created for `invitation` becomes
-    a stranger: it neither votes nor acknowledges entries until it has learned an upper bound on the terms in which it
-    may have voted. Raises OSError.
+    `founders` are the shard's initial members, or None after epoch 1. A replica that is created for `invitation`
+    becomes a stranger: it neither votes nor acknowledges entries until it has learned an upper bound on the terms in
+    which it may have voted. Raises OSError.
     """
     known = identity.configuration(shard_log.shard)
     if invitation is not None:
@@ -89,7 +90,7 @@ def prepare_start(
 
 
 def _keep(identity: Identity, shard: int, committed: Indexed) -> None:
-    """Stores a copy of the committed configuration in the node's identity file.
+    """Stores a copy of the committed configuration in `identity`, a small file next to the node's Raft logs.
 
     A full disk is not an error, because the Raft log and the data files have the configuration too.
     """
@@ -104,13 +105,15 @@ class Membership:
     """One replica's part in its shard's membership changes.
 
     Args:
-        is_suspended: returns whether this leader is still executing a slow command. Its entry must be the next one.
+        is_suspended: returns whether this leader is still executing a slow command. No configuration entry may be
+            appended before that command's entry.
         copied: returns the bytes sent and the total size of the snapshot in flight to a node, or (0, 0).
 
     Attributes:
         is_removed: this replica's removal is committed, and the node may drop it. It never becomes false again.
-        is_step_deferred: a suspended command or a chunked append has kept the leader from taking its next step. Call
-            `advance` before more commands are executed, because under continuous load no tick may fall between two.
+        is_step_deferred: a slow command or a partly appended large one has kept the leader from taking its next step.
+            Call `advance` before more commands are executed, because under continuous load every `tick` may find
+            another such command in progress.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
 """Decides on which node a shard's leader should be.
 
-By default that is the shard's first replica, which spreads leaders over the nodes. If nearly all commands for the shard
-arrive through another node, each costs a network round trip, so leadership moves there and returns when that load ends.
-Cluster-aware clients connect to the leader wherever it is; their commands count for the first replica.
+By default that is the shard's first replica, the *preferred* one, which spreads leaders over the nodes. If nearly all
+commands for the shard arrive through another node, each costs a network round trip, so leadership moves there and
+returns when that load ends. Cluster-aware clients connect to the leader wherever it is; their commands count for the
+first replica.
 
 Only the leader sees all commands, so each new leader starts without history. A node that has just transferred
 leadership does not get it back immediately, because it may be about to stop.
@@ -37,7 +38,8 @@ class Placement:
         self._backoff_until: dict[str, float] = {}
 
     def follow(self, replicas: tuple[str, ...]) -> None:
-        """Adopts the replicas of a new topology. Leadership moves to a new one only once it is a voter."""
+        """Sets the shard's replicas after a topology change. Leadership moves to a new one only once it
+        is a voter."""
         self._replicas = replicas
         if self.target not in replicas:
             self.reset_target()
@@ -52,7 +54,7 @@ class Placement:
         self._backoff_until = {} if transferred_by is None else {transferred_by: now + BACKOFF_S}
 
     def is_due(self, now: float) -> bool:
-        """Whether it is time to take the next sample."""
+        """Whether it is time to call `sample` with the next command counts."""
         return now - self._sampled_at >= SAMPLE_EVERY_S
 
     def sample(self, counts: Mapping[str, int], now: float) -> None:

@@ -4,9 +4,9 @@
   *strangers* to their shards: they have lost their log, term and vote. After a membership change only the journal says
   which replicas the node held, so the node starts without any and waits until the leaders ask it to create them again
   (`respkv.node.replica_set`).
-- Data files that are corrupt, missing or older than the start of the journal make that replica a *learner*: it accepts
-  entries, but does not vote until it has caught up. If corruption is found while running, the replica resets as soon as
-  another replica leads, or immediately if the corruption prevents an entry from being applied.
+- Data files that are corrupt, missing or older than the oldest entry in the journal make that replica a *learner*: it
+  accepts entries, but does not vote until it has caught up. If corruption is found while running, the replica discards
+  its data as soon as another replica leads, or immediately if the corruption prevents an entry from being applied.
 
 `respkv.raft.rejoin` explains these states, and why no acknowledged write is lost. A shard with only one replica cannot
 be refilled; the node then refuses to start and reports the file and offset.
@@ -143,7 +143,10 @@ def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
 
 
 def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk) -> None:
-    """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy. Raises OSError."""
+    """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy.
+
+    That room must include `headroom_bytes` of spare space. Raises OSError.
+    """
     for older in path.parent.glob(f"{path.name}{QUARANTINE_SUFFIX}*"):
         shutil.rmtree(older)
     size = sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file())

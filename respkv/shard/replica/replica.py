@@ -3,7 +3,8 @@ pipeline.
 
 In this package, `store` manages the data directory, `maintenance` syncs and compacts it, `snapshots` sends it to
 lagging followers, `membership` changes the shard's members, `leader_transfer` moves its leadership, and `repair`
-describes the recovery from corruption.
+describes the recovery from corruption. A corrupt replica is *reset*: it discards its data, and the leader *refills* it
+from the log or a snapshot.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Replica:
 
     Args:
         shard, epoch: the shard in the node's current topology, and that topology's version number. In epoch 1,
-            `shard.replicas` are the founding members; later they are only the desired members (see `follow`).
+            `shard.replicas` are the initial members; later they are only the desired members (see `follow`).
         invitation: the leader's request to create this replica, if it has not existed before.
         handle: routes this node's commands for the shard. The replica attaches itself to it; by default a new one.
         snapshot_limit: the rate limit that the snapshot transfers of the node's replicas share.
@@ -228,19 +229,23 @@ class Replica:
             self.snapshots.resume()
 
     def acknowledge_durable(self) -> None:
-        """On a shard with one replica, acknowledges the writes synced since `pump`, in the same loop iteration."""
+        """On a shard with one replica, replies at once to the writes that were synced in this event loop iteration."""
         self._run(self.leader_role.acknowledge_durable)
 
     def try_idle(self) -> bool:
         """Returns whether this is the shard's only replica and it has no work left. If not, sets `dirty`.
 
-        `dirty` means that the replica is scheduled for a call of `pump`.
+        `dirty` means that the replica is scheduled for a call of `pump`, which proposes waiting writes and serves
+        reads.
         """
         self.dirty = not self.leader_role.is_idle
         return not self.dirty
 
     def apply_acknowledged(self) -> None:
-        """Applies the committed entries whose clients were answered first. Call it at the end of the loop iteration."""
+        """Applies the committed entries whose clients have already been answered, or on a follower all committed ones.
+
+        Call it at the end of the event loop iteration.
+        """
         self._run(self.leader_role.apply_acknowledged)
 
     def _run(self, step: Callable[[], None]) -> None:
@@ -266,7 +271,7 @@ class Replica:
         """Handles a Raft or snapshot message from the replica on `peer`.
 
         Raises:
-            BadMessage: nothing has changed, and the caller must close the link to `peer`.
+            BadMessage: nothing has changed, and the caller must close the connection to `peer`.
             LogDivergence: the leader contradicts an applied entry, and the node must stop.
         """
         message = check(fields)
@@ -349,7 +354,7 @@ class Replica:
     # -- corruption
 
     def _on_corruption(self, corruption: Damaged) -> None:
-        """Handles the first report of a corrupt live record. `tick` starts the repair."""
+        """Handles the storage engine's first report of corrupt data. `tick` starts the repair."""
         if self.corruption is None:
             self.corruption = corruption
             self.store.report_corruption(corruption)
@@ -382,7 +387,7 @@ class Replica:
         self.handle.wake()
 
     def _close_files(self, *, discard: bool = False) -> None:
-        """Stops all background work on the files and closes the engine. With `discard`, the files are not synced."""
+        """Stops background work on the data files and closes the storage engine. `discard` skips the final sync."""
         self.cleanup.stop()
         self.maintenance.stop()
         self.snapshots.stop()
@@ -426,7 +431,8 @@ class Replica:
     def _may_send_snapshot(self) -> bool:
         """Whether the data files may be sent as a snapshot.
 
-        They must have been verified recently. Files known to be corrupt are sent only if no other replica can lead.
+        Their checksums must have been verified recently. Files known to be corrupt are sent only if no other replica
+        can lead.
         """
         if self.corruption is not None:
             return not any(map(self.group.may_lead, self.group.other_voters))
@@ -459,7 +465,7 @@ class Replica:
             self._fatal(error)
 
     def _discard(self, engine: Engine) -> None:
-        """Closes an engine that was never used, and frees its key index in the background."""
+        """Closes a storage engine that was never used, and frees its key index in the background."""
         engine.fail()
         engine.close()
 
@@ -482,7 +488,7 @@ class Replica:
 
     @contextlib.contextmanager
     def _deferring_deallocation(self) -> Iterator[None]:
-        """Keeps the current data files open while the block deletes them, and closes them in a background thread.
+        """Keeps the current data files open while the `with` block deletes them, then closes them in another thread.
 
         The last close of a deleted file frees its disk blocks, which takes time in proportion to its size.
         """

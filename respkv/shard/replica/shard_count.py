@@ -3,13 +3,13 @@
 | the node's directory contains      | number of shards                                                          |
 | ---------------------------------- | ------------------------------------------------------------------------- |
 | a file `shards`                    | the number in the file; a configuration with another one is refused       |
-| data without it (version 0.1.0)    | the number that explains which shards the journal holds; 3 if ambiguous   |
+| data without it (version 0.1.0)    | the number that matches the shards in the node's Raft logs; 3 if unclear  |
 | nothing                            | the configured number, or else 1                                          |
 
 The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`. Before the cluster upgrades to a newer
 protocol and format version, the directory is *marked*: `{"shards": 0, "agreed": true, "count": 3, "version": 2}`. A
-count of 0 stops earlier versions at startup, whereas they would set aside as corrupt a journal (the node's Raft logs)
-that they do not understand.
+`shards` of 0 stops earlier versions at startup. They would otherwise set aside as corrupt a journal (the node's Raft
+logs) that they do not understand.
 
 In a cluster of several nodes, that default of 1 is a *guess*: the cluster may be older, and this node may have lost its
 disk. While the guess is unconfirmed, the node's replicas neither vote nor acknowledge entries. A majority of the other
@@ -59,7 +59,10 @@ def refuse_newer(directory: Path) -> None:
 
 
 def mark(directory: Path, shards: int, disk: Disk) -> None:
-    """Makes builds that do not support `NEWEST_VERSION` refuse the directory. Raises OSError."""
+    """Makes builds that do not support `NEWEST_VERSION` of the protocol and file formats refuse the directory.
+
+    `shards` is the number of shards, which the file keeps. Raises OSError.
+    """
     content = _Content(0, agreed=True, count=shards, version=NEWEST_VERSION)
     if checkedfile.read(directory / NAME, _Content) != content:
         checkedfile.write(directory / NAME, content, disk)
@@ -106,7 +109,7 @@ def _of_data(config: Config, configured: int | None) -> int | None:
 
 
 def keep(config: Config, disk: Disk) -> None:
-    """Stores the number of shards of a configuration that `resolve` has returned. Raises OSError."""
+    """Writes the number of shards to the file `shards`. `config` must come from `resolve`. Raises OSError."""
     file, content = config.dir / NAME, _Content(config.cluster.shards, not config.cluster.shards_open)
     before = checkedfile.read(file, _Content)
     if before == content or (before is not None and before.version):
@@ -140,12 +143,12 @@ class ShardCountGuess:
             self.is_open = False
 
     def use(self, cluster_map: ClusterMap) -> None:
-        """Treats the number of shards as confirmed if `cluster_map` was committed. The map is already on disk."""
+        """Treats the number of shards as confirmed if `cluster_map` was committed by Raft. It is already on disk."""
         self.is_open = self.is_open and not cluster_map.revision
 
     def correct(self, fingerprint: str) -> bool:
-        """Handles a peer of this cluster whose map has a different `fingerprint`. Returns whether this node has adopted
-        the peer's number of shards and must restart. Raises OSError."""
+        """Handles a peer of this cluster whose cluster map has a different hash, `fingerprint`. Returns whether this
+        node has adopted the peer's number of shards and must restart. Raises OSError."""
         number = self._topology.shards_in(fingerprint, self._zones) if self.is_open else None
         if number is None:
             return False

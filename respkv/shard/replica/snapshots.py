@@ -1,13 +1,14 @@
-"""The snapshot transfers of a leader: one for each follower that needs trimmed entries (`respkv.raft.snapshot`).
+"""The snapshot transfers of a leader: one for each follower that needs Raft entries which are already trimmed.
 
-The Raft group names the followers that need one. Between `supervise` and `begin`, the caller decides whether the files
-may be sent. A failed transfer is retried with exponential backoff.
+A snapshot is the storage engine's data files, sent by `respkv.raft.snapshot`. `supervise` returns the followers that
+need one, and the caller calls `begin` if the files may be sent. A failed transfer is retried with exponential backoff.
 
 The log must keep the entries after a snapshot until the follower has received them too; see `trimmable`.
 
 A transfer competes with clients for the event loop, the disk and the network, so a node's transfers share a rate limit.
 A transfer exceeds the limit when it must: if the shard cannot commit without the receiver, or if writes would otherwise
-grow the log to its retention limit before the transfer ends, which would make the snapshot useless.
+grow the log to its *retention limit*, the size at which it is trimmed regardless, before the transfer ends, which would
+make the snapshot useless.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class RateLimit:
 class Snapshots:
     """The outgoing snapshot transfers of one replica. They end when it loses leadership.
 
-    `retention_used` returns the share of the log's maximum retention that is in use.
+    `retention_used` returns the log's size as a fraction of its retention limit.
     """
 
     def __init__(
@@ -160,13 +161,13 @@ class Snapshots:
             self.senders[peer] = SnapshotSender(group.shard, transfer, group.term, source, send, self._now(), may_send)
 
     def acknowledged(self, peer: str, message: SnapshotAck) -> None:
-        """Handles a SNAPSHOT_ACK from `peer`."""
+        """Handles follower `peer`'s acknowledgement of snapshot chunks."""
         sender = self.senders.get(peer)
         if sender is not None:
             sender.acknowledged(message.transfer, message.chunks, self._now())
 
     def drop(self, peer: str) -> None:
-        """Ends the transfer to `peer`, whose link is down or which was removed, and resets its backoff."""
+        """Ends the transfer to `peer`, which has disconnected or was removed, and resets its backoff."""
         self._failed.pop(peer, None)
         sender = self.senders.pop(peer, None)
         if sender is not None:

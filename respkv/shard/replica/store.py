@@ -1,6 +1,7 @@
 """The data directory of one replica: opening it, reconciling it with the journal, and replacing its contents.
 
-The journal is the write-ahead log that holds the Raft logs of all shards on a node.
+The journal is the write-ahead log that holds the Raft logs of all shards on a node. An *engine* is the storage engine
+(Bitcask), opened on a directory. The leader *refills* an empty replica from its log or with a snapshot.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ _CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version i
 
 
 def configuration_record(engine: Engine, index: int, command: bytes) -> Columns:
-    """Returns the record that stores the Raft configuration entry `command` with the data, so snapshots carry it."""
+    """Returns the encoded write that stores the Raft configuration entry `command` under an internal key.
+
+    `index` is the entry's log index. The configuration is stored with the data so that snapshots carry it.
+    """
     batch = Batch(engine)
     batch.put(_CONFIGURATION_KEY, pack(SystemRecord(index, command)), TYPE)
     return batch.columns()
@@ -87,7 +91,7 @@ class ReplicaStore:
 
     def open(self) -> Engine:
         """Opens the data at startup. If it is corrupt, missing or older than the journal, the replica starts empty and
-        without a vote, and the leader refills it.
+        may not vote, and the leader refills it.
 
         Raises:
             Damaged, StartError: the data is unusable, and the shard has no other replica.

@@ -4,9 +4,10 @@
 - `apply` appends the records of a committed entry, in log order. Any exception from it is fatal to the node.
 - `read` and `answer` serve a command from the applied state. The caller must ensure that this state is current.
 
-A run is the leader's execution of the commands for one log entry; a slow run is suspended between loop iterations. The
-*observer* collects key changes for keyspace notifications and client-side caching. The *shard's clock* is the Unix time
-by which its keys expire; it never goes backwards.
+A *record* is the storage encoding of one write, and `columns` holds the records of one Raft log entry. A *run* is the
+leader's execution of the commands for one entry; a slow run is suspended between event loop iterations. The *observer*
+collects key changes for keyspace notifications and client-side caching. The *shard's clock* is the Unix time by which
+its keys expire; it never goes backwards.
 """
 
 from __future__ import annotations
@@ -82,13 +83,13 @@ class Machine:
         self.discard_run = executor.discard_run
 
     def successor(self, engine: Engine) -> Machine:
-        """Returns the machine for the storage engine that replaces this one's after a snapshot or a repair."""
+        """Returns a new state machine on `engine`, the storage engine that replaces ours after a snapshot or repair."""
         machine = type(self)(engine, self._clock_ms, self.settings, self.lookups)
         machine.time = self.time.for_engine(engine)
         return machine
 
     def reader(self) -> Machine:
-        """Returns a second machine on the same state, which serves reads while a run of this one is suspended.
+        """Returns a second state machine on the same data, which serves reads while a run of this one is suspended.
 
         It is reused with its caches, because a run is suspended whenever it waits for another shard.
         """
@@ -122,7 +123,7 @@ class Machine:
     def apply(self, index: int, term: int, now_ms: int, columns: Columns, result: Result | None = None) -> None:
         """Appends the records of entry `index`, at the time `now_ms` or the latest applied time if that is later.
 
-        `result` is given if this node executed the entry's commands, as the leader of `term`.
+        `result` is the outcome of the entry's run, and is given only if this node executed it, as the leader of `term`.
         """
         now_ms = max(self.engine.clock_ms, now_ms)
         if columns.keys == _ONLY_INTENT and result is None:  # keeps the pages that the prepared run has changed
@@ -143,8 +144,9 @@ class Machine:
         body: Iterable[bytes | memoryview | LargeRecord],
         result: Result | None = None,
     ) -> Slices:
-        """Applies a large entry whose records are in `body`. Each yielded job must run, on any thread, before
-        resuming.
+        """Works like `apply` for a large entry, whose keys are in `columns` and whose encoded records are in `body`.
+
+        It is a generator of disk jobs. Each must have run, on any thread, before the generator is resumed.
         """
         now_ms = max(self.engine.clock_ms, now_ms)
         self._announce(now_ms, columns, result)
@@ -158,7 +160,7 @@ class Machine:
         self.engine.append(index, term, self.engine.clock_ms, Columns([], [], [], b""))
 
     def reset_leader_state(self) -> None:
-        """Discards the leader's in-memory state, after this node's role or term has changed."""
+        """Discards what only a leader keeps, such as WATCH state and blocked clients, after a role or term change."""
         self.watches.clear()
         self.wait_queues.clear()
         self.scripts.invalidate()
@@ -200,7 +202,10 @@ class Machine:
             self.db.observer.committed(term)
 
     def _internal_records_applied(self, columns: Columns, result: Result | None) -> None:
-        """Updates the caches of scripts, libraries, cluster-wide state and prepared cross-shard writes."""
+        """Refreshes in-memory state after an entry has written internal keys.
+
+        Those keys hold scripts, function libraries, cluster-wide state and prepared cross-shard transactions.
+        """
         keys = [key for bucket, key in zip(columns.buckets, columns.keys, strict=True) if bucket == RECORDS_BUCKET]
         if not all(key.startswith(INTENT_KEY) for key in keys):
             self._reader = None
@@ -218,8 +223,9 @@ class Machine:
         """Executes a read-only command and returns its reply. `stale` means that it need not be linearizable.
 
         Raises:
-            ReadNeedsLog: the command must go through the Raft log, for example because a key has expired later
-                than the last entry's timestamp. With `stale`, an expired key does not cause this.
+            ReadNeedsLog: the command must go through the Raft log, for example because a key has expired by the current
+                time, but not yet by the last applied entry's timestamp. With `stale`, an expired key does not cause
+                this.
         """
         db = self.db
         db.now_ms = self.time.now_ms()
@@ -243,14 +249,14 @@ class Machine:
         return reply
 
     def answer(self, spec: Spec, args: list[bytes], keys: Sequence[bytes], now: float) -> Reply:
-        """Executes a read whose command table entry `spec` and `keys` are known.
+        """Works like `read`, for a caller that has already looked up the command's definition `spec` and its `keys`.
 
         This fast path emits no `keymiss` events.
 
         Calls with the same monotonic time `now` see the same reading of the shard's clock.
 
         Raises:
-            ReadNeedsLog: the command must go through the log.
+            ReadNeedsLog: the command must go through the Raft log.
             RespError: the command failed.
         """
         db = self.db
@@ -276,12 +282,15 @@ class Machine:
         return reply
 
     def live_value(self, held: tuple[int, bytes], now: float) -> bytes | Literal[False]:
-        """Returns the value of a read cache entry `(expire_ms, value)`, or False if it may have expired at `now`."""
+        """Returns the value of the read cache entry `held`, which is `(expire_ms, value)`, or False if it has expired.
+
+        Calls with the same monotonic time `now` see the same reading of the shard's clock.
+        """
         self._read_as_of(now)
         return held[1] if held[0] > self.db.now_ms else False
 
     def update_read_time(self) -> None:
-        """Updates the time against which `db` checks expiry, for code that reads `db` directly.
+        """Updates the time against which the keyspace `db` checks expiry, for code that reads `db` directly.
 
         Inside a run, as for INFO in a script, the run's timestamp stays in effect.
         """
