@@ -1,7 +1,7 @@
 """`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets and streams.
 
-A collection is stored as one or more *pages*; its *root* page is stored under its key. A *write transaction* collects
-the writes of all commands in one Raft log entry.
+A collection is stored as one or more *pages*, each with a bounded number of items; its *root* page is stored under its
+key. A *write transaction* collects the writes of all commands in one Raft log entry.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from respkv.storage.record import Record
 
 
 class CollectionOps(WriteTxn):
-    """Adds collections to `WriteTxn`. Their contents are changed through the `Collection` objects that it returns."""
+    """Adds collections to `WriteTxn`, the base class that manages write transactions. A collection's contents are
+    changed through the `Collection` objects that these methods return."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)

@@ -1,7 +1,8 @@
 """SCAN cursors. A cursor is a position in an order of keys that is the same on all nodes and shards.
 
-Keys are ordered by slot (by group of 16 slots in databases other than 0), and then by their *rank*, which is the top 24
-bits of the hash of the key, including its database prefix. A cursor at the start of a slot is just the slot number.
+Keys are ordered by hash slot (by group of 16 slots in databases other than 0), and then by their *rank*, which is the
+top 24 bits of the hash of the key, including its *database prefix*, with which the keys of databases other than 0 are
+stored. A cursor at the start of a slot is just the slot number.
 
 | bits  | field    |
 | ----- | -------- |

@@ -1,6 +1,6 @@
 """`Db`: the keyspace of one shard, on which commands are executed. It holds typed values with expiries.
 
-`Db` is assembled from layers, which are base classes so that no call is forwarded on the per-command path:
+`Db` is assembled from layers. They are base classes, because delegation would add calls to every command:
 
 | class           | adds                                                             |
 | --------------- | ---------------------------------------------------------------- |
@@ -48,8 +48,11 @@ from respkv.storage.record import Record
 __all__ = ["NO_EXPIRY", "Database", "Db"]
 
 REWRITTEN_BYTES_MAX: Final = 128
-"""A cached string up to this length is rewritten when its expiry changes. A delta record with only the new expiry would
-be almost as large, and every read would have to follow it."""
+"""A cached string up to this length is rewritten in full when its expiry changes.
+
+A separate record on disk with only the new expiry would be almost as large, and every read would have to handle both
+records.
+"""
 _KEY_LENGTHS_SAMPLED: Final = 200
 
 
@@ -66,7 +69,8 @@ class Db(StringOps, CollectionOps):
         self._databases: dict[int, Db] = {0: self}
 
     def reader(self) -> Db:
-        """A second `Db` on the same engine, to read the applied state while this one has a write transaction open."""
+        """A second `Db` on the same storage engine. It reads the data as of the last applied Raft entry, even while
+        this one has a write transaction open."""
         reader = Db(self.engine)
         reader.ahead_ms, reader.encodings = self.ahead_ms, self.encodings
         reader.idle, reader._raws = self.idle, self._raws

@@ -28,7 +28,7 @@ Observed = tuple[list[Event], dict[bytes, bytes], bool]
 
 
 class ObservedKeys(Protocol):
-    """The part of `Db` that an `Observer` reads to recognize new and expired keys."""
+    """The part of `Db`, a shard's keyspace, that an `Observer` reads to recognize new and expired keys."""
 
     def exists(self, key: bytes) -> bool: ...
     def has_record(self, key: bytes) -> bool: ...
@@ -37,7 +37,7 @@ class ObservedKeys(Protocol):
 class Observer:
     """Collects the effects of a write transaction on a shard's keys, and publishes them when its entry is applied.
 
-    `Db.observer` is set only while a client needs these events.
+    A shard has an observer only while a client needs these events.
 
     Attributes:
         event_mask: the mask of event classes to collect.
@@ -54,7 +54,7 @@ class Observer:
         self.clear()
 
     def committed(self, term: int) -> None:
-        """Publishes and clears the collected effects, after an entry of `term` was applied."""
+        """Publishes and clears the collected effects, after a log entry of the Raft term `term` was applied."""
         raise NotImplementedError
 
     def missed(self, events: list[Event]) -> None:
@@ -95,7 +95,7 @@ class Observer:
                 self.event(NEW, b"new", key)
 
     def before_encoded_puts(self, db: ObservedKeys, keys: Iterable[bytes]) -> None:
-        """Records the effects of option-less SETs of `keys` that are written directly as records, bypassing the SET
+        """Records the effects of option-less SETs of `keys` that are written directly to storage, bypassing the SET
         command function. Call it before they are written."""
         if not self.event_mask:
             self.writers.update(dict.fromkeys(keys, b""))

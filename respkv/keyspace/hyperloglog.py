@@ -233,7 +233,8 @@ def is_dense(value: bytes) -> bool:
 
 
 def updated(value: bytes, updates: Iterable[tuple[int, int]], sparse_bytes_max: int) -> Dense | Sparse:
-    """Returns `value` with each `(register, least)` update applied, converted to dense if necessary.
+    """Returns the HyperLogLog `value` after each `(register, least)` update has raised that register to at least
+    `least`. It is converted to dense if the sparse encoding cannot hold a register or would exceed `sparse_bytes_max`.
 
     Raises Corrupted if the encoding is invalid.
     """

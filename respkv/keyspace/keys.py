@@ -82,10 +82,10 @@ class Keys:
         return +counts
 
     def scan(self, cursor: int, count: int, may_split: Callable[[], bool] = lambda: True) -> tuple[int, list[bytes]]:
-        """Returns the next cursor (0 at the end) and about `count` keys from `cursor` on (`respkv.keyspace.cursor`).
+        """Returns the next cursor (0 at the end) and about `count` keys from the SCAN cursor `cursor` on.
 
         A key that exists from the first to the last call is returned exactly once, whichever replicas serve the calls.
-        Buckets are returned whole, unless they are large and `may_split` allows a cursor inside one.
+        Buckets are returned whole, unless one is large and `may_split()` allows the next cursor to point inside it.
         """
         start = Cursor.decode(cursor)
         if start.rank and start.database != self._number:
@@ -169,7 +169,7 @@ class Keys:
         return [key[start:] for key in stored] if start else list(stored)
 
     def _count_expired(self, buckets: range) -> int:
-        """The number of keys in `buckets` that have expired but still have a record."""
+        """The number of keys in `buckets` that have expired but are still stored."""
         db, count = self._db, 0
         for keys in db.deadlines.due_in(buckets, db.now_ms):
             db.suspender.check()
@@ -183,7 +183,8 @@ class Keys:
 
     def _parts(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket index within the database, stored keys) for each non-empty bucket in `buckets`, including
-        expired keys. A large bucket is yielded in several parts, between which the command may be suspended."""
+        expired keys. A large bucket is yielded in several parts, between which the command may yield to the event
+        loop."""
         db, unchecked = self._db, _KEYS_PER_CHECK
         for number, keys in self._records(buckets):
             if unchecked >= _KEYS_PER_CHECK:

@@ -1,4 +1,4 @@
-"""MEMORY USAGE: the disk space of a key's records plus the memory of its index entries."""
+"""MEMORY USAGE: the disk space of a key's value plus the memory of its entries in the storage engine's key index."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def memory_usage(db: ReadView, key: bytes, collection: Collection | None, sample
 
 
 def _sample_leaves(collection: Collection, root: Root, order: int, samples: int) -> Iterator[tuple[Node, int]]:
-    """Yields about `samples` evenly spaced leaf pages of the collection's B+ tree number `order`, each as its parent
-    node and its index in that node."""
+    """Yields about `samples` evenly spaced leaf pages of one of the collection's B+ trees, each as its parent node and
+    its index in that node. `order` selects the tree: sorted sets and streams have two, and the other types one."""
     count = root.tops[order].items  # for a stream: entries, or the rows of its groups
     position, step = 0, count // samples if samples else 0
     while position < count:

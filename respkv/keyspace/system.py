@@ -16,9 +16,9 @@ stored unchanged, with one bucket per slot. Every other stored key either starts
 | 16384                   | `RESERVED`, 20, a shard's number            | cross-shard commit decisions     |
 | 1024 per other database | `RESERVED`, database number, client's key   | 16 slots per bucket              |
 
-Buckets 16384 to 16386 are *hidden*: their keys are neither counted nor listed. The pages of a large collection are also
-called its *parts* (`respkv.keyspace.collections.tree`). A *timer* triggers the removal of a hash's expired fields: it
-has no value, only an expiry at or before the earliest field expiry.
+Buckets 16384 to 16386 are *hidden*: their keys are neither counted nor listed. The *pages* (B+ tree nodes) of a large
+collection are also called its *parts* (`respkv.keyspace.collections.tree`). A *timer* triggers the removal of a hash's
+expired fields: it has no value, only an expiry at or before the earliest field expiry.
 
 A *system record* holds cluster-wide state, such as the ACL users. It survives FLUSHALL and is updated by
 compare-and-set on its version:
@@ -159,7 +159,8 @@ _HIDDEN_BUCKETS: Final = {_PARTS: PARTS_BUCKET, _SCRIPTS: RECORDS_BUCKET, _TIMER
 
 
 def bucket_of(key: bytes) -> int:
-    """The bucket of a stored key. `slot_of` is inlined, because this is called for every key when a shard is opened."""
+    """The bucket of a stored key. The hash slot computation is inlined, because this is called for every key when a
+    shard is opened."""
     if OPEN in key:
         if not key.startswith(RESERVED):
             return slot_of(key)

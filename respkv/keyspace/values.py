@@ -1,4 +1,7 @@
-"""The data types: the `type` byte of a record, and its name for TYPE and SCAN. The engine reserves 0 and 255."""
+"""The data types: the type byte that is stored with each key, and its name for TYPE and SCAN.
+
+The storage engine reserves 0 and 255.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ SORTED_SET: Final = 4
 HASH: Final = 5
 STREAM: Final = 6
 TREE_FLAG: Final = 32
-"""A flag in the type of a large collection, which is stored as a tree of records."""
+"""A flag in the type of a large collection, which is stored as a B+ tree under several internal keys."""
 KEY_BYTES_MAX: Final = 65_536
 """The longest key that a client may use."""
 

@@ -1,8 +1,8 @@
 """`ReadView`: reads the keys of one shard as of a given time.
 
 The caller sets that time in `now_ms`; this module reads no clock. A key whose expiry is at or before `now_ms` is absent
-for every reader. Its record is removed later, by a log entry. Any other existing key is *live*. Methods take stored
-keys, which include the database prefix (`respkv.keyspace.system`).
+for every reader. Its *record* (its stored type, expiry and value) is removed later, by a Raft log entry. Any other
+existing key is *live*. Methods take stored keys, which include the database prefix (`respkv.keyspace.system`).
 
 A *write transaction* collects the writes of all commands in one Raft log entry. A *system record* holds cluster-wide
 state, such as the ACL users.
@@ -120,7 +120,7 @@ class ReadView:
         return key in self.engine if self.batch is None else self.batch.has(key)
 
     def type_of(self, key: bytes) -> int:
-        """The type of a live key (`respkv.keyspace.values`); 0 if it is absent."""
+        """The type code of a live key, such as `STRING` (`respkv.keyspace.values`); 0 if it is absent."""
         if self.batch is None and isinstance(self._cached(key), bytes):
             return STRING
         if not self.exists(key):

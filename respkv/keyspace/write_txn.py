@@ -1,8 +1,8 @@
-"""`WriteTxn`: collects the writes of the commands that make up one log entry.
+"""`WriteTxn`: collects the writes of the commands that make up one Raft log entry.
 
 A *write transaction* lasts from `begin` to `end`. Commands in it may write, and they read their own writes. The applied
-state does not change until `append` applies the resulting records. One transaction spans all commands of an entry; it
-is unrelated to MULTI.
+state does not change until `append` passes the resulting *records* (each a key with its type, expiry and value, or a
+deletion) to the storage engine. One transaction spans all commands of an entry; it is unrelated to MULTI.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from respkv.storage.record import Record
 
 
 class WriteTxn(ReadView):
-    """Adds write transactions, and writes that do not depend on a key's type, to `ReadView`."""
+    """Adds write transactions, and writes that do not depend on a key's type, to `ReadView`, which reads a shard's
+    keys."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)

@@ -2,12 +2,15 @@
 
 A *record* is one stored write: a key with its type, expiry and value, or a deletion. A *delta* is a record that changes
 only part of a value, or its expiry. A *bucket* is a numbered set of keys, such as a hash slot, and a *group* is a range
-of buckets. A *clear* is a record that deletes all keys, or those of one group.
+of buckets. A *clear* is a record that deletes all keys, or those of one group. The *engine* is the storage engine, a
+Bitcask, that holds the committed data. Where a method takes a key and an optional `bucket`, that is the key's own
+bucket, which saves computing it.
 
 The batch holds one *state* per changed key:
 
 - `bytes` for a string without expiry;
-- a `Record` for any other value, `GONE` or `EXPIRED` for a deletion, or a delta `Record` that changes only the expiry;
+- a `Record` (type, expiry and value) for any other value, `GONE` or `EXPIRED` for a deletion, or a delta `Record` that
+  changes only the expiry;
 - a `Patch` for a partial update of a large string;
 - a `LargeRecord` for a large string that is written in chunks.
 
@@ -189,8 +192,8 @@ class Batch:
         self.changes[key] = make_record((STRING, delta.flagged(expire_ms, empty=True), b""))
 
     def patch(self, key: bytes) -> Patch:
-        """Starts a partial update of a stored string of at least `engine.LARGE_BYTES`, whose value this batch has not
-        written yet."""
+        """Starts a partial update of a stored string of at least 1 KiB (`engine.LARGE_BYTES`), whose value this batch
+        has not written yet."""
         found = self._engine.measure(key, self._engine.bucket_of(key))
         assert found is not None
         self.changes[key] = patch = Patch(self.expire_of(key), found.value_bytes)
@@ -319,7 +322,7 @@ class Batch:
         return count
 
     def __len__(self) -> int:
-        """The number of changes; 0 means that a commit would only advance the applied index."""
+        """The number of changes; 0 means that a commit would write no records, only its Raft log index."""
         return len(self.changes) + len(self._clears)
 
     # --- encoding ---

@@ -1,4 +1,4 @@
-"""The engine's read cache: verified string values, kept consistent with writes."""
+"""The storage engine's read cache: string values whose checksums were verified, kept consistent with writes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Held = bytes | tuple[int, bytes]
 """A cached string: its value, or (expire_ms, value). The garbage collector does not track such plain tuples."""
 
 ENTRY_BYTES: Final = 180
-"""The approximate memory overhead of an entry, beyond its key and value."""
+"""The approximate memory overhead of a cache entry, beyond its key and value."""
 
 
 class ReadCache:

@@ -1,7 +1,8 @@
 """Parses and verifies records in bulk, as columns, so that scanning a file costs no more than writing it.
 
-*Columns* are parallel lists with one element per record. Hint generation, merges, verification and recovery all read
-their records through this module.
+A *record* is one write in a Bitcask data file: a key with its type, expiry and value, followed by a CRC. To *verify* it
+is to check that CRC. *Columns* are parallel lists with one element per record. Hint file generation, merges, integrity
+checks and crash recovery all read their records through this module.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class Records(NamedTuple):
     Attributes:
         keys: the key of each record.
         starts: the file offset of each record, followed by the end of the last one.
-        specials: (type, expire_ms) by position, for every record that is not a string without expiry.
+        specials: (type, expire_ms) by index in `keys`, for every record that is not a string without expiry.
     """
 
     keys: list[bytes]

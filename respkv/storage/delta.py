@@ -1,14 +1,15 @@
 """The format of deltas: records that change part of a key's *base*, which is its last complete value.
 
-A delta is a record whose `expire_ms` field is negative. The bitwise complement of the field holds the key's new expiry
-in its low 61 bits, and two flags:
+A *record* is one write in a data file: a key with a type, an `expire_ms` field and a value. In a base, that field is
+the expiry in Unix milliseconds, or 0 for none. In a delta it is negative. The bitwise complement of the field holds the
+key's new expiry in its low 61 bits, and two flags:
 
 | bit | flag   | meaning                                                                                  |
 | --- | ------ | ---------------------------------------------------------------------------------------- |
 | 61  | joined | the delta replaces all earlier deltas and applies directly to the base                   |
 | 62  | empty  | the delta has no value and changes only the expiry; the next delta supersedes it         |
 
-A delta without flags applies to the preceding record, so the base and all such deltas stay live until the next base.
+A delta without flags applies to the preceding record, so the base and all such deltas must be kept until the next base.
 
 The value of a string's delta:
 

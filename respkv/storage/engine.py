@@ -1,19 +1,20 @@
 """The interface between a storage engine and the code above it. `respkv.storage.opening` opens an engine.
 
-An engine stores the keys of one shard replica. It applies the records of each Raft entry atomically, together with the
-entry's index, so after a crash `applied` tells exactly which entries have to be replayed. Entries carry their records
-in the encoding of `respkv.storage.record` and `respkv.storage.delta`, whichever engine stores them.
+An engine stores the keys of one shard replica. A *record* is one stored write: a key with its type, expiry and value,
+or a deletion. The engine applies the records of each Raft log *entry* atomically, together with the entry's index, so
+after a crash `applied` tells exactly which entries have to be replayed. Entries carry their records in the encoding of
+`respkv.storage.record` and `respkv.storage.delta`, whichever engine stores them.
 
 Terms:
 
 - A *bucket* is a numbered set of keys; the caller supplies the function that maps a key to its bucket. Keys in *hidden*
   buckets belong to the caller's own bookkeeping and are left out of `len` and iteration. A *group* is a range of
   buckets whose keys one record, a *clear*, can delete.
-- A value is a *base* record followed by any number of *deltas*. The engine applies the deltas of strings; for other
-  types it returns them unchanged (`versions`).
+- A value is a *base* record, which is complete, followed by any number of *deltas*, which are partial updates. The
+  engine applies the deltas of strings; for other types it returns them unchanged (`versions`).
 - A *record version* is an opaque integer that identifies a stored record, for validating caches. Equal versions mean
-  that the key was not written in between. A version may also change without a write, for example in a merge, and it is
-  meaningless to any other engine object.
+  that the key was not written in between. A version may also change without a write, for example in a *merge* (the
+  compaction of data files), and it is meaningless to any other engine object.
 
 An engine never reads a clock and never removes a key by itself: expired keys are returned like any other. Every method
 that reads a value raises `Damaged` if the value is corrupt. An engine is used by one thread, except where a docstring
@@ -47,7 +48,10 @@ SCAN_KEYS_MAX: Final = 4096
 """The maximum number of keys that `Engine.scan` yields at once."""
 
 hash_of: Final[Callable[[bytes], int]] = xxh3_64_intdigest
-"""The 64-bit hash that orders the parts of a large bucket. SCAN cursors depend on it, so it must never change."""
+"""The 64-bit key hash by which `Engine.scan` splits a large bucket into ordered parts.
+
+SCAN cursors depend on it, so it must never change.
+"""
 
 
 class Measure(NamedTuple):
@@ -67,7 +71,8 @@ class SnapshotFile(NamedTuple):
 
 
 class Snapshot:
-    """The state at `index` as a set of open files. It owns the descriptors; `close` it after reading them."""
+    """An engine's data as a set of open files, as of the Raft entry with this `index`, `term` and timestamp `clock_ms`.
+    It owns the descriptors; `close` it after reading them."""
 
     def __init__(self, index: int, term: int, clock_ms: int, files: list[SnapshotFile]) -> None:
         self.index = index
@@ -114,7 +119,7 @@ class FrozenKey(NamedTuple):
 
 
 class FrozenView(Protocol):
-    """A range of buckets as it was at one index. Later writes, merges and closing the engine do not affect it."""
+    """A range of buckets as it was at one Raft index. Later writes, merges and closing the engine do not affect it."""
 
     def __iter__(self) -> Iterator[FrozenKey]:
         """Yields each key, in any order, and may be called only once.
@@ -205,7 +210,7 @@ class Engine(Protocol):
     """Maps a key to its expiry in milliseconds; None if it has none or is absent. A write may replace the callable."""
 
     def type_of(self, key: bytes) -> int:
-        """The record type of `key`; 0 if it is absent."""
+        """The type code stored with `key`: 1 for a string, another caller-defined code, or 0 if it is absent."""
 
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
         """The value and current expiry of `key`; None if it is absent. For a type other than string, the value is that
@@ -219,8 +224,8 @@ class Engine(Protocol):
         """Like `get`, but avoids loading large values: it may return their `Measure` instead. A string without expiry
         may be returned as `bytes`.
 
-        If measuring needs a read of a record that may be large, `before_read(key)` is called first. It may let
-        maintenance run, but no entry may be applied meanwhile.
+        If obtaining that metadata needs a read of a record that may be large, `before_read(key)` is called first. It
+        may let maintenance run, but no entry may be applied meanwhile.
         """
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
@@ -260,8 +265,8 @@ class Engine(Protocol):
         """Like `record_version`, but no delta changes it."""
 
     def appended_versions(self) -> Container[int]:
-        """A container that holds the `value_version` of each base record in the last applied entry, and no version from
-        any other entry."""
+        """Returns a container for testing whether the last applied entry wrote a value: it holds the `value_version` of
+        each base record of that entry, and no version from any other entry."""
 
     def mark_time(self) -> None:
         """Records that everything applied so far was written at or before the timestamp of the last applied entry, for
@@ -304,7 +309,7 @@ class Engine(Protocol):
 
     def freeze(self, buckets: range) -> FrozenView:
         """A view of the current keys of `buckets`, including hidden and expired ones. It reads no values yet, and
-        copies at most `SCAN_KEYS_MAX` index entries per bucket. Raises `OSError`."""
+        copies the in-memory index entries of at most `SCAN_KEYS_MAX` keys per bucket. Raises `OSError`."""
 
     def disk_order(self, key: bytes) -> int:
         """A sort key: reading keys in this order reads the disk sequentially."""

@@ -42,9 +42,10 @@ class Locked(StorageError):
 
 
 class Failed(StorageError):
-    """The engine is closed, or a write or sync failed and the end of the log is unknown. Reopen the directory."""
+    """The engine is closed, or a write or sync failed and the content of the newest data file is unknown. Reopen the
+    directory."""
 
 
 class UnknownGroup(StorageError):
-    """The log clears a group of keys, such as one database, that is not among the `groups` the engine was opened
-    with."""
+    """A data file records the deletion of a whole group of keys, such as one database, but that group is not among the
+    `groups` that the engine was opened with."""

@@ -27,7 +27,10 @@ def open_engine(
     """Opens the data in the directory `path`, which is created if it is missing.
 
     `bucket_of` assigns each key to one of `buckets` partitions, such as hash slots. The `hidden` ones hold internal
-    keys, and each of `groups` is a range of them that can be flushed at once. `Bitcask` describes the other arguments.
+    keys, and each of `groups` is a range of them that can be deleted at once, as by FLUSHDB. `disk` performs the file
+    operations. A new data file is started every `segment_bytes`, and a file is compacted when more than
+    `merge_dead_ratio` of it is overwritten or deleted. `cache_bytes` is the memory for read caches. `pause` is called
+    periodically while the data is loaded, and may sleep to limit the CPU usage.
 
     Raises:
         Locked: the directory is already open.

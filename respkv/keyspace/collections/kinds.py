@@ -1,4 +1,4 @@
-"""Maps each record type to the `Collection` class that commands use for it."""
+"""Maps the stored type code of each collection type to the class through which commands read and change it."""
 
 from __future__ import annotations
 

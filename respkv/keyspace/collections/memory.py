@@ -1,11 +1,13 @@
 """The page cache of a shard's collections, and the conversion of changed pages into records.
 
-A *page* holds a bounded number of items. A collection is one page or, if it is large, one or two B+ trees of pages. Its
-*root* page is stored under its key. A large collection also has a *name part*: a record that holds its key, so that its
-pages can be garbage collected.
+A *page* holds a bounded number of items, and is written to the storage engine as *records*: a full copy, then the later
+changes. A collection is one page or, if it is large, one or two B+ trees of pages; `order` selects the tree. Its *root*
+page is stored under its key. A large collection also has a *name part*: a record that holds its key, so that its pages
+can be garbage collected.
 
-A root page is cached with the version of its newest record. If the storage engine reports another version, as after
-applying another leader's entry, the page is loaded again. The other pages of a collection are cached below its root.
+A root page is cached with the *version* of its newest record, an identifier that changes with every write. If the
+storage engine reports another version, as after applying another leader's entry, the page is loaded again. The other
+pages of a collection are cached below its root.
 
 A write transaction, which executes the commands of one Raft log entry, changes pages in place. Until its entry is
 applied, these pages are *open*: they are ahead of the applied state, and only that transaction may read them. If the

@@ -1,8 +1,9 @@
 """Finds orphans: the pages of large collections that no longer exist.
 
 A large collection is a tree of *pages*, or *parts*, each stored under an internal key. Deleting, overwriting or
-expiring a collection removes only its root, whatever its size. The leader later finds the remaining pages and removes
-them in separate log entries, a few at a time (`respkv.shard.replica.gc`).
+expiring a collection removes only its *root*, the page that is stored under the collection's own key, whatever its
+size. The leader later finds the remaining pages and removes them in separate Raft log entries, a few at a time
+(`respkv.shard.replica.gc`).
 
 All page keys are scanned at startup and whenever a collection has disappeared. Otherwise only one *name part* per
 collection is checked: part 0, which holds the collection's key.
@@ -30,8 +31,8 @@ _UNSEEN: Final[_Seen] = (-1, b"", -1)
 class Orphans:
     """Finds the orphaned pages in one storage engine.
 
-    A collection's name part is removed last, so it exists as long as any other page does. The caller adds the name
-    parts of new large collections to `new_names`.
+    A collection's name part is removed last, so it exists as long as any other page does. The caller adds the internal
+    keys of the name parts of new large collections to `new_names`.
     """
 
     def __init__(self, engine: Engine, new_names: set[bytes]) -> None:

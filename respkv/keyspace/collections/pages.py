@@ -1,9 +1,10 @@
 """Pages: the in-memory form of one record of a collection, with the changes made since it was last written.
 
-A record is either an *image* of the whole page or a delta (`respkv.storage.delta`), which lists operations on the
-previous state in order. Both are encoded in MessagePack. A small collection is one page, and a large one is a B+ tree
-of pages. The *root* page is the one stored under the collection's key. The tree orders fields by their CRC-32, their
-*checksum*. A page's *lower bound* is its separator key in the parent node.
+A *record* is one write to the storage engine. It is either an *image* of the whole page or a delta
+(`respkv.storage.delta`), which lists operations on the previous state in order. Both are encoded in MessagePack. A
+small collection is one page, and a large one is a B+ tree of pages. The *root* page is the one stored under the
+collection's key. The tree orders fields by their CRC-32, their *checksum*. A page's *lower bound* is its separator key
+in the parent node.
 
 | page     | contents                                       | image                      | operation              |
 | -------- | ---------------------------------------------- | -------------------------- | ---------------------- |
@@ -151,7 +152,7 @@ class Page(_PageState, gc=False, eq=False):
         raise NotImplementedError
 
     def replay(self, words: list[Any]) -> None:
-        """Applies the operations of a delta."""
+        """Applies the operations of a delta. `words` is its decoded value, which lists them in order."""
         raise NotImplementedError
 
     def unpack(self) -> None:

@@ -1,11 +1,13 @@
 """Large collections, stored as counted B+ trees of pages.
 
-A page is stored as an *image* of its whole content, followed by *deltas*: records that list later operations on it.
+A *page* is a tree node with a bounded number of items or children. It is stored as an *image* of its whole content,
+followed by *deltas*: records that list later operations on it.
 
 A `Root` is stored under the collection's key. It holds the top `Node` of one tree per *order* of the items: a sorted
-set has two (by field checksum and by score), as has a stream, and the other types have one. For each child, a node
-lists its lower bound, its page number, the number of items below it, and the earliest expiry among them. So finding an
-item by position is as fast as by field, and a change touches one leaf page and its ancestors.
+set has two (by the CRC-32 of the member and by score), a stream has two (its entries and its consumer groups), and the
+other types have one. For each child, a node lists its *lower bound* (separator key), its page number, the number of
+items below it, and the earliest expiry among them. So finding an item by position is as fast as by field, and a change
+touches one leaf page and its ancestors.
 
 | record | image                                             | operations                                  |
 | ------ | ------------------------------------------------- | ------------------------------------------- |
@@ -13,8 +15,8 @@ item by position is as fast as by field, and a change touches one leaf page and 
 | node   | `[height, bounds, numbers, counts, child_due_ms]` | `[at, count, due]`, or `[at, removed, ...]` |
 
 In the second operation, `removed` is followed by the four lists for the children that replace the removed ones. The
-children of a node of height 0 are leaf pages, which hold the items. The id is random. Children are stored under
-`part_key(id, number)` (`respkv.keyspace.system`), and number 0 holds the collection's key.
+children of a node of height 0 are leaf pages, which hold the items. The id is random. Each child is stored under an
+internal key made of the id and its page number, and number 0 holds the collection's key.
 
 While commands execute, only the counts in the nodes change. Pages are split, merged and removed when the write
 transaction ends, after all commands of a Raft log entry.

@@ -1,7 +1,7 @@
 """The base classes of the collections that commands use. They hide whether a collection is one page or a tree.
 
-`Db.collection` finds a collection, and `Db.changing` also creates one. A collection that becomes empty deletes its key.
-Each type has its own module.
+Commands get a collection from `Db`, a shard's keyspace: `Db.collection` finds one, and `Db.changing` also creates it. A
+collection that becomes empty deletes its key. Each type has its own module.
 
 A *page* holds a bounded number of items, and is the unit of storage and caching. A large collection has one B+ tree of
 pages, or two for a sorted set or stream; `order` selects the tree. A *path* lists the nodes from the top of a tree to a
@@ -168,7 +168,8 @@ class Collection:
 
 
 class Mapping(Collection):
-    """The base of hashes, sets and sorted sets: a map from fields to values, partitioned by the fields' checksums."""
+    """The base of hashes, sets and sorted sets: a map from fields to values, partitioned into pages by each field's
+    *checksum*, its CRC-32."""
 
     __slots__ = ()
 
@@ -304,7 +305,7 @@ class Mapping(Collection):
 
     def scan(self, cursor: int, count: int, meter: Meter | None = None) -> tuple[int, list[tuple[bytes, Any]]]:
         """Returns the next cursor (0 at the end) and about `count` items from `cursor` on. A small collection is
-        returned whole.
+        returned whole. `meter` checks the items of a large one against the reply size limit.
 
         An item that exists from the first to the last call is returned at least once: the cursor is a lower bound for
         field checksums, which never change.

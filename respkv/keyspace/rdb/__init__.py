@@ -43,7 +43,9 @@ class BadChecksum(Exception):
 
 
 def dump(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> bytes:
-    """Encodes a value as a DUMP payload. `expiries` holds the field expiries of a hash."""
+    """Encodes a value as a DUMP payload. `value_type` is respkv's type code. `content` is a string's bytes, the
+    elements of a list or set, the pairs of a hash or sorted set, or a stream's
+    `[metadata, entries, consumer group state]`. `expiries` holds the field expiries of a hash, in Unix milliseconds."""
     code, body = encode_value(value_type, content, expiries)
     return with_footer([bytes((code,)), body], _VERSIONS_OF_CODES.get(code, VERSION))
 
@@ -62,7 +64,9 @@ def version_of(payload: bytes) -> int:
 def _without_footer(
     payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend
 ) -> Reader:
-    """Verifies the footer and returns a reader for the rest of the payload. Raises BadChecksum."""
+    """Verifies the footer and returns a reader for the rest of the payload. The reader decodes at most
+    `value_bytes_max` bytes and `items_max` compactly encoded elements, and calls `check` periodically. Raises
+    BadChecksum."""
     end = len(payload) - _FOOTER.size
     if end < 0:
         raise BadChecksum
@@ -90,7 +94,8 @@ def load_libraries(payload: bytes, value_bytes_max: int) -> list[bytes]:
 
 
 def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend) -> Value:
-    """Decodes a DUMP payload. `check` is called periodically and may suspend the command.
+    """Decodes a DUMP payload to its type, its content and, for a hash, its field expiries. `check` is called
+    periodically and may suspend the command.
 
     Raises:
         BadChecksum: the footer is invalid.

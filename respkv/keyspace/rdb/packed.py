@@ -45,8 +45,8 @@ Parse = Callable[[bytes, int], list[bytes]]
 
 
 def unpack(source: Reader, parse: Parse) -> list[bytes]:
-    """Reads a string that holds a compact encoding, and returns its elements. `parse` is that encoding's parser, such
-    as `zipmap`."""
+    """Reads a string that holds a compact encoding from the RDB input `source`, and returns its elements. `parse` is
+    that encoding's parser, such as `zipmap`."""
     return reserve(source, parse)()
 
 

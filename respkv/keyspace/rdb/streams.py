@@ -17,6 +17,11 @@ A listpack starts with a master entry: the number of entries, the number of dele
 field names, and 0. Each entry then has flags (1: deleted, 2: same fields as the master entry), the differences of its
 milliseconds and its sequence number from the first id (64 bits each), either its values alone or a count followed by
 names and values, and finally its number of listpack elements.
+
+In memory, a stream's *content* is `[metadata, entries, consumer group state]`. The metadata is the last id, the
+greatest deleted id, the number of entries ever added and the highest group number. An entry is (id, alternating fields
+and values). The group state is a sorted list of (sort key, attributes) pairs, one per group, consumer and pending
+entry. A `version` argument is the version of the stream encoding, from 1 to 5 (`CODES`).
 """
 
 from __future__ import annotations
@@ -48,8 +53,8 @@ _Rows = Sequence[Sequence[Any]]
 
 
 def encode_stream(content: Sequence[Any]) -> tuple[int, bytes]:
-    """Returns the RDB type code and the encoded stream. `content` is `[metadata, entries, consumer group state]`, from
-    `StreamValue.content`."""
+    """Returns the RDB type code and the encoding of a stream whose `content` is
+    `[metadata, entries, consumer group state]`."""
     (last_id, deleted_id, added, _), entries, rows = content
     members: defaultdict[bytes, list[tuple[bytes, Any]]] = defaultdict(list)  # by kind of row and group number
     for key, row in rows:
@@ -127,8 +132,7 @@ def _halves(entry_id: bytes) -> tuple[int, int]:
 
 
 def decode_stream(source: Reader, version: int) -> list[Any]:
-    """Decodes a stream to `[metadata, entries, consumer group state]`, as in `StreamValue.content`. Raises
-    `BadFormat`."""
+    """Decodes a stream to `[metadata, entries, consumer group state]`. Raises `BadFormat`."""
     nodes = [(source.string(), reserve(source, listpack)) for _ in range(source.length())]
     entries = [entry for first_id, elements in nodes for entry in _entries(source, first_id, iter(elements()))]
     count, last_id = source.length(), _id(source)

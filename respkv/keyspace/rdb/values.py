@@ -70,8 +70,9 @@ class Value(NamedTuple):
 def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> tuple[int, bytes]:
     """Returns a value's RDB type code and its RDB encoding.
 
-    `content` is a string's bytes, a stream, or an iterable of a collection's items. For a hash these are (field, value)
-    pairs, and for a sorted set (member, score) pairs.
+    `content` is a string's bytes, a stream's `[metadata, entries, consumer group state]`, or an iterable of a
+    collection's items. For a hash these are (field, value) pairs, and for a sorted set (member, score) pairs.
+    `expiries` holds the field expiries of a hash.
     """
     if value_type == STRING:
         return _CODES[STRING], encode_string(content)

@@ -3,10 +3,13 @@
 The design follows "Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (Sheehy, Smith, 2010). It adds atomic
 batches that carry the caller's log index, so after any crash `applied` is exactly the index of the recovered state.
 
-Each batch is written as one *frame*. The in-memory index, the *keydir*, maps each key to a *location*: the file number,
-offset and size of its record. A full data file is *sealed* and never changes again. A record is *live* until it is
-overwritten or deleted, and *dead* afterwards. The *active* file is the one being appended to. Keys are partitioned into
-*buckets*, such as hash slots. `clock_ms` is the timestamp that the caller passed with the last commit.
+A *record* is one stored write: a key with its type, expiry and value, or a deletion. A *commit* appends the records of
+one batch as one *frame* to the *log*, which is the sequence of data files. *Recovery* replays the log when the
+directory is opened. The in-memory index, the *keydir*, maps each key to a *location*: the file number, offset and size
+of its record. A full data file is *sealed* and never changes again. A record is *live* until it is overwritten or
+deleted, and *dead* afterwards. The *active* file is the one being appended to. Keys are partitioned into *buckets*,
+such as hash slots. With each commit the caller passes an `index`, a `term` and a timestamp `clock_ms`, normally those
+of a Raft entry. The attributes `applied`, `applied_term` and `clock_ms` hold those of the last commit.
 
 Guarantees:
 
@@ -213,7 +216,8 @@ class Bitcask(KeydirQueries):
     ) -> None:
         """Appends strings without expiry.
 
-        `sizes` and `records` come from `record.encode_puts(keys, values)`, and `slots` are the buckets of the keys.
+        `records` is their concatenated records and `sizes` the length of each, from `record.encode_puts(keys, values)`.
+        `slots` are the buckets of the keys.
         """
         self.append(index, term, clock_ms, Columns(slots, keys, sizes, records))
 
@@ -465,7 +469,8 @@ class Bitcask(KeydirQueries):
             yield
 
     def _close_cleanly(self) -> None:
-        """Syncs, then appends an empty frame that records the sync, so that recovery need not rewrite any data."""
+        """Syncs, then appends an empty frame that records the sync. Without it, the next recovery would rewrite the
+        last frames, because nothing would prove that they were synced."""
         if self._logged_synced == self.applied:
             return
         self.flush()
@@ -535,7 +540,8 @@ class Bitcask(KeydirQueries):
     def install(path: Path | str, incoming: Path | str, disk: Disk | None = None) -> None:
         """Replaces the data in `path`, which must not be open, with the snapshot files in the directory `incoming`.
 
-        See `snapshot.install`.
+        Both must be on the same file system, and `incoming` is consumed. After a crash, `path` opens with either the
+        old or the new data.
         """
         snapshot.install(Path(path), Path(incoming), disk or Disk())
 

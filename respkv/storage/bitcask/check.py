@@ -1,10 +1,11 @@
 """Offline verification of every byte in a Bitcask directory. It modifies nothing.
 
-It finds more than recovery, which trusts valid hints and leaves their records to be verified when they are read. If all
-files are intact, it also checks every *chain*: that a key's *deltas* (partial updates) apply to its *base*, its last
-complete value.
+It finds more than *recovery*, the replay of the data files (the *log*) when a directory is opened: recovery trusts
+valid hint files and leaves the records that they list to be verified when they are read. If all files are intact, it
+also checks every *chain*: that a key's *deltas* (partial updates) apply to its *base*, its last complete value.
 
-A *frame* is one atomic batch of records, and the *seal* is the empty frame that ends a full file.
+A *frame* is one atomic batch of records, stored with its *log index* (the Raft index of the write). The *seal* is the
+empty frame that ends a full file. A *finding* reports one problem: its file, offset, kind and description.
 """
 
 from __future__ import annotations

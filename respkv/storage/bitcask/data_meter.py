@@ -1,8 +1,8 @@
 """Keeps an exact total size of the *live* records (neither overwritten nor deleted), for callers that limit it.
 
-The meter counts the keydir in slices, in the order of its tables (*buckets*) and of key hashes. A write adjusts the
-total only for keys that have been counted; the others are counted later with their new size. Merges do not change a
-record's size.
+The meter scans the keydir (Bitcask's in-memory key index) incrementally, in the order of its tables (*buckets*) and of
+key hashes. A write adjusts the total only for keys that have been counted; the others are counted later with their new
+size. Merges do not change a record's size.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class DataMeter:
         return size if size < SIZE_MASK else sum(map(self._record_bytes, links(entry)))
 
     def _record_bytes(self, location: int) -> int:
-        """The size of one record. A corrupt header counts as `SIZE_MASK` bytes; the next read of the key reports it."""
+        """The size of one record. A corrupt header counts as 4095 bytes; the next read of the key reports it."""
         size = location & SIZE_MASK
         if size < SIZE_MASK:
             return size

@@ -1,6 +1,6 @@
 """Data files: their names, their order, and the in-memory state of an open one.
 
-There is no manifest; the file names define the log:
+There is no manifest; the file names define the *log*, which is the sequence of data files:
 
 | name                   | meaning                                                                               |
 | ---------------------- | ------------------------------------------------------------------------------------- |
@@ -11,7 +11,7 @@ There is no manifest; the file names define the log:
 | `lock`                 | locked while a `Bitcask` has the directory open                                       |
 | `installed`, `moving`  | directories of a snapshot that is being installed (see the module `snapshot`)         |
 
-Ids start at 1 and have no gaps, so a missing file is detected.
+A file's *id* is the sequence number in its name. Ids start at 1 and have no gaps, so a missing file is detected.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ _NAME = re.compile(r"(\d{6,})(?:-(\d{6,}))?\.(\d+)\.(data|hint)")
 
 
 class Name(NamedTuple):
-    """The parsed name of a data or hint file. Names sort in log order."""
+    """The parsed name of a data or hint file: the range of file ids that it covers, and its `generation`, which is 0
+    until a merge increases it. Names sort in log order."""
 
     first_id: int
     last_id: int
@@ -98,9 +99,10 @@ def list_directory(path: Path) -> Listing:
 class DataFile:
     """An open data file. It is writable until it is *sealed*: synced, given an end marker and truncated.
 
-    `number` identifies it in keydir locations; a merge result has a different number from its sources (see
-    `Bitcask.take_number`). `length` is the number of bytes in use, and `size` the size of the file, which is larger and
-    zero-filled until it is sealed. `index`, `term` and `clock_ms` come from the last frame (atomic batch of records).
+    `number` identifies it in the keydir (the in-memory key index) and, unlike its id, is not stored; a merge result has
+    a different number from its sources. `length` is the number of bytes in use, and `size` the size of the file, which
+    is larger and zero-filled until it is sealed. `index`, `term` and `clock_ms` are the Raft index, term and timestamp
+    of its last frame (atomic batch of records).
     """
 
     __slots__ = (

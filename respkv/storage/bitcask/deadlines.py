@@ -55,7 +55,7 @@ class _Front:
             self.keys, self.horizon_ms = {}, self.earliest_ms
 
     def due(self, leaf: Leaf, now_ms: int) -> list[bytes]:
-        """Returns the keys of `leaf` that are due, and updates the bounds."""
+        """Returns the keys of `leaf` that are due, and updates `keys`, `earliest_ms` and `horizon_ms`."""
         if now_ms < self.horizon_ms:
             near = {key: at_ms for key in self.keys if (at_ms := leaf.get(key, _NEVER)) < self.horizon_ms}
         else:
@@ -72,7 +72,8 @@ class _Front:
 
 
 class Deadlines:
-    """The deadlines, in Unix milliseconds, of the keys in `buckets` buckets. Implements `ExpiryIndex`.
+    """The deadlines, in Unix milliseconds, of the keys in `buckets` buckets. Implements `ExpiryIndex`, the storage
+    engine's interface for finding expired keys.
 
     Attributes:
         tables: the deadlines by bucket. Callers must not modify them.

@@ -1,6 +1,8 @@
 """The format of data files: a file header, followed without gaps by frames that each hold one atomic batch.
 
-All integers are little endian. The file header has 64 bytes:
+A batch consists of *records*, each of which sets or deletes keys (`respkv.storage.record`). The *caller's log* is
+normally the Raft log. A *file id* is the sequence number in a data file's name. All integers are little endian. The
+file header has 64 bytes:
 
 | offset | bytes | field      | meaning                                                                          |
 | ------ | ----- | ---------- | -------------------------------------------------------------------------------- |
@@ -26,7 +28,7 @@ A frame header has 48 bytes and is followed by `body_bytes` of records:
 | 40     | 8     | synced_index | the highest index known to be durable when this frame was written              |
 
 The seed is the crc32 of the salt, file ids and generation. A frame is therefore valid at only one offset of one file,
-and a client cannot store a value that recovery would mistake for a frame.
+and a client cannot store a value that crash recovery would mistake for a frame.
 
 A frame is complete if its header is valid and its records, each with a valid checksum, fill its body exactly.
 """
@@ -132,7 +134,7 @@ def frames(buffer: Contents | bytes, seed: int, start: int, end: int) -> Iterato
 
 
 def find_headers(buffer: Contents | bytes, seed: int, start: int, end: int) -> Iterator[Frame]:
-    """Yields every valid frame header at any offset from `start`, so that recovery can see past a bad frame.
+    """Yields every valid frame header at any offset from `start`, so that crash recovery can see past a bad frame.
 
     Bodies are neither verified nor skipped. A header whose body extends beyond `end` is included, since it was written.
     """

@@ -1,7 +1,7 @@
-"""Hint files: the keys and record locations of one sealed (immutable) data file, so that recovery skips the values.
+"""Hint files: the keys and record locations of one sealed (immutable) data file, so that startup skips the values.
 
 A hint can be rebuilt from its data file at any time. It is trusted only if both of its checksums are valid and its
-*seed*, a checksum of the data file's identity, matches that file; otherwise recovery scans the data file.
+*seed*, a checksum of the data file's identity, matches that file; otherwise the data file is scanned.
 
 The layout is columnar, so that loading takes a few passes in C. All integers are little endian.
 
@@ -17,16 +17,16 @@ The layout is columnar, so that loading takes a few passes in C. All integers ar
 | 8              | put_bytes                      | the size of all its records that have a value                 |
 | 8              | tombstone_bytes                | the size of its tombstones and clears                         |
 | 8 each         | rows, specials, key_blob_bytes | the lengths of the columns                                    |
-| 8 x rows       | extents                        | `offset << 12 | size` as in a location, in file order         |
+| 8 x rows       | extents                        | `offset << 12 | min(size, 4095)`, in file order               |
 | 4 x rows       | key lengths                    |                                                               |
-| 8 x specials   | special rows                   | the ascending numbers of rows that expire, delete or patch    |
+| 8 x specials   | special rows                   | the numbers of the special rows, ascending                    |
 | 8 x specials   | special expiry                 | i64 expire_ms of each, as in its record; -2^63 for a          |
 |                |                                | tombstone, and -2^63 + 1 for a clear with a key               |
 | key_blob_bytes | keys                           | concatenated                                                  |
 
-A *row* describes one record, and its *extent* is that record's offset and size. A *frame* is one atomic batch of
-records in the data file. A *clear* is a record that deletes all keys or, if it has a key, one group of keys, such as a
-database.
+A *row* describes one record, and its *extent* is that record's offset and size. A row is *special* if its record has an
+expiry, deletes keys or is a partial update. A *frame* is one atomic batch of records in the data file. A *clear* is a
+record that deletes all keys or, if it has a key, one group of keys, such as a database.
 
 A key may be listed several times; its last row wins. Overwritten rows are listed too, because the record that overwrote
 them may not be durable yet.
@@ -146,7 +146,7 @@ class Hint:
         self._blob += b"".join(records.keys)
 
     def finish(self, data_bytes: int, index: int, term: int, clock_ms: int) -> None:
-        """Records the length and the last frame of the sealed data file."""
+        """Records the length of the sealed data file, and the Raft index, term and timestamp of its last frame."""
         self.data_bytes, self.index, self.term, self.clock_ms = data_bytes, index, term, clock_ms
 
     def keys_and_extents(self, start_row: int, start_byte: int, count: int) -> tuple[list[bytes], array[int], int]:

@@ -7,9 +7,9 @@ above. A key with *deltas* (partial updates) has several live records, which one
 `respkv.storage.bitcask.chain`.
 
 Keys are divided into `buckets`, one table each (`respkv.storage.bitcask.table`), so that a caller who buckets by hash
-slot can count, scan and move a slot's keys. Only keys with an expiry are also in `deadlines`. The `hidden` buckets hold
-the caller's internal keys, which are neither counted nor listed. A *group* is a range of buckets that one *clear*
-record empties. The dicts that make up a table are its *leaves*.
+slot can count, scan and move a slot's keys. Only keys with an expiry are also in `deadlines`, the index of expiry
+times. The `hidden` buckets hold the caller's internal keys, which are neither counted nor listed. A *group* is a range
+of buckets that one *clear* record empties. The dicts that make up a table are its *leaves*.
 """
 
 from __future__ import annotations
@@ -210,8 +210,9 @@ class Keydir:
         self, number: int, keys: list[bytes], extents: Sequence[int], fields: Sequence[int], pause: Callable[[], None]
     ) -> None:
         """Applies records of file `number`, which are given in log order. `extents` are their locations without the
-        file number, and `fields` holds each one's `expire_ms`, `TOMBSTONE_FIELD` or `CLEAR_FIELD`, or is empty if all
-        are 0. `pause` is called between slices of the work.
+        file number, and `fields` holds each one's `expire_ms` or the marker for a tombstone (`TOMBSTONE_FIELD`) or a
+        clear (`CLEAR_FIELD`); it is empty if all are 0. `pause` is called periodically, and may sleep to limit the CPU
+        usage.
 
         Between clears, the records are applied one bucket at a time, which avoids most CPU cache misses.
         """

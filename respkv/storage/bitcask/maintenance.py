@@ -2,29 +2,30 @@
 
 A record is *live* until it is overwritten or deleted, and *dead* afterwards.
 
-Files are sealed in log order. When a new active file starts, the previous one is *sealed* (fdatasync, seal frame,
-truncation to its length, fdatasync) and never changes again. It then gets a hint unless it is merged first: when the
-same keys are overwritten repeatedly, most of a file is dead by the time it is full, and is never read again. Under
-heavy write load (`Bitcask.is_busy`) the newest sealed file is neither merged nor given a hint until the next one is
-full, which leaves less to copy.
+Files are sealed in log order. When a new *active* file (the one being appended to) starts, the previous one is *sealed*
+(fdatasync, an end marker called the *seal*, truncation to its length, fdatasync) and never changes again. It then gets
+a hint file unless it is merged first: when the same keys are overwritten repeatedly, most of a file is dead by the time
+it is full, and is never read again. Under heavy write load (`Bitcask.is_busy`) the newest sealed file is neither merged
+nor given a hint until the next one is full, which leaves less to copy.
 
 A *tally* scans the keydir and sums the live bytes of each file; commits do not track them. An outdated tally can only
 be too high, because sealed files gain no records.
 
 The tally determines what to *merge* (see the module `merge`): sequences of adjacent files whose dead fraction exceeds
-the configured ratio, or many small files. A tombstone is needed as long as an older file may hold a record of its key.
-A file is *clean* if all its records with a value are live, so that no tombstone has anything to hide in it. Tombstones
+`merge_dead_ratio`, or many small files. A tombstone is needed as long as an older file may hold a record of its key. A
+file is *clean* if all its records with a value are live, so that no tombstone has anything to hide in it. Tombstones
 are therefore dropped once every older file is clean. If they accumulate after files with a few dead records, those
 files are merged first.
 
-A *run* is one call of `Bitcask.maintain`, and a *segment* is the target size of a data file. Tallies are due after a
-segment's worth of writes. Deletes write little, so there is also a periodic *sweep*: it tallies, and rotates the active
-file if that is worth merging. A sweep happens every `SWEEP_RUNS` runs (less often for a large keydir) if anything was
-written since the last one and the load is not heavy. A burst of writes postpones it, so a load that is heavy on average
-causes no sweeps in its pauses.
+A *run* is one call of `Bitcask.maintain`, which the engine's owner calls periodically to do this work. A *segment* is
+the target size of a data file. Tallies are due after a segment's worth of writes. Deletes write little, so there is
+also a periodic *sweep*: it tallies, and rotates the active file if that is worth merging. A sweep happens every
+`SWEEP_RUNS` runs (less often for a large keydir) if anything was written since the last one and the load is not heavy.
+A burst of writes postpones it, so a load that is heavy on average causes no sweeps in its pauses.
 
 To *reclaim* space on a nearly full disk, even a small gain justifies a merge, and the active file is rotated early if
-much of it is dead. Merges and hints leave `Bitcask.reserve_bytes` free; those that do not fit are not chosen.
+much of it is dead. Merges and hints leave a configured amount of disk space free (`Bitcask.reserve_bytes`); those that
+do not fit are not chosen.
 
 A merge or hint that runs out of space is undone and retried many runs later. A file that is found to be corrupt gets no
 hint and is not merged for as long as the directory stays open.
@@ -380,7 +381,7 @@ class Maintenance:
         return file.path not in self._corrupt_files and needed <= self._cask.spare_bytes
 
     def _is_dirty(self, file: DataFile, needed: int, dead_ratio: float) -> bool:
-        """Whether the file's dead fraction exceeds `dead_ratio`.
+        """Whether the file's dead fraction exceeds `dead_ratio`. `needed` is the bytes that a merge would copy from it.
 
         Until the file is first merged, the headers of its frames (commits) count as dead, because a merge combines
         frames.
@@ -398,8 +399,9 @@ class Maintenance:
         return any(self._is_dirty(file, self._needed(file, needs_tombstones), dead_ratio) for file in run)
 
     def _choose_unclean(self, dead_ratio: float) -> list[DataFile]:
-        """Returns the oldest file that is not clean, as a list, if merging such files is worthwhile: the later
-        tombstones that they keep from being dropped exceed `dead_ratio` times the bytes to copy. Otherwise returns [].
+        """Chooses a merge that lets tombstones be dropped. Files that are not clean force all later tombstones to be
+        kept. If the size of those tombstones exceeds `dead_ratio` times the bytes that merging such files would copy,
+        returns a list of the oldest such file. Otherwise returns [].
         """
         first: DataFile | None = None
         cost = tombstones = 0

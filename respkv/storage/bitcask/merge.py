@@ -1,18 +1,20 @@
 """One merge, which replaces a *run* of adjacent sealed (immutable) data files with one file that covers their ids.
 
-The new file's *generation* is one above the highest in the run. A *clear* is a record that deletes many keys at once. A
-record is *live* while the keydir points at it, and *dead* afterwards.
+A file's *id* is its sequence number, and its *generation* is 0 until it is merged. The new file's generation is one
+above the highest in the run. A *clear* is a record that deletes many keys at once. A record is *live* while the keydir
+points at it, and *dead* afterwards.
 
 1. The needed records are copied in order to a `.tmp` file: those that the keydir points at, and tombstones and clears
    that may still hide older records (a tombstone is not needed if its key exists again). The files are scanned in full,
    unless scanning the keydir is cheaper and no tombstone is needed; then only live records are read.
-2. The whole log is synced, because the records that superseded the dropped ones must be durable first.
+2. All data files are synced, because the records that superseded the dropped ones must be durable first.
 3. The copy is synced, gets its hint and is renamed, and the directory is synced. This commits the merge.
 4. Keydir entries that still point at the originals are pointed at the copies.
-5. The originals are removed. If a crash leaves them, recovery recognizes them as leftovers by their names.
+5. The originals are removed. If a crash leaves them, the next startup recognizes them as leftovers by their names.
 
 Before step 3 only the `.tmp` files have changed, so a merge can be aborted at any time. It is aborted when the disk is
-full or less than `Bitcask.reserve_bytes` would remain. The open descriptors of snapshots keep removed files readable.
+full or less than the configured reserve of free space (`Bitcask.reserve_bytes`) would remain. The open descriptors of
+snapshots keep removed files readable.
 """
 
 from __future__ import annotations
@@ -217,8 +219,8 @@ class Merge:
             self._originals.append(locate(file.number, offset, size) if has_value else 0)
 
     def _frame_head(self, body_bytes: int, *magic: bytes) -> bytes:
-        """Encodes the header of a frame, a batch of records. Every frame has the run's last log index, because the file
-        appears atomically."""
+        """Encodes the header of a frame, a batch of records. Every frame has the Raft index of the last write in the
+        run's files, because the new file appears atomically."""
         last = self._run[-1]
         numbers = (body_bytes, last.index, last.term, last.clock_ms, last.index)
         return encode_head(self._head.seed, self._length, *numbers, *magic)

@@ -1,6 +1,7 @@
 """The queries that a Bitcask answers from memory alone: presence, expiries, versions, counts, scans and samples.
 
-`respkv.storage.engine.Engine` specifies them. A version is the *location* of a record: its file number, offset and
+They are part of the interface `respkv.storage.engine.Engine`, and use the *keydir*, the in-memory key index. A
+*version*, by which a cache detects that a key has changed, is the *location* of a record: its file number, offset and
 size. A value is a *base* record followed by any *deltas* (partial updates); their locations form its *chain*. Keys are
 partitioned into *buckets*, such as hash slots, and *hidden* buckets hold internal keys.
 """
@@ -25,7 +26,7 @@ _NO_EXPIRIES: Final[dict[bytes, int]] = {}
 
 
 class KeydirQueries(Reader):
-    """Adds keydir queries to `Reader`, the read path. Key counts are cached until the applied log index changes."""
+    """Adds keydir queries to `Reader`, the read path. Key counts are cached until the next write."""
 
     applied: int
 

@@ -1,6 +1,6 @@
 """Reads values from a Bitcask's data files by key, either whole or, for large values, in chunks.
 
-Every record is verified before any of it is returned. The only exception is the tail cache
+The checksum of every record is verified before any of it is returned. The only exception is the tail cache
 (`respkv.storage.bitcask.tail`), an in-memory copy of the newest writes, which were not read back from disk.
 
 A value is a *base* record followed by any *deltas*, which are partial updates. The keydir holds a record's *location*
@@ -85,9 +85,9 @@ class Reader:
     def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
         """Looks up `key`, expired or not, without returning a large value. Raises `Damaged` if a record is corrupt.
 
-        Returns None if it is absent, `bytes` for a string without expiry, a `Measure` (metadata only) for a large
-        value, and a `Record` for any other value, including a small string with a very long key. `before_read(key)` is
-        called before a record that may be large is read from disk.
+        Returns None if it is absent, `bytes` for a string without expiry, a `Measure` (type, expiry and length) for a
+        large value, and a `Record` for any other value, including a small string with a very long key.
+        `before_read(key)` is called before a record that may be large is read from disk.
         """
         value = self._cached(key)
         if value is not None:
@@ -215,7 +215,8 @@ class Reader:
         return [self._measure_at(link, key)[1] for link in links(entry)[:-1]]
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
-        """Returns the metadata of `key` if its value has at least `LARGE_BYTES`, otherwise None."""
+        """Returns the type, expiry and length of `key` if its value has at least `LARGE_BYTES` (1 KiB), otherwise
+        None."""
         entry = self.buckets[bucket].get(key, 0)
         if entry & SIZE_MASK < min(SIZE_MASK, LARGE_BYTES + OVERHEAD_BYTES + len(key)):
             return None

@@ -1,6 +1,8 @@
 """Recovery: rebuilds the keydir from the log, truncates a torn tail, and refuses corrupt data.
 
-A *frame* is one atomic batch of records, with its log index. The *seal* is the empty frame that ends a full file.
+Recovery runs whenever a Bitcask directory is opened. The *log* is the sequence of its data files. A *frame* is one
+atomic batch of records, with its *log index* (the Raft index of the write). The *seal* is the empty frame that ends a
+full file.
 
 The files are replayed in order, from their hints where those are valid and frame by frame otherwise. The first
 incomplete frame, or the first file that does not continue its predecessor, after index `i` is one of two things:
@@ -54,7 +56,7 @@ _COPY_BYTES = 8 << 20
 class Recovery:
     """One recovery of one directory. `run` fills the keydir and leaves the open data files in `files`, in order.
 
-    `pause` is called between slices of the work.
+    `pause` is called periodically, and may sleep to limit the CPU usage.
     """
 
     def __init__(
@@ -319,7 +321,8 @@ class Recovery:
     def _rewrite_seal(self, file: DataFile) -> None:
         """Rewrites and syncs the seal.
 
-        After a failed fdatasync it may exist only in the page cache, and a hint would hide its loss.
+        After a failed fdatasync it may exist only in the page cache. Once the file has a hint, recovery no longer reads
+        the seal and would not notice its loss.
         """
         at = file.length - FRAME_HEAD_BYTES
         self._disk.write(file.fd, file.contents(ahead_bytes=0)[at : file.length], at)

@@ -1,9 +1,10 @@
-"""Takes and installs snapshots. A snapshot is a Bitcask's state at one log index, as a set of files.
+"""Takes and installs snapshots. A snapshot is a Bitcask's state at one Raft index, as a set of files.
 
-A snapshot consists of the log's data files (the active one up to a fixed length) and their existing hints. It holds its
-own descriptors, so later merges and writes do not change what it reads.
+A snapshot consists of all data files, each up to its current length, and their existing hint files. It holds its own
+descriptors, so later merges and writes do not change what it reads.
 
-Installation proceeds by renames, so a crash leaves either the old data or the new, never a mixture:
+Installation replaces the data in the directory `path` with the snapshot files in the directory `incoming`. It proceeds
+by renames, so a crash leaves either the old data or the new, never a mixture:
 
 1. `incoming` is synced and renamed to `path/installed`. This commits the installation.
 2. The old files are removed.
@@ -28,8 +29,8 @@ _MOVING = "moving"
 
 
 def take(cask: Log) -> Snapshot:
-    """Opens the data and hint files of `cask` as a snapshot at its applied index. Raises `OSError` if file descriptors
-    run out."""
+    """Opens the data and hint files of the Bitcask `cask` as a snapshot at its last applied Raft index. Raises
+    `OSError` if file descriptors run out."""
     snapshot = Snapshot(cask.applied, cask.applied_term, cask.clock_ms, [])
     try:
         for file in cask.files:
