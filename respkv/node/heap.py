@@ -1,14 +1,16 @@
-"""Frees the memory of storage engines that were dropped with their replica or replaced by a snapshot.
+"""Frees the memory of closed storage engines: those of a removed replica, or those that a Raft snapshot replaced.
 
-An engine and the caches above it are reachable from the reference cycles of their state machine. The node makes full
-garbage collections rare and excludes the objects created at startup from them, so that memory would otherwise never be
-freed.
+An engine and the caches of its data are reachable from reference cycles in the replica's Raft state machine. The node
+makes full garbage collections rare and excludes the objects created at startup from them (`gc.freeze`), so that memory
+would otherwise never be freed.
 
-Everything that grows with the data is freed explicitly and incrementally. The rest takes a full collection, whose pause
-grows with the other replicas' caches of large collections. It is postponed while they exceed `COLLECT_PAGES_BYTES_MAX`.
+Everything that grows with the data is freed explicitly and incrementally. The rest needs a full garbage collection,
+whose pause grows with the other replicas' *page caches*, which hold the elements of hashes, lists and similar types. It
+is postponed while those caches exceed `COLLECT_PAGES_BYTES_MAX`.
 
-That collection must include the objects frozen at startup, because the first engines are among them. They are not
-frozen again afterwards: that would also freeze the connections and requests of that moment, whose cycles would leak.
+That garbage collection must include the objects frozen at startup, because the first engines are among them. They are
+not frozen again afterwards: that would also freeze the connections and requests of that moment, whose cycles would
+leak.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ COLLECT_PAGES_BYTES_MAX: Final = 16 << 20
 
 
 async def free_closed_engines(replicas: Collection[Replica], worker: Worker) -> None:
-    """Watches the engines of `replicas`, a live view, and frees each one after it is closed. Runs until cancelled."""
+    """Watches the engines of `replicas`, and frees each one after it is closed. Runs until cancelled.
+
+    `replicas` is a live view of this node's replicas. The `worker` thread returns freed memory to the operating system.
+    """
     watched: list[Db] = []
     has_garbage = False
     while True:
@@ -47,7 +52,10 @@ async def free_closed_engines(replicas: Collection[Replica], worker: Worker) -> 
 
 
 async def _free(closed: list[Db], worker: Worker) -> None:
-    """Frees the key index and collection cache of each keyspace in `closed`, in small steps. Empties the list."""
+    """Frees the in-memory key index and the page cache of each replica's data in `closed`, in small steps.
+
+    Empties the list.
+    """
     while closed:
         db = closed.pop()
         db.usage = None

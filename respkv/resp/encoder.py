@@ -20,8 +20,12 @@
 | BigNumber | bulk string | `(` and the digits |
 | Decimal | bulk string | `,` and the digits |
 
-Every element of every reply ends with CR LF. Floats are formatted as in Redis 7.0: whole numbers have no decimal
-point, and the special values are `inf`, `-inf` and `nan`.
+The capitalized types are the reply classes of `respkv.reply`. `LargeBulk` is a large string held as a list of buffers,
+`Pairs` holds pairs such as members and scores, `PairMap` is XREAD's map of streams, and `Encoded` is already RESP
+bytes.
+
+Every element of every reply ends with CRLF. Floats are formatted as in Redis 7.0: whole numbers have no decimal point,
+and the special values are `inf`, `-inf` and `nan`.
 """
 
 from __future__ import annotations
@@ -69,7 +73,7 @@ _STRINGS: Final = {bytes}
 
 
 def encode(reply: Reply, protocol: int) -> bytes:
-    """Encodes `reply` in RESP version `protocol` (2 or 3). Raises TypeError if it is not a Reply."""
+    """Encodes `reply` in RESP version `protocol` (2 or 3). Raises TypeError if it is not of a reply type."""
     value: Any = reply
     kind = type(value)
     if kind is bytes:

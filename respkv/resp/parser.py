@@ -1,7 +1,8 @@
 """The request parser of a connection: a fast tier for well-formed requests, and a strict tier for everything else.
 
 A *chunk* is the bytes passed to one `feed` call, normally from one socket read. A chunk that contains exactly one short
-command bypasses both tiers (`respkv.resp.unpipelined`).
+command bypasses both tiers: `single_command` splits it at each CRLF. The strict tier is `StrictParser`, a pure Python
+parser that accepts any input and checks every limit.
 
 The fast tier is `hiredis.Reader`, a reply parser that trusts its peer and is unsafe for a server: it preallocates as
 many elements as a header declares, buffers without limit, has no inline commands, and accepts any RESP type in any
@@ -59,7 +60,7 @@ class Parser:
 
     Attributes:
         at_boundary: whether the client is authenticated and the next chunk starts a command. If so, a chunk that is
-            known to hold exactly one command (`respkv.resp.unpipelined`) may bypass `feed`.
+            known to hold exactly one command may bypass `feed`.
     """
 
     __slots__ = ("_failure", "_limits", "_reader", "_strict", "at_boundary")
@@ -73,7 +74,7 @@ class Parser:
 
     @property
     def authenticated(self) -> bool:
-        """Whether the client is authenticated or does not need to be. Until then, Redis's tighter limits apply."""
+        """Whether the client is authenticated or does not need to be. Until then, Redis's lower size limits apply."""
         return self._strict.authenticated
 
     @authenticated.setter

@@ -1,4 +1,4 @@
-"""The strict request parser, which handles all input that the hiredis fast path cannot, and reports protocol errors.
+"""The strict request parser: handles all input that the faster hiredis-based one cannot, and reports protocol errors.
 
 It accepts any bytes, however they are split into chunks (socket reads), and checks limits before it allocates.
 
@@ -40,8 +40,9 @@ LARGE_BYTES: Final = 1 << 20
 class StrictParser:
     """Parses the byte stream of one connection into commands. It must not be fed again after a ProtocolError.
 
-    While `authenticated` is False, Redis's tighter limits apply. Commands that follow AUTH or HELLO in the same chunk
-    are exempt, because the result of the authentication is not known yet and their bytes are already in memory.
+    While `authenticated` is False, Redis's lower limits on the number and size of arguments apply. Commands that follow
+    AUTH or HELLO in the same chunk are exempt, because the result of the authentication is not known yet and their
+    bytes are already in memory.
     """
 
     __slots__ = (
@@ -247,8 +248,10 @@ class StrictParser:
         return not self.authenticated and not self._exempt
 
     def _check_still_allowed(self) -> None:
-        """Applies the size limits for unauthenticated clients to a command that was pipelined after an authentication
-        attempt, if that attempt has failed."""
+        """Raises ProtocolError if the client is unauthenticated and its incomplete command exceeds the lower limits.
+
+        That command was exempt while it followed an AUTH or HELLO in the same chunk, but the authentication has failed.
+        """
         if self.authenticated:
             return
         if self._missing + len(self._arguments) > UNAUTHENTICATED_ARRAY_MAX:

@@ -2,7 +2,8 @@
 
 Clients that do not pipeline send such chunks: `GET key`, `SET key value`, `EVALSHA sha 1 key value`. The chunk is split
 at each CRLF. The result is used only if every header matches the data, which rules out any other interpretation.
-Anything else (a CRLF inside an argument, a long argument, extra or missing bytes) is left to the general parsers.
+Anything else (a CRLF inside an argument, a long argument, extra or missing bytes) is left to the caller's full RESP
+parser.
 
     *2  $<bytes> <name>  $<bytes> <key>                      followed by an empty word after the last CRLF
     *3  $<bytes> <name>  $<bytes> <key>  $<bytes> <value>

@@ -150,7 +150,10 @@ def pop_count(options: Sequence[bytes]) -> int:
 
 @lru_cache(_TIMES_CACHED)
 def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
-    """Converts the time argument of the EXPIRE family, which may be negative, to ms. `name` appears in errors."""
+    """Converts the time argument of the EXPIRE family, which may be negative, from units of `unit_ms` to ms.
+
+    `name` is the command's name, for error messages.
+    """
     value = integer(text)
     if unit_ms != 1 and not -(-INT_MIN // unit_ms) <= value <= INT_MAX // unit_ms:
         raise errors.invalid_expire(name)
@@ -161,7 +164,8 @@ def expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
     """Converts the time argument of the SET family to an expiry time in ms: `base_ms` plus `text` times `unit_ms`.
 
     `text` must be positive. `base_ms` is the current time for a TTL, or the Unix epoch for EXAT and PXAT, both on the
-    clock by which the shard expires keys.
+    clock by which the shard expires keys. That clock never goes backwards and may thus be ahead of Unix time, so the
+    epoch is not always 0.
 
     Raises RespError (not an integer; invalid expire time in command `name`).
     """

@@ -11,7 +11,7 @@ from respkv.reply import Reply
 
 
 class Libraries(Protocol):
-    """The function libraries of a shard, as FUNCTION uses them. `respkv.shard.state.libraries` implements this."""
+    """A shard's Lua function libraries, for the FUNCTION command. `respkv.shard.state.libraries` implements this."""
 
     @property
     def by_name(self) -> dict[bytes, Any]: ...
@@ -79,8 +79,8 @@ class Context:
     `value_bytes_max` limits the values that commands such as APPEND can build. It is the same on all nodes, regardless
     of `proto-max-bulk-len`, so that any leader can modify a value that an earlier leader created.
 
-    `may_split_slots` returns whether SCAN may stop in the middle of a hash slot, which requires that all nodes run a
-    version that understands such a cursor.
+    SCAN iterates over keys in the order of their hash slots. `may_split_slots` returns whether it may return a cursor
+    in the middle of a slot, which requires that all nodes run a version that understands such a cursor.
     """
 
     __slots__ = ("may_split_slots", "rng", "scripts", "value_bytes_max")

@@ -12,7 +12,10 @@ from respkv.reply import OrderedSet, Reply, Simple
 
 
 def info(spec: Spec) -> list[Any]:
-    """One entry of COMMAND INFO: name, arity, flags, first, last, step, categories, tips, key specs, subcommands."""
+    """Returns the COMMAND INFO array of one command.
+
+    It holds the name, arity, flags, first key, last key, key step, ACL categories, tips, key specs and subcommands.
+    """
     return [
         spec.name.encode(),
         spec.arity,
@@ -73,8 +76,10 @@ def _non_empty(texts: dict[bytes, str]) -> dict[bytes, Reply]:
 
 
 def children(spec: Spec) -> list[Spec]:
-    """Returns the subcommands of `spec`, sorted by name. Each appears once, although the command table lists it in both
-    upper and lower case."""
+    """Returns the subcommands of `spec`, sorted by name.
+
+    Each appears once, although the command table lists it in both upper and lower case.
+    """
     return [child for name, child in sorted(spec.subcommands.items()) if name.islower()]
 
 

@@ -1,15 +1,16 @@
 """Fan-out strategies, which execute one command across several shards.
 
 A client sees the cluster either as one Redis server with all keys (the *standalone view*) or as a Redis Cluster (the
-*cluster view*). Only the standalone view accepts keys from several slots in one command.
+*cluster view*). Only the standalone view accepts keys from several hash slots in one command.
 
-`split` divides a command into *parts*, each a (shard, command) pair, and `merge` combines their replies. Both are pure,
-except for RANDOMKEY's choice. The parts normally execute atomically, by two-phase commit (`respkv.shard.cross_shard`).
+`split` divides a command into *parts*, each a (shard, command) pair, and `merge` combines their replies. Both are pure
+functions, except for RANDOMKEY's random choice. The parts normally execute atomically, by two-phase commit
+(`respkv.shard.cross_shard`).
 
 In three cases, each shard executes its part independently instead: in the cluster view, for keyless reads such as
-DBSIZE, and in a cluster that an earlier build founded and that has not been upgraded (cluster version 1). If all parts
-then fail, the client gets one of their errors, preferably one with an unknown outcome (TIMEOUT). If only some fail, a
-read returns the error and a write reports "applied in part".
+DBSIZE, and in a cluster that an older release created and that has not been upgraded to support two-phase commit
+(cluster version 1). If all parts then fail, the client gets one of their errors, preferably one with an unknown outcome
+(TIMEOUT). If only some fail, a read returns the error and a write reports "applied in part".
 """
 
 from __future__ import annotations
@@ -41,9 +42,10 @@ class FanOut:
     ) -> list[Part]:
         """Returns a (shard, command) pair for each part. A shard may appear more than once.
 
-        `shard_of_slot` maps each slot to its owning shard, and `shards` lists those to which a keyless command applies:
-        all in the standalone view, and in the cluster view those for which this node is the master, possibly none.
-        Raises RespError if the arguments can be rejected before any shard is contacted.
+        `slot_of` returns a key's hash slot, `shard_of_slot` maps each slot to its owning shard, and `shards` lists
+        those to which a keyless command applies: all in the standalone view, and in the cluster view those for which
+        this node is reported as the master, possibly none. Raises RespError if the arguments can be rejected before any
+        shard is contacted.
         """
         return [(shard, args) for shard in shards]
 
@@ -173,8 +175,9 @@ class _RandomKey(FanOut):
 class _Scan(FanOut):
     """The strategy for SCAN. All shards order keys by slot, then by key hash, and a cursor is a position in that order.
 
-    The slots of the shards are interleaved, so every shard scans its share of COUNT from the same cursor. The next
-    cursor is the smallest one returned. Keys beyond it are dropped, and the next call returns them.
+    The shards' slots are interleaved in that order, so every shard scans from the same cursor, with COUNT divided among
+    them. The next cursor is the smallest one that they return. Keys beyond it are omitted, and the next call returns
+    them.
     """
 
     iterates_keyspace = True

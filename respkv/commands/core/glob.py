@@ -183,8 +183,11 @@ def _regex_of(members: _Class) -> bytes:
 
 
 class _ShiftAnd:
-    """A segment of a long pattern. It is searched with the bit-parallel algorithm of Baeza-Yates and Gonnet ("A New
-    Approach to Text Searching", 1992), which reads each byte of the text once."""
+    """A non-literal segment of a long pattern.
+
+    It is searched with the bit-parallel algorithm of Baeza-Yates and Gonnet ("A New Approach to Text Searching", 1992),
+    which reads each byte of the text once.
+    """
 
     __slots__ = ("_classes", "_masks", "length")
 
@@ -212,8 +215,10 @@ class _ShiftAnd:
 
 
 def _parse(pattern: bytes, ignore_case: bool, segments: list[list[_Class]]) -> Iterator[int]:
-    """Appends the pattern's classes to the last of `segments`, and starts a new segment at each run of stars. Yields
-    after each step how many classes it has added."""
+    """Parses `pattern` into `segments` incrementally. After each step, yields how many classes it has added.
+
+    Classes are appended to the last segment, and each sequence of stars starts a new segment.
+    """
     class_of, position = _byte_classes(ignore_case).__getitem__, 0
     while token := _TOKEN.match(pattern, position):
         first, position = pattern[position], token.end()

@@ -1,4 +1,7 @@
-"""The scan and random-member logic that hashes, sets and sorted sets share."""
+"""The scan and random-member logic that hashes, sets and sorted sets share.
+
+`kind` is the class that implements the command's data type. A *member* is also a hash's field.
+"""
 
 from __future__ import annotations
 

@@ -26,8 +26,9 @@ def expire_keys(db: Db, keys: list[bytes]) -> int:
     """Removes the `keys` that have expired at `db.now_ms`, and returns their number.
 
     A hash with expiring fields has a *timer*, a hidden key that expires when one of its fields does. For a timer, the
-    expired fields of its hash are removed instead. A key whose value or expiry has changed since the leader proposed
-    its removal is kept.
+    expired fields of its hash are removed instead.
+
+    The shard's leader chose `keys` earlier. One that has been written since, and is no longer expired, is kept.
     """
     count, fields_max = 0, timers.FIELDS_MAX
     for key in keys:
@@ -40,7 +41,7 @@ def expire_keys(db: Db, keys: list[bytes]) -> int:
 
 
 def evict_keys(db: Db, keys: list[bytes]) -> int:
-    """Removes the `keys` that the leader chose to evict, even if they were written since. Returns how many existed."""
+    """Removes the `keys` that the shard's leader chose to evict, even if written since. Returns how many existed."""
     removed = list(filter(db.delete, keys))
     for key in removed:
         db.notify(EVICTED, b"evicted", key)
@@ -278,7 +279,10 @@ def persist(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
-    """Returns the expiry relative to `base_ms`, rounded to the unit; -1 if there is none, -2 if the key is missing."""
+    """Returns the key's expiry relative to `base_ms`, in units of `unit_ms` and rounded to the nearest.
+
+    Returns -1 if the key has no expiry, and -2 if it is missing.
+    """
     at_ms = db.expire_at_ms(key)
     if at_ms == NO_EXPIRY:
         return -1 if db.exists(key) else -2

@@ -210,7 +210,10 @@ def _bit_range(args: list[bytes], size: int) -> tuple[int, int]:
 
 
 def _part_reader(db: Db, key: bytes, length: int) -> Callable[[int, int], bytes]:
-    """Returns a function that reads slices of a string. A string that is too large to be cached is loaded only once."""
+    """Returns a function that reads bytes `start:end` of the string at `key`, which is `length` bytes long.
+
+    A string that is too large for the shard's cache is loaded once here, instead of from disk for every slice.
+    """
     if length <= HELD_BYTES_MAX:
         return partial(db.string_part, key)
     value = db.string(key) or b""
@@ -218,7 +221,10 @@ def _part_reader(db: Db, key: bytes, length: int) -> Callable[[int, int], bytes]
 
 
 def _find_bit(read: Callable[[int, int], bytes], target_bit: int, start: int, end: int) -> int:
-    """Returns the offset of the first bit from `start` to `end` that equals `target_bit`, or -1."""
+    """Returns the offset of the first bit from `start` to `end` that equals `target_bit`, or -1.
+
+    Both bounds are inclusive bit offsets. `read(a, b)` returns bytes `a:b` of the string.
+    """
     skipped = b"\0" if target_bit else b"\xff"
     first, last = start >> 3, end >> 3
     head = read(first, first + 1)[0] ^ skipped[0]  # matching bits are now 1

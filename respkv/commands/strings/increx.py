@@ -1,7 +1,7 @@
 """INCREX: a counter with bounds and an expiry, which implements a rate limit or quota in one command.
 
-It counts like INCRBY or, with BYFLOAT, like INCRBYFLOAT. Both modes use `longdouble` arithmetic, because a long double
-represents every 64-bit integer, and the sum or difference of any two, exactly.
+It counts like INCRBY or, with BYFLOAT, like INCRBYFLOAT. Both modes use `longdouble`, an emulation of C's 80-bit long
+double, because a long double represents every 64-bit integer, and the sum or difference of any two, exactly.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _KNOWN: Final = _WITH_TEXT | {b"SATURATE", b"ENX", b"PERSIST"}
 
 
 def _options(args: list[bytes]) -> tuple[dict[bytes, bytes], LongDouble]:
-    """Parses the arguments after the key into the options and the increment. Raises RespError."""
+    """Parses the arguments after the key into a dict (option to argument) and the increment. Raises RespError."""
     found: dict[bytes, bytes] = {}
     increment: LongDouble = (1, 0)
     words = iter(args)
@@ -120,7 +120,7 @@ def _bounds(numbers: _Numbers, options: dict[bytes, bytes]) -> tuple[LongDouble,
 
 
 def _expiry(db: Db, options: dict[bytes, bytes]) -> int:
-    """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY. Raises RespError."""
+    """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY without one. Raises RespError."""
     if b"ENX" in options and options.keys().isdisjoint(EXPIRE_OPTIONS):
         raise errors.generic("ENX flag requires an expiration")
     requested = Options()

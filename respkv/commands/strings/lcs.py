@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 
 class Match(NamedTuple):
-    """A run of `length` equal bytes, at offset `first` in the first string and `second` in the second."""
+    """A common substring of `length` bytes, at offset `first` in the first string and `second` in the second."""
 
     first: int
     second: int

@@ -47,7 +47,10 @@ class Options:
     expire_text: bytes = b""
 
     def at_ms(self, name: str, db: Db) -> int:
-        """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY. `name` appears in errors."""
+        """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY if none was given.
+
+        The time is on the clock of `db.now_ms`. `name` is the command's name, for error messages.
+        """
         if self.expire_kind not in EXPIRE_OPTIONS:
             return NO_EXPIRY
         unit_ms, relative = EXPIRE_OPTIONS[self.expire_kind]

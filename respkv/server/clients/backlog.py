@@ -1,4 +1,7 @@
-"""Tells the shards how many bytes of undelivered replies the node holds for a connection or for another node."""
+"""Tells the shards how many bytes of undelivered replies the node holds for a connection or for another node.
+
+A reply is *undelivered* from when it is produced until it has been sent. Shards use the figure to limit large replies.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ from respkv.shard.pipeline.backlog import Backlog
 
 
 class NodeBacklog(Backlog):
-    """Tells a node's shards the size of a client's undelivered replies. A client is a connection or a peer's name."""
+    """Tells a node's shards the size of a client's undelivered replies.
+
+    A client is a connection, or the name of another node that forwards commands to this one.
+    """
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers

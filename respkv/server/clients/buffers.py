@@ -18,8 +18,9 @@ class Buffers(NamedTuple):
         query: input that has been received but not executed.
         arguments: the arguments of commands in flight and of an incomplete command.
         queued: the commands queued since MULTI.
-        replies: replies and messages that will be written at the end of this loop iteration.
-        parts: the number of reply queue entries that hold data, plus one if the write buffer is not empty.
+        replies: replies and messages that will be written at the end of this event loop iteration.
+        parts: the number of batches of replies or messages that wait behind an unfinished command, plus one if the
+            transport's write buffer is not empty.
         output: the size of those parts.
     """
 

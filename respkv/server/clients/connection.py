@@ -7,6 +7,9 @@ flight. Commands that were parsed but must wait form the connection's *backlog*.
 
 Simple key commands are executed in bulk (the *batched route*). While a client has a *slow-path reason*, such as an open
 MULTI or ACL restrictions, its commands are checked and executed one at a time (the *general route*).
+
+The *session* is the client's protocol state: its user, database, open transaction and so on. To *flush* is to write the
+complete batches at the head of the reply queue. A *loop iteration* is one iteration of the event loop.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class Executor(Protocol):
 
 
 class Registry(Protocol):
-    """Keeps track of open connections. `slow_path_reasons` has the slow-path reasons common to all clients."""
+    """Keeps track of open connections. `slow_path_reasons` is a bit mask of the node-wide slow-path reasons."""
 
     slow_path_reasons: int
 
@@ -92,7 +95,9 @@ class BlockedCommand(Protocol):
 
 
 class Connection(asyncio.Protocol):
-    """The connection of one client. `cluster_view` is true for the Redis Cluster listener.
+    """The connection of one client. `cluster_view` is true if it connected to the Redis Cluster listener.
+
+    `writer` writes the replies of all clients together, and `limits` holds the size limits for requests.
 
     Attributes:
         batchable: the client's commands may take the batched route.
@@ -193,7 +198,7 @@ class Connection(asyncio.Protocol):
     # -- commands
 
     def parse(self, data: bytes) -> list[list[bytes]]:
-        """Returns the commands that `data` completes. A protocol error is reported after their replies."""
+        """Returns the commands that `data` completes. After a protocol error, the client gets their replies first."""
         if self.closing:
             return []
         try:
@@ -218,7 +223,7 @@ class Connection(asyncio.Protocol):
             self._close_with_protocol_error()
 
     def resume(self, reason: int = 0) -> None:
-        """Clears a `FlowControl` pause reason and executes the backlog if possible.
+        """Clears the pause `reason` (a `FlowControl` bit such as `HELD`, or 0), and executes the backlog if possible.
 
         Reading from the socket resumes once the backlog is empty and the reply queue is below its limits.
         """
@@ -287,7 +292,7 @@ class Connection(asyncio.Protocol):
                 self._close()
 
     def batch_completed(self, batch: QueuedReplies) -> None:
-        """Writes the replies of a batch that has just become complete, or schedules a flush."""
+        """Handles a batch that now has all its replies: writes them if nothing else waits, or schedules a flush."""
         queue = self.reply_queue
         if len(queue) == 1 and queue[0] is batch and not (self.flow.reasons or self.closing or self.half_closed):
             queue.clear()

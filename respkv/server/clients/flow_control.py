@@ -25,7 +25,7 @@ class FlowControl:
     """Pauses and resumes reading from one client.
 
     Attributes:
-        reasons: the set of pause reasons; 0 while the connection reads and executes normally.
+        reasons: a bit mask of the pause reasons; 0 while the connection reads and executes normally.
         backlog: commands that were parsed but cannot be executed yet.
         read_ahead_bytes: the size of the input that has arrived after a blocking command that is still waiting.
     """
@@ -48,8 +48,8 @@ class FlowControl:
     def clear(self, reason: int) -> None:
         """Removes a pause reason without executing anything.
 
-        The connection stays `BUSY` until its `resume` method executes the backlog, which happens when its commands in
-        flight complete.
+        `BUSY` stays set until the connection has executed the backlog and calls `resume_reading`, which it does when
+        its commands in flight complete.
         """
         self.reasons &= ~reason
         if reason & HELD and self._reads_ahead:

@@ -101,7 +101,7 @@ class ClientRegistry(Mapping[int, Connection]):
         return sum(connection.blocked is not None for connection in self.values())
 
     def buffers(self, connections: Iterable[Connection] | None = None) -> list[Buffers]:
-        """Returns the buffer sizes of the given connections in their order, by default of all connections."""
+        """Returns the input and output buffer sizes of each of `connections`, by default of all connections."""
         queued = self._writer.queued_bytes()
         return [
             measure(connection, queued[connection] + self._message_bytes(connection))

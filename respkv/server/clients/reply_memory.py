@@ -6,6 +6,9 @@ already applied. If they take the total a quarter above the limit (the *hard lim
 undelivered replies are disconnected.
 
 Only clients with a large reply (over 64 KiB) or a full write buffer are tracked, so ordinary commands pay nothing.
+
+A reply is *undelivered* until it has been sent. A client is *stalled* if it has read nothing for `STALLED_POLLS` calls
+of `ReplyMemory.poll`. To *evict* a client is to disconnect it.
 """
 
 from __future__ import annotations
@@ -93,7 +96,7 @@ class ReplyMemory:
         self._usage.setdefault(client, _Usage())
 
     def end_iteration(self) -> None:
-        """Ends a loop iteration: the replies that were added are now measured through their clients' buffers."""
+        """Ends an event loop iteration. Replies counted by `add` are then measured in their clients' buffers."""
         while self._new:
             self._new.pop().new_bytes = 0
 
@@ -115,7 +118,10 @@ class ReplyMemory:
         return max(usage.new_bytes, client.undelivered_bytes, usage.largest_bytes if client.unsent_bytes else 0)
 
     def _evict(self, target_bytes: int, *, spared: Client | None = None, only_stalled: bool = False) -> None:
-        """Disconnects the clients with the most undelivered bytes until the total is within `target_bytes`."""
+        """Disconnects the clients with the most undelivered bytes until the total is within `target_bytes`.
+
+        It skips the client `spared`, clients with CLIENT NO-EVICT and, with `only_stalled`, those that are not stalled.
+        """
         held = {client: self._held_bytes(client) for client in self._usage}
         self._total_bytes = sum(held.values())
         for client in sorted(held, key=held.__getitem__, reverse=True):

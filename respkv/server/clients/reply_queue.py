@@ -14,8 +14,8 @@ COMMAND_BYTES_MAX: Final = 1 << 20
 class QueuedReplies(Caller):
     """An entry of a reply queue: the replies to a batch of commands, or push messages.
 
-    It is complete when `pending`, the number of results that it still waits for, is zero. A batch with the commands of
-    several clients is in the queue of each.
+    It is complete when `pending`, the number of results that it still waits for, is zero. `size` is the size of its
+    commands in bytes. A batch with the commands of several clients is in the queue of each.
     """
 
     __slots__ = ()

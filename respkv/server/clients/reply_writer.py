@@ -1,7 +1,10 @@
-"""Writes the replies of all clients together, at the end of a loop iteration.
+"""Writes the replies of all clients together, at the end of an event loop iteration.
 
-Consecutive writes are cheaper than scattered ones: a client process that waits for several replies on another core is
-not put to sleep and woken again for each of them.
+Socket writes are cheaper back to back than spread over the iteration: a client process that waits for several replies
+on another core is not put to sleep and woken again for each of them.
+
+Each connection has a *reply queue*, in which replies wait for earlier commands to complete. To *flush* it is to pass
+the replies that are ready to this writer.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ class ReplyWriter:
     Attributes:
         queued: the data to write, in order. Whoever appends to it directly must ensure that an iteration follows.
         output_bytes_max: the hard limit of `client-output-buffer-limit normal`; 0 means no limit.
-        memory: the limit on the undelivered replies of all clients.
+        memory: limits the total size of the replies that have not been sent to their clients.
     """
 
     def __init__(self, stats: WriteCounter, wake: Callable[[], None]) -> None:
@@ -78,7 +81,10 @@ class ReplyWriter:
         self.memory.end_iteration()
 
     def prioritize(self, first: Iterable[Recipient]) -> None:
-        """Merges `queued` into one write per connection and moves the connections in `first` to the front."""
+        """Merges `queued` into one write per connection and moves the connections in `first` to the front.
+
+        This lets cache invalidations be sent before the write that caused them is acknowledged.
+        """
         parts: dict[Recipient, list[bytes]] = {connection: [] for connection in first}
         for connection, data in self.queued:
             parts.setdefault(connection, []).append(data)

@@ -28,7 +28,7 @@ SESSION_REASONS: Final = RESTRICTED | SUBSCRIBED | TRACKED | MUTED | IN_TRANSACT
 
 
 def session_reasons(session: Session) -> int:
-    """Returns the slow-path reasons that follow from a session's state."""
+    """Returns the slow-path reasons that follow from one client's state, as a bit mask."""
     tracker = session.tracker
     reasons = IN_TRANSACTION if session.transaction is not None else 0
     if not (session.authenticated and session.user.everything):

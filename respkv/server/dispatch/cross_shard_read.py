@@ -1,7 +1,8 @@
 """Executes reads that span shards, such as MGET, without locks.
 
 Each shard returns its values with the log index and time at which it read them. When all have replied, each is asked
-whether its keys are still unchanged (`respkv.shard.state.recent_writes`). If so, the values were current together.
+whether any of those keys has been written or has expired since. If none has, there was an instant at which all the
+values were current, so the read is atomic.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ READ_ATTEMPTS: Final = 2  # how often a read is tried without locks
 
 
 class SplitRead:
-    """Read-only commands, split into independent parts.
+    """Read-only commands, split into *parts*: commands that each read from one shard.
 
     Attributes:
         parts: the commands for each shard.
@@ -45,7 +46,7 @@ class SplitRead:
 
     @classmethod
     def of(cls, router: SlotRouter, commands: list[list[bytes]]) -> SplitRead | None:
-        """Splits `commands`. Returns None unless each is a read that uses only the keys in its arguments.
+        """Splits `commands` by shard. Returns None unless each is a read that uses only the keys in its arguments.
 
         The keys of each command must also be on one shard, unless it can be split by key, as MGET and XREAD can.
         """
@@ -84,7 +85,10 @@ class SplitRead:
 
 
 def _by_stream(args: list[bytes]) -> list[tuple[bytes, list[bytes]]]:
-    """Splits an XREAD by stream. Returns an empty list if it is invalid; a transaction then reports the error."""
+    """Splits an XREAD by stream. Returns each stream's key with an XREAD for that stream alone.
+
+    Returns an empty list if the command is invalid. It then executes as a transaction, which reports the error.
+    """
     try:
         return split_stream_read(args)
     except RespError:
@@ -117,14 +121,18 @@ class _Gather(Caller):
         self._results[token] = value
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing. Shards call this to retract the provisional OK of a failed SET; other errors go to `put`."""
+        """Does nothing: shards call this only to report a failed SET. The errors of reads go to `put`."""
 
     def done(self) -> None:
         self._on_results(self._results)
 
 
 class OptimisticRead:
-    """Reads from several shards without locks. `fall_back` is called if the keys keep changing."""
+    """Executes the reads in `split` without locks. `handles` has this node's interface to each shard.
+
+    `done` is called with the list of replies, or with an error. If a key changes during each of `READ_ATTEMPTS`
+    attempts, `fall_back` is called instead, to execute the reads as a transaction with locks.
+    """
 
     def __init__(
         self,

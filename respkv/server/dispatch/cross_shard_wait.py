@@ -1,11 +1,13 @@
 """Waits for a blocking command whose keys are on several shards, such as BLMOVE or BRPOP on several queues.
 
 The command is *attempted* as a cross-shard transaction, in which it does not block. If it returns nothing, a *peek* is
-registered with each of its shards: a waiter that only reports that a key has data. The next attempt follows then. A
-peek takes nothing, so no element can be lost or delivered twice, but another client may be quicker.
+registered with each of its shards: a waiter that only reports that a key has data. That report triggers the next
+attempt. A peek pops nothing, so no element can be lost or delivered twice, but another client may take the element
+first.
 
-A pop from the first non-empty key needs no transaction for its *leading keys*: those at the start of its list that
-share a shard. It waits for them as an ordinary blocked client, in arrival order.
+A command that pops from its first non-empty key, such as BLPOP, needs no transaction for its *leading keys*: its first
+key, and those directly after it that are on the same shard. It waits for them as an ordinary blocked client, in arrival
+order.
 """
 
 from __future__ import annotations
@@ -33,7 +35,11 @@ _MOVES: Final = ("blmove", "brpoplpush")
 
 
 class CrossShardWait:
-    """One blocked command. `answer` is called once with its reply, unless the client leaves first."""
+    """One blocked command. `answer` is called once with its reply, unless the client disconnects first.
+
+    `call` is the command and its client, `wait` names the keys that it waits for, and `route` submits cross-shard
+    transactions.
+    """
 
     def __init__(self, call: Call, wait: Wait, route: CrossShardRoute, answer: Callable[[Reply], None]) -> None:
         self._connection, self._session = call.connection, call.session
@@ -76,7 +82,7 @@ class CrossShardWait:
         return list(zip(self._keys, reading_of(self._args).ids, strict=True))
 
     def _on_stream_starts(self, ids: Any) -> None:
-        """Replaces `$` and `+` with the IDs that they denote now, so that every attempt reads from the same place."""
+        """Replaces XREAD's `$` and `+` with the `ids` that they denote now, so that all attempts use the same IDs."""
         failure = next((each for each in ids if isinstance(each, RespError)), None) if type(ids) is list else ids
         if failure is not None:
             self._end(failure)
@@ -140,7 +146,7 @@ class CrossShardWait:
             self._peeks.append(wait(self._router.handles[shard], peek, lambda _reply: self._wake()))
 
     def _waiting_for(self, indexes: list[int]) -> list[bytes]:
-        """Returns a blocking command that waits for the same as this one, but only on the keys at `indexes`."""
+        """Returns a blocking command that waits for the same data as this one, but only on its keys at `indexes`."""
         if self._is_stream_read:
             streams = self._streams()
             return with_streams(self._args, [streams[index] for index in indexes])
@@ -171,7 +177,7 @@ class CrossShardWait:
     # -- called for the client
 
     def give_up(self, reply: Reply) -> None:
-        """Ends the wait with `reply`, unless an attempt in flight returns data."""
+        """Ends the wait with `reply`, on a timeout for example, unless an attempt in flight returns data."""
         if self._final_reply is None:
             self._final_reply = reply
             if self._peeks:

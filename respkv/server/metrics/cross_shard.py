@@ -29,7 +29,7 @@ _COUNTERS: Final[tuple[tuple[str, str, Callable[[CrossShardStats], float]], ...]
 
 
 def cross_shard_fields(stats: CrossShardStats, all_commands: int) -> dict[str, object]:
-    """Returns the INFO fields. `all_commands` is the number of commands that the node has processed."""
+    """Returns the `cross_shard_*` INFO fields. `all_commands` is the node's total number of commands."""
     # A transaction that spans CONFIG RESETSTAT is counted in `stats` alone, so the ratio could exceed 1.
     share = stats.commands / max(all_commands, stats.commands, 1)
     counters: dict[str, object] = {f"cross_shard_{name}": read(stats) for name, _, read in _COUNTERS}

@@ -1,4 +1,4 @@
-"""The HTTP server on `metrics-port`: the health probes, the dashboard, and Prometheus metrics on every other path."""
+"""The HTTP server on `metrics-port`: health probes, the web dashboard, and Prometheus metrics on all other paths."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ if TYPE_CHECKING:
 
 
 async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[], None]:
-    """Starts the HTTP server in a thread and returns the function that stops it. Raises ConfigError."""
+    """Starts the HTTP server in a thread and returns the function that stops it.
+
+    `sources` holds the node's components that are reported on, and `fsync_seconds` the durations of the Raft log's
+    syncs. Raises ConfigError if the port cannot be opened.
+    """
     config, loop = sources.config.config, asyncio.get_running_loop()
 
     def routes(metrics: WSGIApplication) -> WSGIApplication:

@@ -173,7 +173,11 @@ def human(count: int) -> str:
 
 
 def persistence(sources: MetricSources) -> Fields:
-    """Returns the persistence section. AOF fields describe the Raft journal; RDB fields report nothing unsaved."""
+    """Returns the persistence section.
+
+    The AOF fields describe the journal, which is the node's write-ahead log for Raft. The RDB fields report no unsaved
+    changes.
+    """
     journal = sources.journal
     return {
         "loading": 0,

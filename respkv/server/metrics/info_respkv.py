@@ -1,7 +1,8 @@
 """The INFO sections specific to respkv: `raft`, `respkv` and `membership`.
 
-`raft` has one line per replica on this node. The journal is the Raft log on disk. The voter status says what Raft state
-a replica has lost: nothing (voter), entries (learner), also its term (stranger), or not known yet (new).
+`raft` has one line per replica on this node. The journal is the Raft log on disk, and the Bitcask log is the replica's
+data files. The voter status says what durable Raft state a replica has lost: nothing (`voter`), log entries or data
+(`learner`), also its term and vote (`stranger`), or not known yet (`new`). Only a `voter` votes.
 
 | field of `raft`               | meaning                                                                            |
 | ----------------------------- | ---------------------------------------------------------------------------------- |
@@ -103,7 +104,7 @@ def respkv(sources: MetricSources) -> Fields:
 
 
 def _comparison_fields(reports: list[ComparisonReport]) -> Fields:
-    """Returns the results of comparing replicas' checksums.
+    """Returns the INFO fields for `reports`, which has each shard's latest comparison of its replicas' checksums.
 
     `differs` lists the replicas that disagree with a majority, and is empty if no checksum has a majority.
     """

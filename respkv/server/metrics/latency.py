@@ -98,7 +98,7 @@ def _age(seconds: int) -> str:
 
 
 def report(monitor: LatencyMonitor, slower_than_us: int) -> str:
-    """Returns the text of LATENCY DOCTOR."""
+    """Returns the text of LATENCY DOCTOR. `slower_than_us` is the value of `slowlog-log-slower-than`."""
     if not monitor.events:
         return _DISABLED if monitor.threshold_ms == 0 else _NO_SPIKES
     lines = [_OBSERVED, ""]

@@ -3,7 +3,7 @@
 | path       | 200                   | 503, with the reason as the body                            |
 | ---------- | --------------------- | ----------------------------------------------------------- |
 | `/healthz` | the event loop runs   | the event loop does not respond (metrics port only)         |
-| `/readyz`  | the node can serve    | see `respkv.server.metrics.readiness`                       |
+| `/readyz`  | the node can serve    | it is starting or stopping, or lacks a leader of some shard |
 
 On a client port the request line of a probe parses as an invalid inline command, so it is recognized on the error path
 and costs valid commands nothing. The connection closes after the response: headers and body are never executed.
@@ -40,7 +40,7 @@ def _response(method: str, problem: str | None) -> _Response:
 
 
 def _problem(path: str, readiness: Readiness) -> str | None:
-    """Returns why the probe fails, or None. This runs on the event loop, so `/healthz` passes by getting here."""
+    """Returns why the probe fails, or None. `/healthz` always passes: this call proves that the event loop runs."""
     return readiness.problem() if path == "/readyz" else None
 
 

@@ -53,7 +53,10 @@ class Metrics(Collector):
         kind: Literal["counter", "gauge"] = "gauge",
         labels: tuple[str, ...] = (),
     ) -> None:
-        """Adds the metric `respkv_<name>`. With `labels`, `read` returns a mapping from label values to numbers."""
+        """Adds the metric `respkv_<name>`. `about` is its help text, and `read` returns its current value.
+
+        With `labels`, `read` returns a mapping from label values to numbers.
+        """
         family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
         self._read.append(lambda: [_metric(family, name, about, labels, read())])
 
@@ -87,7 +90,7 @@ class Metrics(Collector):
     ) -> Callable[[], None]:
         """Serves `/metrics` from a thread on the first of `addresses`, and returns the function that stops it.
 
-        `around` wraps the WSGI application and may serve other paths. Raises ConfigError.
+        `around` wraps the WSGI application and may serve other paths. Raises ConfigError if the port cannot be opened.
         """
         registry = CollectorRegistry(auto_describe=False)
         registry.register(self)

@@ -41,7 +41,11 @@ _CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]
 
 
 class _LeaderContact(DiscardingCaller):
-    """Tracks when this node last had evidence of one shard's leader. `put` receives the replies to its probes."""
+    """Tracks when this node last had evidence of one shard's leader.
+
+    A *probe* is a read (DBSIZE) that it forwards to the leader through `handle`, this node's interface to the shard.
+    `put` receives the replies. `timeout_s` is the election timeout.
+    """
 
     def __init__(self, shard: Shard, handle: ShardHandle, node: str, links: Container[str], timeout_s: float) -> None:
         super().__init__()
@@ -77,13 +81,14 @@ class _LeaderContact(DiscardingCaller):
         """Whether the local replica has yet to regain its data and its vote, so that the shard lacks redundancy.
 
         Always false for a shard with a single voter, which has no redundancy to protect. That is the state after
-        `respkv recover`, when every node may be copying a shard's data, and clients must be able to reach them.
+        `respkv recover` (disaster recovery from a lost majority), when every node may be copying a shard's data, and
+        clients must be able to reach them.
         """
         group = self._handle.group
         return not is_voting(group) and (group is None or len(group.configuration.voters) != 1)
 
     def _check_links(self) -> str | None:
-        """Returns why the node is not ready if it has a link neither to the leader nor to a majority, or else None.
+        """Returns why the node is not ready if it can reach neither the leader nor a majority of replicas, else None.
 
         Losing both also ends the grace period: a node without a replica only guesses the leader, and its next guess
         must not make it ready without new evidence.
@@ -104,7 +109,7 @@ class _LeaderContact(DiscardingCaller):
         return group.leader_id in self._links and group.elections.prevotes is None
 
     def _needs_probe(self) -> bool:
-        """Returns whether this node must probe the leader with a read, because only voters run an election timer."""
+        """Whether this node must probe the leader, because it has no voting replica with an election timer."""
         group = self._handle.group
         if group is None or not self._handle.leadership.follows_log:
             return True
@@ -115,6 +120,8 @@ class Readiness:
     """The readiness of one node.
 
     Args:
+        handles: this node's interface to each shard, by shard number.
+        access: the ACL users, which the node must have received before it is ready.
         links: the ids of the nodes to which there is a link; a live view.
 
     Attributes:

@@ -70,7 +70,10 @@ class Stats:
             stats.times.add(seconds, times)
 
     def error(self, spec: Spec | None, error: RespError, *, ran: bool = True) -> None:
-        """Records an error reply. `ran` says whether the command was already counted as a call."""
+        """Records an error reply to the command `spec` (None if unknown).
+
+        `ran` says whether the command was already counted as a call.
+        """
         code = error.text.partition(" ")[0]
         if not error.is_counted:
             self.errors += 1

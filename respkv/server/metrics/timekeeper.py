@@ -5,8 +5,8 @@ which executes simple key commands in bulk, are too cheap for that: they are cou
 time is divided equally among them. Batched reads that miss the cache are timed as well. If the slow log's threshold is
 below `EXACT_BELOW_US`, all commands take the general route (`exact`).
 
-A write is executed and timed by its shard's leader, which adds it to its own slow log if it is slow. For a forwarded
-command, this node times only its own work. A transaction is timed as a whole.
+A write is executed and timed by its shard's leader, which adds it to its own slow log if it is slow. For a command
+forwarded to a leader on another node, this node times only its own work. A transaction is timed as a whole.
 
 A slow log entry of `LOG_THRESHOLD_S` or more is also logged as `slow_command`. The event has only the command's name,
 since arguments may be secret. It is logged at most once per `LOG_INTERVAL_S`, with the number of suppressed events.
@@ -36,7 +36,7 @@ from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
 
 EXACT_BELOW_US: Final = 1000
 COSTLY_S: Final = 0.00005
-"""A command that takes at least this long is timed individually. Most commands take a fifth of it."""
+"""A batched read or a script's call that takes this long is not averaged with others. Most take a fifth of it."""
 SHARE_S: Final = 0.025
 LOG_THRESHOLD_S: Final = 0.1
 LOG_INTERVAL_S: Final = 1.0
@@ -125,7 +125,7 @@ class Timekeeper:
         self.stats.error(spec, error, ran=ran)
 
     def applied_slowly(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
-        """Records a write from `client` that was slow to execute on the shard's leader."""
+        """Records a write that was slow to execute on this node, as its shard's leader. `client` is as in `log`."""
         args = command_of(list(args))[1]
         if args[0] == CROSS_OP and len(commands := transaction_of(args).commands) == 1:
             args = command_of(commands[0])[1]
@@ -151,7 +151,10 @@ class Timekeeper:
             self.latency.note("fast-command" if "fast" in spec.flags else "command", seconds)
 
     def log(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
-        """Adds a command to the slow log if `seconds` reaches the threshold."""
+        """Adds a command to the slow log if `seconds` reaches `slowlog-log-slower-than`.
+
+        `client` is its connection, the name of the node that forwarded it, or None if a script called it.
+        """
         if seconds >= self._slowlog_s:
             session = getattr(client, "session", None)
             address = (

@@ -1,12 +1,13 @@
 """Makes commands, transactions and scripts atomic across shards, with a batched two-phase commit.
 
-A *run* is a leader's execution of the commands for one log entry. Cross-shard transactions are sent to shard 0 like
-any other write, so shard 0's leader is the *coordinator*. A run of shard 0 that uses other shards is a *round*, and the
-leaders of those shards are its *participants*. Rounds follow one another, so they cannot deadlock.
+Each shard is a Raft group. A *run* is a leader's execution of the commands for one Raft log entry. Cross-shard
+transactions are sent to shard 0 like any other write, so shard 0's leader is the *coordinator*. A run of shard 0 that
+uses other shards is a *round*, and the leaders of those shards are its *participants*. Rounds follow one another, so
+they cannot deadlock.
 
 1. The coordinator sends each participant the commands for its keys. The participant executes them in one run, which
    stays open between requests.
-2. After the last request, the participant *prepares*: it commits an entry that stores the run's records as an *intent*.
+2. After the last request, the participant *prepares*: it commits an entry that stores the run's writes as an *intent*.
 3. When all have prepared, the coordinator proposes its own run's entry, which also records the round's id for each
    participant. That entry is the commit point, and clients are answered when it commits.
 4. Each participant *settles*: it commits an entry that applies or drops the intent, and removes it.

@@ -5,6 +5,9 @@ command runs unchanged on the shard of its destination key, with temporary copie
 
 Errors must be those of a single shard. Arguments are therefore validated by executing the command, or a part of it, on
 a shard on which it can have no effect.
+
+A `Deferred` is a function that returns a command's reply once that has arrived. `spec` is the command's metadata from
+the command table. To abort the transaction that a command belongs to, the functions here raise `Ended`.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from respkv.shard.cross_shard.steps import (
 
 
 class Shards(Protocol):
-    """Executes the parts of one command, in the client's database."""
+    """Executes the single-shard commands into which one cross-shard command is split, in the client's database."""
 
     def shard_of(self, key: bytes) -> int: ...
 
@@ -46,7 +49,7 @@ class Shards(Protocol):
         """Executes `args` on `shard`, now or later, after the commands submitted to that shard before."""
 
     def fan_out(self, spec: Spec, args: list[bytes]) -> Deferred:
-        """Executes a command that has a fan-out strategy, such as MSET or DBSIZE."""
+        """Executes a command with independent per-shard parts, such as MSET or DBSIZE, and merges their replies."""
 
     def in_database(self, number: int) -> Shards:
         """Returns the same interface for another database."""
@@ -60,7 +63,7 @@ class Shards(Protocol):
 
 
 def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    """Executes a command that may need several shards, and names `keys`. Raises RespError."""
+    """Executes the command `args`, whose key arguments `keys` may be on several shards. Raises RespError."""
     if spec.name in _COMMANDS:
         return _COMMANDS[spec.name](shards, spec, args, keys)
     if spec.fan_out is not None:
@@ -88,7 +91,7 @@ def _by_shard(shards: Shards, keys: Iterable[bytes]) -> dict[int, list[bytes]]:
 
 
 def _types(shards: Shards, keys: Iterable[bytes]) -> dict[bytes, int]:
-    """Returns the type of each key, or 0 if it is absent. It also waits for all commands submitted before."""
+    """Returns each key's type code (such as `LIST`), or 0 if it is absent. Also waits for all submitted commands."""
     asked = [(own, shards.submit(shard, step_args(Types(own)))) for shard, own in _by_shard(shards, keys).items()]
     shards.wait()
     return {key: kind for own, reply in asked for key, kind in zip(own, _checked(reply), strict=True)}
@@ -98,7 +101,10 @@ def _types(shards: Shards, keys: Iterable[bytes]) -> dict[bytes, int]:
 
 
 def _with_copies(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    """Executes a command on the shard of the key that it writes, or else of its first key."""
+    """Executes a command on the shard of the key that it writes, or else of its first key.
+
+    Those of `keys` that belong to other shards are copied to that shard for the duration of the command.
+    """
     destinations = [args[at] for at, access in keys_and_access(spec, args) if access[0] != "RO"]
     home = shards.shard_of(destinations[-1] if destinations else keys[0])
     sources = _by_shard(shards, keys)
@@ -129,14 +135,20 @@ def _sort(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) 
 
 
 def _pop_first(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    """Executes LMPOP, BLPOP or the like on the shard of its first existing key, where all earlier keys are absent."""
+    """Executes LMPOP, BLPOP or the like unchanged, on the shard of its first existing key.
+
+    That shard finds none of the earlier keys, so it pops from the right one.
+    """
     types = _types(shards, keys)
     key = next(filter(types.get, keys), keys[0])
     return _on(shards, key, args)
 
 
 def _check_move(shards: Shards, args: list[bytes], keys: Sequence[bytes], kind: int) -> Deferred | None:
-    """Validates LMOVE or SMOVE, whose keys must be of type `kind`. Returns the reply if the source is absent."""
+    """Validates LMOVE or SMOVE, whose keys must be of type `kind`. Raises RespError.
+
+    Returns the command's reply if the source key is absent, or None if the move should proceed.
+    """
     without_source = _on(shards, keys[1], args)
     types = _types(shards, keys)
     _checked(without_source)
@@ -181,7 +193,11 @@ def _unless_failed(last_part: Deferred, reply: Reply) -> Reply:
 def _set_all(
     shards: Shards, pairs: list[bytes], must_exist: bool | None, command_for: Callable[[list[bytes]], list[bytes]]
 ) -> Deferred:
-    """Sets the keys and values `pairs`, unless a key's existence differs from `must_exist`."""
+    """Sets all of `pairs` (alternating keys and values), or none if a key fails the condition `must_exist`.
+
+    `must_exist` is True for XX, False for NX, and None for no condition. `command_for` builds the command that sets the
+    given pairs on one shard.
+    """
     rows = list(zip(pairs[::2], pairs[1::2], strict=True))
     if must_exist is not None:
         types = _types(shards, pairs[::2])
@@ -220,7 +236,7 @@ def _msetex(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes
 
 
 def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
-    """Swaps two databases on every shard, unless they exceed SWAPDB's limit on keys on any shard."""
+    """Swaps two databases on every shard. Fails if, on any shard, they hold more keys than SWAPDB may move."""
     databases = [shards.in_database(number) for number in dict.fromkeys(map(database, args[1:]))]
     sizes = [[each.submit(shard, [b"DBSIZE"]) for each in databases] for shard in range(shards.count)]
     shards.wait()
@@ -233,7 +249,7 @@ def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes
 
 
 def _read_streams(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
-    """Executes XREAD or XREADGROUP on one stream after the other. No group advances unless all streams are valid."""
+    """Executes XREAD or XREADGROUP per stream. No consumer group advances unless all streams are valid."""
     reads = split_stream_read(args)
     if spec.is_write:
         checks = [_on(shards, key, step_args(CheckGroupRead(read))) for key, read in reads]

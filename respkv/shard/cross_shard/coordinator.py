@@ -1,13 +1,17 @@
 """Begins, commits and aborts the rounds of shard 0's leader, and tracks which shards can take part in them.
 
 A *round* is the two-phase commit of the cross-shard transactions in one *run*, which is the execution of the commands
-for one log entry of shard 0. Shard 0's leader is its *coordinator*, and the leaders of the other shards in a round are
-its *participants*. Shard 0's other writes wait until the round ends. So that a failed shard does not delay them again
-and again, it is marked as unavailable until it answers a probe. Transactions that need it are refused without being
-executed, and their nodes resubmit them.
+for one Raft log entry of shard 0. Shard 0's leader is its *coordinator*, and the leaders of the other shards in a round
+are its *participants*. Shard 0's other writes wait until the round ends. So that a failed shard does not delay them
+again and again, it is marked as unavailable until it answers a probe. Transactions that need it are refused without
+being executed, and their clients' nodes resubmit them.
 
-Only the link to another shard's leader may have failed. A coordinator that cannot reach a shard for
-`UNREACHABLE_TICKS` therefore transfers shard 0's leadership, because another replica may still reach that shard.
+A participant *prepares* by storing its writes durably without applying them. The coordinator then adds a *decision* to
+commit (the round's id, stored once per participant) to its own log entry.
+
+A shard may be unreachable only because the link to its leader has failed. A coordinator that cannot reach a shard for
+`UNREACHABLE_TICKS` ticks of the node's timer therefore transfers shard 0's leadership, because another replica may
+still reach that shard.
 
 Raising `Ended` aborts a transaction with an error reply.
 """
@@ -50,7 +54,8 @@ TRANSFER_BACKOFF_TICKS: Final = 100  # between two such transfers from one node,
 class Coordinator:
     """The coordinator's state on one node, which is idle unless that node leads shard 0.
 
-    `is_reachable` returns whether a node is this one or is connected to it.
+    `handles` has this node's interface to each shard, by shard number. `send` sends a message to a node. `is_reachable`
+    returns whether a node is this one or is connected to it.
     """
 
     def __init__(
@@ -95,9 +100,10 @@ class Coordinator:
         return leader[0]
 
     def submit(self, db: Db, shard: int, args: list[bytes], position: int) -> Deferred:
-        """Buffers a command for `shard`, on behalf of the transaction at `position` of the run.
+        """Buffers a command for `shard`, for the transaction at index `position` among the run's commands.
 
-        Raises `Ended` if the shard is unavailable.
+        Returns a function that gives the command's reply after the next `wait` or `prepare`. Raises `Ended` if the
+        shard is unavailable.
         """
         if not can_run(args):  # a bug; it must fail one transaction, not the participant or the link to it
             raise ValueError(f"invalid command {args[0]!r} for shard {shard}")
@@ -162,13 +168,13 @@ class Coordinator:
 
     @property
     def has_large_round(self) -> bool:
-        """Whether a round is in progress whose data may block the event loop."""
+        """Whether a round in progress has transferred so much data that processing it may block the event loop."""
         return any(each is not None and each.is_large for each in (self._round, self._decided))
 
     # -- events
 
     def receive(self, peer: str, message: ToCoordinator) -> None:
-        """Handles a participant's message. Raises BadMessage."""
+        """Handles a participant's message from the node `peer`. Raises BadMessage if it violates the protocol."""
         shard = message.shard
         if isinstance(message, Available):
             self._unavailable.discard(shard)

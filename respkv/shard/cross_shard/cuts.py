@@ -1,8 +1,9 @@
 """Holds the snapshots of a *cut*: the data of all shards at one point in time, for `respkv export`.
 
-A cut is taken by a cross-shard transaction, in which each shard's leader takes a snapshot of its applied state. No
-shard applies a write between its snapshot and the transaction's commit, so the snapshots are consistent. Each stays on
-its node until the exporting client claims it.
+A cut is taken by a cross-shard transaction, in which each shard's leader takes a snapshot of its applied state. The
+transaction is a two-phase commit that locks every shard: none applies a write between its snapshot and the
+transaction's commit, so the snapshots are consistent. Each snapshot stays on its node until the exporting client claims
+it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from respkv.storage.engine import Engine, Snapshot
 CLAIM_S: Final = 30.0
 """A snapshot that has not been claimed after this long is released."""
 UNCLAIMED_MAX: Final = 8
-"""The unclaimed snapshots that a node keeps of each shard. Each holds a descriptor for every data file."""
+"""The maximum number of unclaimed snapshots per shard on a node. Each keeps all of the shard's data files open."""
 
 
 class Cuts:
@@ -28,7 +29,7 @@ class Cuts:
         self._ticks = 0
 
     def take(self, shard: int, engine: Engine) -> int:
-        """Takes a snapshot of `shard`, and returns the token with which it can be claimed. Raises OSError."""
+        """Snapshots `engine`, the storage of `shard`, and returns the token for `claim`. Raises OSError."""
         unclaimed = [name for name in self._snapshots if name[0] == shard]
         if len(unclaimed) >= UNCLAIMED_MAX:
             self._snapshots.pop(unclaimed[0])[0].close()

@@ -1,7 +1,11 @@
 """The messages between the coordinator of a cross-shard round (one two-phase commit) and its participants.
 
-`shard` is always the participant's shard. No message is resent: a round whose link breaks is aborted. Timeouts are
-counted in *ticks* of the node's timer, so that a stall of the local process does not count as the peer's silence.
+The *coordinator* is shard 0's leader, and the *participants* are the leaders of the round's other shards. A participant
+*prepares* by storing the round's writes durably, and *settles* by applying or dropping them once it knows the outcome.
+
+Every message has a field `shard`, which is always the participant's shard. `round` is the round's id. No message is
+resent: a round whose link breaks is aborted. Timeouts are counted in *ticks* of the node's timer, so that a stall of
+the local process does not count as the peer's silence.
 """
 
 from __future__ import annotations
@@ -37,7 +41,8 @@ _Commands = list[Annotated[list[bytes], msgspec.Meta(min_length=1)]]
 class Execute(Message, tag=100):
     """Commands to execute in a round. After the request with `is_last`, the participant prepares.
 
-    `patience` is the number of silent ticks after which the participant may abandon a round that it has not prepared.
+    `patience` is the number of ticks without a message from the coordinator after which the participant may abandon a
+    round that it has not prepared.
     """
 
     round: Count
@@ -48,7 +53,7 @@ class Execute(Message, tag=100):
 
 
 class Outcome(Message, tag=101):
-    """The round has committed, or will never commit."""
+    """Tells a participant that the round has committed (`is_committed`), or that it will never commit."""
 
     round: Count
     is_committed: bool
@@ -76,7 +81,10 @@ class Executed(Message, tag=104):
 
 
 class Failed(Message, tag=105):
-    """The round's command number `index` on this shard cannot be applied, and the shard has left the round."""
+    """The command at `index`, among those sent to this shard in the round, has aborted its transaction with `error`.
+
+    The shard has discarded the round's writes and left the round.
+    """
 
     round: Count
     index: Count
@@ -86,7 +94,7 @@ class Failed(Message, tag=105):
 class Unavailable(Message, tag=106):
     """The sender cannot take part in `round`, which is 0 in response to a `Probe`.
 
-    `leader` is the shard's leader as far as the sender knows.
+    `leader` is the shard's leader as (node id, term), or None if the sender does not know it.
     """
 
     round: Count
@@ -98,7 +106,7 @@ class Available(Message, tag=107):
 
 
 class ParticipantAlive(Message, tag=108):
-    """The participant is still working on the round. It is presumed dead after `patience` further silent ticks."""
+    """The participant is still working on the round. It is presumed dead if silent for `patience` more ticks."""
 
     round: Count
     patience: Count

@@ -10,12 +10,12 @@ from respkv.commands.core.table import Spec, spec_keys
 
 
 def changes_data(spec: Spec) -> bool:
-    """Whether a command may change a shard. Two subcommands of SCRIPT go through the log, but only read."""
+    """Whether a command may change a shard. SCRIPT EXISTS and SCRIPT SHOW are routed as writes, but only read."""
     return spec.is_write and spec.name not in ("script|exists", "script|show")
 
 
 class Ownership(NamedTuple):
-    """Which of the cluster's `shard_count` shards owns each slot."""
+    """Which of the cluster's `shard_count` shards owns each hash slot."""
 
     shard_of_slot: Sequence[int]
     shard_count: int

@@ -1,7 +1,11 @@
 """Delays the next cross-shard round (one two-phase commit) until the participants of the previous one have settled it.
 
-A round that began earlier would only wait for them, and could take no further transactions meanwhile. The clients that
-the previous round has answered would miss it, so concurrent clients would alternate between two half-full rounds.
+Shard 0's leader coordinates the rounds, and each round commits a batch of transactions. The *participants* are the
+other shards in a round. One has *settled* the round when it has applied the round's writes and released its locks.
+
+A round that began earlier would only wait for those locks, and could accept no further transactions meanwhile. The next
+transactions of the clients that the previous round has just answered would arrive too late for it, so concurrent
+clients would alternate between two half-full rounds.
 
 The delay is only an optimization. It applies only if a transaction is already waiting, so never to a single client.
 """
@@ -16,7 +20,11 @@ from respkv.shard.protocol.runs import Ops, command_of
 
 
 class RoundPacer:
-    """Holds back the writes of shard 0, whose handle is `home`, between two rounds (`RoundParticipant`)."""
+    """Holds back the writes of shard 0 between two rounds. `home` is this node's interface to shard 0.
+
+    Shard 0's leader calls `advance` before it proposes writes, as the leaders of other shards do with their
+    participant.
+    """
 
     is_active = False  # shard 0 is never a participant
 
@@ -42,7 +50,7 @@ class RoundPacer:
         return bool(self._settling)
 
     def reset(self) -> None:
-        """Ends the delay. Call it on every tick too, because a participant may be slow or may have failed."""
+        """Ends the delay. Call it on every timer tick too, because a participant may be slow or may have failed."""
         if self._settling:
             self._settling.clear()
             self._home.wake()

@@ -1,12 +1,16 @@
 """Executes, prepares and settles the cross-shard rounds of one shard, on its leader.
 
-A *round* is one two-phase commit, which shard 0's leader coordinates. A *run* is this leader's execution of the round's
-commands. To *prepare* is to commit an entry that stores the round's writes as an *intent*. To *settle* is to commit an
-entry that applies or drops the intent and removes it.
+A *round* is one two-phase commit, whose *coordinator* is shard 0's leader. It sends the round's commands in one or more
+*requests*. A *run* is this leader's execution of the round's commands. To *prepare* is to commit a Raft log entry that
+stores the round's writes as an *intent*. To *settle* is to commit an entry that applies or drops the intent and removes
+it.
 
 From a round's first command until it is settled, the shard proposes no other writes, so nothing that the round has read
-or written can change. Reads go on, except those of keys in the intent (`respkv.shard.state.locks`). Writes that have
-waited get one entry between two rounds.
+or written can change. The round then *holds* the shard. Reads continue, except those of keys in the intent, which are
+locked. Between two rounds, the shard proposes one entry for the writes that have waited.
+
+A *slow command* runs for so long that it is suspended periodically to let the event loop run. Timeouts are counted in
+*ticks* of the node's timer.
 """
 
 from __future__ import annotations
@@ -86,14 +90,16 @@ class _Part:
     Attributes:
         request: the request that has not been executed yet.
         executed: the number of commands executed so far.
-        unchecked: the number of their arguments since the run could last be suspended.
+        unchecked: the number of command arguments processed since the run last had a chance to yield to the event loop.
         is_large: the round's commands or writes are so large that processing them may block the event loop.
         last_replies: the encoded replies to the last request, which are held back until the shard is prepared.
-        result: the result of the run; None if an earlier leader executed the round.
+        result: the run's writes, events and statistics; None if an earlier leader executed the round.
         is_committed: the outcome, or None while it is unknown.
-        silent_ticks, patience: for how long the coordinator has been silent, and may be before the round is abandoned.
+        silent_ticks, patience: the ticks since the coordinator's last message, and the limit at which a round that is
+            not yet prepared is abandoned.
         is_asking: the outcome has been requested from shard 0.
-        new_collections: the key of the first record of each multi-record collection that the intent creates.
+        new_collections: the storage key of the first record of each large collection (a hash, list or the like that
+            spans several records) that the intent creates. The garbage collector of such records needs them.
     """
 
     round: int
@@ -114,9 +120,11 @@ class _Part:
 
 
 class Participant:
-    """Takes part in rounds while this node leads the shard of `handle`. `home` is this node's interface to shard 0.
+    """Takes part in rounds while this node leads one shard.
 
-    `announce_stall` is called before a step that may block the event loop for longer than the election timeout.
+    `handle` is this node's interface to that shard, and `home` its interface to shard 0. `announce_stall` asks
+    followers to extend their election timeout. It is called before work that may block the event loop for longer than
+    that timeout.
     """
 
     def __init__(
@@ -164,7 +172,7 @@ class Participant:
         return self._part is not None or self._next is not None or self._machine.locks.are_held
 
     def advance(self) -> bool:
-        """Takes the next step, if any. Returns whether the shard is reserved, so that no other write is proposed."""
+        """Moves the round to its next phase, if possible. Returns whether other writes must not be proposed now."""
         group = self._handle.group
         assert group is not None
         if not group.readable:  # an earlier leader's intent may not be applied yet
@@ -183,7 +191,10 @@ class Participant:
         return self._part is not None or self._is_next_due
 
     def _offer(self) -> None:
-        """Reserves the shard after a slow command, because consecutive ones would otherwise turn away every round."""
+        """Holds back other writes briefly, and invites a coordinator that was declined during a slow command to retry.
+
+        Consecutive slow commands would otherwise starve every round.
+        """
         coordinator, self._turned_away, self._offer_ticks = self._turned_away, "", OFFER_TICKS
         self._send(coordinator, Available(self._shard))
 
@@ -260,7 +271,10 @@ class Participant:
             part.phase = Phase.PREPARING
 
     def serve(self, local: LocalShard) -> None:
-        """Executes the requests of the current round up to its last one, and suspends the run between them."""
+        """Executes the requests of the current round up to its last one, and suspends the run between them.
+
+        The run calls this with `local`, which executes commands on this shard.
+        """
         part, suspender, meter = self._part, local.db.suspender, Meter()
         assert part is not None
         while True:
@@ -301,7 +315,11 @@ class Participant:
         return reply
 
     def _fail_on_corruption(self, part: _Part, corruption: Damaged) -> None:
-        """Fails the command that needs a corrupt record, unless leadership is about to move to an intact replica."""
+        """Leaves a round in which a command has read corrupt data from disk.
+
+        If the shard has other replicas, leadership is about to move to an intact one, so the shard only reports that it
+        is unavailable. Otherwise the command fails.
+        """
         is_replicated = self._handle.leadership.is_replicated
         self._fail(part, shard_unavailable() if is_replicated else errors.corrupt_value(str(corruption)))
 
@@ -340,7 +358,8 @@ class Participant:
     def _ask(self, part: _Part) -> None:
         """Requests the outcome of a prepared round from shard 0.
 
-        The request is a write: it executes after the round's own entry, if that is ever committed.
+        The request goes through shard 0's log like a write. It therefore executes after the entry with the
+        coordinator's decision to commit the round, if that entry is ever committed.
         """
 
         def on_reply(last_committed: Any) -> None:
@@ -356,7 +375,7 @@ class Participant:
     # -- events
 
     def receive(self, peer: str, message: ToParticipant) -> None:
-        """Handles a coordinator's message. Raises BadMessage."""
+        """Handles a message from the coordinator on the node `peer`. Raises BadMessage if it violates the protocol."""
         if isinstance(message, Probe):
             if self._is_available():
                 self._send(peer, Available(self._shard))
@@ -387,7 +406,10 @@ class Participant:
         self._handle.wake()
 
     def _is_available(self) -> bool:
-        """Whether a new round would get the shard without a long wait. Asks for an outcome that is overdue."""
+        """Whether a new round would get the shard without a long wait.
+
+        If a prepared round holds the shard and its outcome is unknown, also requests that outcome from shard 0.
+        """
         part = self._part
         if not self._handle.leads or self._role.is_delayed:
             return False
@@ -414,7 +436,11 @@ class Participant:
             self._learn(part, False)
 
     def link_down(self, peer: str) -> None:
-        """Resolves the rounds that `peer` coordinates, because its messages may have been lost."""
+        """Handles the loss of the link to `peer`, and possibly of messages, for the rounds that `peer` coordinates.
+
+        Requests the outcome of a prepared round from shard 0, and abandons a round that is queued or waits for a
+        request.
+        """
         for part in filter(None, (self._part, self._next)):
             if part.coordinator == peer:
                 part.silent_ticks, part.patience = ASK_AFTER_TICKS, 0
@@ -427,7 +453,7 @@ class Participant:
             self._abandon_unprepared(part)
 
     def tick(self) -> None:
-        """Sends keepalives, and resolves a round whose coordinator has gone silent."""
+        """Sends keepalives. If the coordinator is silent, abandons its round or, if prepared, requests the outcome."""
         if self._offer_ticks:
             self._offer_ticks -= 1
             self._handle.wake()
@@ -451,14 +477,14 @@ class Participant:
 
 
 def _removal(engine: Engine) -> Batch:
-    """Returns a batch that removes the intent."""
+    """Returns a write batch for the storage `engine` that removes the intent."""
     batch = Batch(engine)
     batch.remove(INTENT_KEY)
     return batch
 
 
 def _committing(engine: Engine, writes: Written) -> Columns:
-    """Returns the records that apply the intent's `writes` and remove the intent."""
+    """Returns the storage records (puts and deletes) that apply the intent's `writes` and remove the intent."""
     batch = _removal(engine)
     if writes.fields[:1] == [CLEAR_FIELD]:
         # FLUSHALL wrote the system records again, and the Raft configuration among them may have changed since.

@@ -3,7 +3,9 @@
 The *coordinator* is shard 0's leader, and the leaders of the other shards are the *participants*. Commands for another
 shard are buffered, and sent only when a reply is needed. Transactions whose commands do not depend on each other's
 replies therefore share a single request per shard. While it waits for responses, the entry's execution is suspended. A
-*position* identifies a transaction by its index among the commands of that entry.
+*position* identifies a transaction by its index among the commands of that entry. A participant *prepares* by storing
+its writes durably without applying them. From its first request until it has acted on the outcome, the round *holds*
+its shard, which accepts no other writes.
 
 Timeouts are counted in *ticks* of the node's timer.
 """
@@ -48,7 +50,7 @@ class Branch:
 
     Attributes:
         buffered: the commands that have not been sent.
-        positions: the transaction of each command so far, including the buffered ones.
+        positions: the position of the transaction of each command so far, including the buffered ones.
         replies: the replies received so far.
         is_open: the participant has been sent a request.
         awaited: the number of commands in the request in flight, or None if there is none.
@@ -65,16 +67,19 @@ class Branch:
     patience: int = 0
 
     def position_of(self, index: int) -> int:
-        """Returns the transaction of command number `index`, or that of the last command if there are fewer."""
+        """Returns the transaction position of this branch's command at `index`, or of its last if there are fewer."""
         return self.positions[min(index, len(self.positions) - 1)]
 
 
 class Round:
-    """Exchanges the requests of one round. `wake` schedules the resumption of the execution that `suspender` suspends.
+    """Sends the requests of one round to its participants, and collects their responses.
+
+    `suspender` suspends the execution of the log entry's commands while responses are outstanding, and `wake` schedules
+    its resumption.
 
     Attributes:
         id: random, so that it is unique across coordinators, restarts and restored backups.
-        branches: by shard.
+        branches: each participant's part of the round, by shard.
         is_aborted: the participants have been told that the round will not commit.
     """
 
@@ -178,15 +183,16 @@ class Round:
         return self._bytes >= SLOW_BYTES
 
     def keep_alive(self, *, is_slow: bool) -> None:
-        """Tells the participants that the round goes on. `is_slow` means that a command may block the event loop."""
+        """Sends keepalives to the participants, with a longer timeout if a command may block this node (`is_slow`)."""
         patience = self._patience(SLOW_TICKS if is_slow else SILENT_TICKS)
         for branch in self.branches.values():
             if branch.is_open and not self.is_aborted:
                 self._send(branch.node, CoordinatorAlive(branch.shard, self.id, patience))
 
     def tick(self, timeout_s: float, *, is_working: bool) -> list[Branch]:
-        """Returns the branches that have gone silent. Aborts a round that has made no progress for `timeout_s`, or has
-        held a participant for `HOLD_S_MAX`.
+        """Advances the timeouts by one tick, and returns the branches whose participants have been silent for too long.
+
+        Aborts a round that has made no progress for `timeout_s`, or has held a participant for `HOLD_S_MAX`.
 
         `is_working` means that the coordinator itself is making progress, in a slow command other than a script.
         """

@@ -1,7 +1,8 @@
 """Connects the cross-shard components of a node to its shards, its peer links and its timer.
 
-A *run* is a leader's execution of the commands for one log entry, and a *round* is a run of shard 0 that uses other
-shards too. Shard 0's leader is the round's *coordinator*, and the other shards' leaders are its *participants*.
+A *run* is a leader's execution of the commands for one Raft log entry, and a *round* is a run of shard 0 that uses
+other shards too. A round is made atomic by two-phase commit. Shard 0's leader is the round's *coordinator*, and the
+other shards' leaders are its *participants*.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ log = structlog.get_logger()
 class CrossShard:
     """The coordinator and the participants of the node `node`. They are idle for the shards that it does not lead.
 
-    `is_reachable` returns whether a node is this one or is connected to it.
+    `handles` has this node's interface to each shard, by shard number. `ownership` maps keys to shards, and `send`
+    sends a message to a peer. `is_reachable` returns whether a node is this one or is connected to it.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class CrossShard:
         self._hooks = [_ShardHooks(self, handle.shard, ownership) for handle in handles]
 
     def hooks_for(self, shard: int) -> CrossShardHooks | None:
-        """Returns what executes the cross-shard operations of `shard`, or None if it is the only shard."""
+        """Returns the callbacks with which `shard` executes cross-shard commands, or None if it is the only shard."""
         return self._hooks[shard] if self.participants else None
 
     def is_about_to_apply(self) -> bool:
@@ -82,7 +84,7 @@ class CrossShard:
         return True
 
     def receive(self, peer: str, wire: Any) -> None:
-        """Handles a message from `peer`. Raises BadMessage."""
+        """Parses and handles a cross-shard message from the node `peer`. Raises BadMessage if it is invalid."""
         self._deliver(peer, parse_message(wire, SHAPES))
 
     def _deliver(self, peer: str, message: Message) -> None:
@@ -107,7 +109,7 @@ class CrossShard:
             participant.link_down(peer)
 
     def tick(self) -> None:
-        """Drives keepalives and timeouts. Call it every `respkv.shard.cross_shard.messages.TICK_S`."""
+        """Drives keepalives and timeouts. Call it every 0.1 s (`messages.TICK_S`)."""
         if self.participants:
             self.coordinator.tick()
             self.cuts.tick()
@@ -118,7 +120,11 @@ class CrossShard:
 
 
 class _ShardHooks:
-    """Executes one shard's cross-shard operations when its command executor reaches them (`CrossShardHooks`)."""
+    """The callbacks (`CrossShardHooks`) that one shard's leader calls during a run, for cross-shard work.
+
+    On shard 0 they execute whole transactions, and finish or abort the round when the run ends. On a participant they
+    execute the commands that the coordinator sends.
+    """
 
     def __init__(self, service: CrossShard, shard: int, ownership: Ownership) -> None:
         self._service = service

@@ -1,4 +1,8 @@
-"""A node's counters for cross-shard transactions. A *round* is one two-phase commit, of any number of transactions."""
+"""A node's counters for cross-shard transactions. A *round* is one two-phase commit, of any number of transactions.
+
+Shard 0's leader is the *coordinator* of every round. The other shards in a round are its *participants*. The round
+*holds* them until it ends: their other writes wait, as do reads of the keys that it writes.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The steps that cross-shard commands execute on a single shard, in addition to ordinary commands.
+"""*Steps*: internal commands that a cross-shard command executes on a single shard, besides ordinary commands.
 
-Keys are clients' keys, in the database in which the step executes. A *copy* is a key of another shard that exists on
+A step is sent to its shard as an *operation*: the argument list that `step_args` builds. Keys are named as the client
+names them, and belong to the database in which the step executes. A *copy* is a key of another shard that exists on
 this one only while one command runs, so that the command needs no cross-shard implementation of its own.
 
 A step that *counts no lookups* leaves `keyspace_hits` and `keyspace_misses` unchanged. Raising `Ended` aborts the
@@ -45,7 +46,7 @@ class _Step(msgspec.Struct, array_like=True, tag=True, gc=False):
 
 
 class Types(_Step):
-    """Replies with the type of each key (`respkv.keyspace.values`), or 0 if it is absent. It counts no lookups."""
+    """Replies with each key's type code (such as `STRING`), or 0 if it is absent. It counts no lookups."""
 
     keys: list[bytes]
 
@@ -57,7 +58,7 @@ class CopyOut(_Step):
 
 
 class WithCopies(_Step):
-    """Executes the command that follows the step while `copies` exist, and replies as that command does."""
+    """Creates `copies` temporarily, executes the command that `step_args` appended, and replies as that one does."""
 
     copies: list[Copy]
 
@@ -98,7 +99,7 @@ _decode: Final[Callable[[bytes], Step]] = msgspec.msgpack.Decoder(Step).decode
 
 
 def step_args(step: Step, command: Sequence[bytes] = ()) -> list[bytes]:
-    """Builds the internal command (*operation*) that executes `step`."""
+    """Builds the operation that executes `step`. `command` is the command for a `WithCopies` step to execute."""
     return [STEP_OP, _encode(step), *command]
 
 
@@ -120,7 +121,7 @@ def metered(reply: Reply, meter: Meter) -> Reply:
 
 
 def note_use(db: Db, args: list[bytes]) -> None:
-    """Counts the command or step `args` as a use of its keys for LRU and LFU eviction, once its entry is applied."""
+    """Counts the command or step `args` as a use of its keys for LRU and LFU eviction, once it is applied."""
     if db.usage is None:
         return
     number, command = command_of(args)
@@ -133,7 +134,11 @@ def note_use(db: Db, args: list[bytes]) -> None:
 
 
 def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callable[[], Reply]) -> Reply:
-    """Executes the step in the operation `args`, in the database `db`. Raises `Ended` to abort the transaction."""
+    """Executes the step in the operation `args`, in the database `db`, and returns its reply.
+
+    `local` executes ordinary commands on this shard, and `take_snapshot` implements `TakeSnapshot`. Raises `Ended` to
+    abort the transaction.
+    """
     try:
         match step := step_of(args):
             case Types():
@@ -196,7 +201,10 @@ def _with_copies(local: LocalShard, db: Db, copies: list[Copy], command: list[by
 
 
 def _store_copy(db: Db, key: bytes, payload: bytes, at_ms: int) -> None:
-    """Creates a copy. What had not expired on its own shard does not expire here, even if the clocks differ."""
+    """Creates the copy `key` from its DUMP payload and its expiry `at_ms`, a Unix time.
+
+    A key or hash field that had not expired on its own shard does not expire here, even if the shards' clocks differ.
+    """
     value = rdb.load(payload, VALUE_BYTES_MAX, check=db.suspender.check)
     earliest_ms = db.now_ms - db.ahead_ms + 1
     expiries = {field: max(field_ms, earliest_ms) for field, field_ms in value.expiries.items()}

@@ -1,7 +1,7 @@
 """Executes one transaction on any keys: it sends each command to the shards that own its keys, and joins the replies.
 
 A single command or script is a transaction of one command. The transaction executes on shard 0's leader, which is the
-*coordinator*.
+*coordinator* of the two-phase commit that makes it atomic.
 
 Raising `Ended` aborts the transaction with an error reply.
 
@@ -38,7 +38,8 @@ class CrossShardTransaction:
 
     Args:
         local: executes commands on shard 0.
-        position: the transaction's index among the commands of its log entry.
+        ownership: maps keys to the shards that own them.
+        position: the transaction's index among the commands of the Raft log entry that shard 0 is executing.
 
     Attributes:
         used: the shards that have been given a command, other than a script itself.
@@ -59,7 +60,7 @@ class CrossShardTransaction:
         return not self.used <= {COORDINATOR_SHARD}
 
     def execute(self, transaction: Transaction) -> Deferred:
-        """Executes or submits all commands, and returns the reply of EXEC.
+        """Checks the watched keys, and executes or submits all commands. Returns the deferred reply of EXEC.
 
         Raises:
             RespError: a shard is unavailable, and nothing has been executed.
@@ -120,7 +121,7 @@ class CrossShardTransaction:
     def check_script_call(self, args: list[bytes]) -> None:
         """Raises `Ended` if a script would add data to another shard that is out of memory.
 
-        Commands outside scripts have passed admission control for all their shards on the client's node.
+        For commands outside scripts, the client's node has already checked the memory limits of all their shards.
         """
         if not self._local.script_host.allows_oom:
             for shard in self.ownership.shards_of(resolve(args), args):
@@ -137,7 +138,7 @@ class CrossShardTransaction:
 
 
 def _in_chunks(args: list[bytes]) -> Iterator[list[bytes]]:
-    """Splits MSET, DEL or the like into commands that are each short enough to execute without a suspension."""
+    """Splits MSET, DEL or the like into commands short enough to execute without yielding to the event loop."""
     for start in range(1, len(args), CHUNK_ARGUMENTS):
         yield [args[0], *args[start : start + CHUNK_ARGUMENTS]]
 
@@ -153,7 +154,8 @@ def _reply_of(deferred: Deferred) -> Reply:
 class _ClientShards:
     """Executes commands of a transaction in `database`. `mark` identifies the client for CLIENT TRACKING's NOLOOP.
 
-    Multi-key commands (`commands.Shards`) and the client's scripts (`OtherShards`) reach other shards through it.
+    Multi-key commands reach other shards through it, as do the `redis.call`s of the client's scripts. It implements
+    their interfaces, `commands.Shards` and `OtherShards`.
     """
 
     transaction: CrossShardTransaction
@@ -192,7 +194,11 @@ class _ClientShards:
             return lambda: reply
 
     def start_step(self, args: list[bytes]) -> Deferred:
-        """Executes an internal command: a stream ID lookup on its stream's shard, or a snapshot on all shards."""
+        """Starts an internal command, and returns its deferred reply.
+
+        The command either resolves XREAD's `$` or `+` to an ID, on the stream's shard, or takes a snapshot of every
+        shard for `respkv export`.
+        """
         if isinstance(step := step_of(args), StreamStart):
             return self.submit(self.shard_of(step.key), args)
         parts = [self.submit(shard, args) for shard in range(self.count)]
