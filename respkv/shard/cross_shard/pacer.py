@@ -1,7 +1,7 @@
 """Delays the next cross-shard round (one two-phase commit) until the participants of the previous one have settled it.
 
 Shard 0's leader coordinates the rounds, and each round commits a batch of transactions. The *participants* are the
-other shards in a round. One has *settled* the round when it has applied the round's writes and released its locks.
+leaders of its other shards. One has *settled* the round when it has applied the round's writes and released its locks.
 
 A round that began earlier would only wait for those locks, and could accept no further transactions meanwhile. The next
 transactions of the clients that the previous round has just answered would arrive too late for it, so concurrent
@@ -22,8 +22,7 @@ from respkv.shard.protocol.runs import Ops, command_of
 class RoundPacer:
     """Holds back the writes of shard 0 between two rounds. `home` is this node's interface to shard 0.
 
-    Shard 0's leader calls `advance` before it proposes writes, as the leaders of other shards do with their
-    participant.
+    Shard 0's leader calls `advance` before it proposes writes.
     """
 
     is_active = False  # shard 0 is never a participant
