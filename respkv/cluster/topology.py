@@ -211,9 +211,9 @@ def _natural(text: str) -> list[tuple[int, str]]:
 def _place_replicas(nodes: Sequence[Node], zones: Sequence[str], shards: int, replicas: int) -> list[tuple[str, ...]]:
     """Returns the node ids of each shard's replicas. `zones[i]` is the zone of `nodes[i]`.
 
-    Shard i prefers node i modulo n as its leader. Each follower is chosen by three criteria in turn: it shares no zone
-    with the shard's other replicas, it holds the fewest replicas so far, and it is next in a rotation that shifts after
-    every n shards.
+    With n nodes, shard i prefers node i modulo n as its leader. Each follower is chosen by three criteria in turn: it
+    shares no zone with the shard's other replicas, it holds the fewest replicas so far, and it is next in a rotation
+    that shifts after every n shards.
     """
     count = len(nodes)
     held = [0] * count

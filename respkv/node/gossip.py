@@ -17,7 +17,7 @@ and *control messages* (those that concern no shard, such as the status and the 
 | is the first that an empty directory receives      | it is adopted together with its cluster id              |
 | lists this node as removed                         | it is adopted, and the node stops gracefully            |
 | was made by `respkv recover`, without this node    | the node stops, and its directory may never start again |
-| was made by `respkv recover`, with this node       | the link is closed; a backup of it may be in use there  |
+| was made by `respkv recover`, with this node       | the link is closed; that cluster may be a restore test  |
 | lists this node, which runs as a single node       | the node stops (`respkv.node.standalone`)               |
 | contradicts itself or this node's map              | the link is closed                                      |
 | belongs to another cluster                         | it is ignored                                           |
@@ -310,9 +310,10 @@ class MapGossip:
             self._vetting.on_ping(name, peer.claim)
 
     def _refused_as_duplicate(self, name: str) -> None:
-        """Stops a member that has never had a link, if node `name` has refused it as a duplicate for `DUPLICATE_S`.
+        """Handles a refusal by node `name`, which is connected to another process with this node's id.
 
-        Otherwise only the link is closed. A duplicate is a second process with the same node id.
+        Raises WrongDirectory, which stops this node, if it is a cluster member that has admitted no link since it
+        started and the refusals have lasted for `DUPLICATE_S`. Otherwise only closes the link.
         """
         reason = f"node {name} is connected to another running process with the node id {self._node}"
         since = self._duplicate_since.setdefault(name, self._now())

@@ -11,8 +11,8 @@ The journal is the write-ahead log that holds the Raft logs of all the node's sh
 
 During a membership change the policy is `always`: a replica that leaves must not be the last one with a synced copy.
 That holds while the cluster map (the replicated record of nodes and replicas) shows a change in progress, and also
-while a shard's own Raft log shows one (`Group.needs_sync`), because the map may arrive late and a leader replaces a
-voter that has lost its journal without changing the map.
+while a shard's own Raft log shows one. The map alone is not enough: it may arrive late, and it does not change when a
+leader replaces a voter that has lost its journal.
 """
 
 from __future__ import annotations

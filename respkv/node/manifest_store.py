@@ -105,8 +105,8 @@ class ManifestStore:
     def forget_owner(self, node: str) -> None:
         """Removes `node`, this node's id, from the file `journal/identity`, which lists the peers that it has met.
 
-        The id is listed there if the directory was copied from another node. If it stayed, the next startup would
-        conclude that an earlier respkv release has since run the directory as another node.
+        The id is listed there if the directory was copied from another node. If it stayed, the next startup would take
+        it as evidence that the directory has since been run under another node id.
         """
         try:
             self._identity.forget(node)

@@ -5,7 +5,7 @@ all move from `COPY` (not yet compared) to `RESTORING` (found identical) before 
 node would find the others' logs already changed.
 
 Nodes compare their copies by exchanging *claims*, descriptions of their directories that include a digest of the
-contents. A copy's *manifest* is the file that names the node which wrote it.
+contents. A directory's *manifest* is the file that names its node and the members of that node's cluster.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Restore:
 
     @property
     def is_copy(self) -> bool:
-        """Whether the manifest still describes another node, or a single node."""
+        """Whether the manifest still names another node, or a cluster of another size, such as a standalone node."""
         stored = self._store.current
         return stored.node != self._node or len(stored.members) != len(self._topology.nodes)
 

@@ -1,4 +1,7 @@
-"""Applies changes of `cluster.secret-file` to a running node."""
+"""Applies changes of `cluster.secret-file` to a running node.
+
+That file holds the secret with which nodes authenticate each other, and optionally an alternate one for rotation.
+"""
 
 from __future__ import annotations
 

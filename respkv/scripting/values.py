@@ -95,7 +95,10 @@ def error_text(error: RespError) -> bytes:
 
 
 def error_of(text: bytes, *, is_counted: bool = False) -> RespError:
-    """Converts the text of a script's error to an error reply, which is a single line."""
+    """Converts the text of a script's error to an error reply, which is a single line.
+
+    `is_counted` marks an error that the error statistics already include.
+    """
     error = RespError(text.replace(b"\n", b" ").decode("utf-8", "surrogateescape"))
     if is_counted:
         error.is_counted = True

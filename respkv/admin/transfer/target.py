@@ -43,7 +43,7 @@ class _Sent(NamedTuple, Generic[T]):
 
 
 class TargetError(ClientError):
-    """An error of the target, as opposed to one of the source, the server or file that is imported."""
+    """An error of the target, as opposed to one of the server or file that is being imported."""
 
 
 class OutcomeUnknown(TargetError):

@@ -49,7 +49,8 @@ class Options:
     def at_ms(self, name: str, db: Db) -> int:
         """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY if none was given.
 
-        The time is on the clock of `db.now_ms`. `name` is the command's name, for error messages.
+        The result is on the shard's expiry clock, `db.now_ms`, which is `db.ahead_ms` ahead of Unix time. `name` is the
+        command's name, for error messages.
         """
         if self.expire_kind not in EXPIRE_OPTIONS:
             return NO_EXPIRY

@@ -4,7 +4,7 @@ A *record* is one write to the storage engine. It is either an *image* of the wh
 (`respkv.storage.delta`), which lists operations on the previous state in order. Both are encoded in MessagePack. A
 small collection is one page, and a large one is a B+ tree of pages. The *root* page is the one stored under the
 collection's key. The tree orders fields by their CRC-32, their *checksum*. A page's *lower bound* is its separator key
-in the parent node.
+in the parent node. The *page cache* is respkv's own cache of these objects, not the operating system's.
 
 | page     | contents                                       | image                      | operation              |
 | -------- | ---------------------------------------------- | -------------------------- | ---------------------- |
@@ -161,7 +161,7 @@ class Page(_PageState, gc=False, eq=False):
 
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Self]]:
         """Splits the page into at most `count` pages, whose `key` the caller assigns, and returns each with its lower
-        bound. `check` is called periodically, and may suspend a slow command."""
+        bound. `check` is called periodically, so that the caller can yield to the event loop."""
         raise NotImplementedError
 
     @property

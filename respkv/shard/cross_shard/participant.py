@@ -99,7 +99,8 @@ class _Part:
             not yet prepared is abandoned.
         is_asking: the outcome has been requested from shard 0.
         new_collections: the storage key of the first record of each large collection (a hash, list or the like that
-            spans several records) that the intent creates. The garbage collector of such records needs them.
+            spans several records) that the intent creates. They are registered for garbage collection once the intent
+            is applied, so that those records are freed if the collection is later deleted.
     """
 
     round: int

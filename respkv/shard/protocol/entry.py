@@ -6,8 +6,8 @@ followed by the MessagePack array `[now_ms, origins, writes]`:
 - `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.cluster.codec`, and
-  is empty if it would exceed `REPLIES_BYTES_MAX`. `request` is the number that `node` gave the request. A negative one
-  is the negated number of a client whose blocking command, such as BLPOP, the entry completes.
+  is empty if it would exceed `REPLIES_BYTES_MAX`. `request` is the number that `node` gave the request. If the entry
+  completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
 - `writes`: storage records in *columns* (parallel lists), as `[0, buckets, keys, sizes, records, fields]`
   (`storage.batch.Columns`). A bucket is the storage engine's group for a key, usually its hash slot. `records` is the
   concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker for a

@@ -38,8 +38,8 @@ class Placement:
         self._backoff_until: dict[str, float] = {}
 
     def follow(self, replicas: tuple[str, ...]) -> None:
-        """Sets the shard's replicas after a topology change. Leadership moves to a new one only once it
-        is a voter."""
+        """Sets the shard's replicas after a membership change. They may include nodes that are not voters yet, to
+        which the caller must not transfer leadership."""
         self._replicas = replicas
         if self.target not in replicas:
             self.reset_target()

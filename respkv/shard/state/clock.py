@@ -9,7 +9,7 @@ would stop the shard's time for an hour, and no key would expire. So the leader 
 
 While the log's time is ahead, it runs slower by the fraction `SLEW` until the time of day catches up. So `SET key value
 PX 1000` expires after one second, or 1 % later, whatever the wall clocks show. Unix times in commands and replies are
-shifted by the difference between the two clocks (`Db.ahead_ms`).
+shifted by the difference between the two clocks (`ShardTime.ahead_ms`).
 """
 
 from __future__ import annotations

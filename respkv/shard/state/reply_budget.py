@@ -1,8 +1,8 @@
 """Enforces the reply size limit (`respkv.reply_limit`) on commands that a shard executes.
 
 A refused command is not applied. A read gets an error as its reply. For anything that may have written (a pop, a
-transaction, a script) `Ended` is raised: the leader rolls back the whole batch, and executes it again with the error in
-place of that command.
+transaction, a script) `Ended` is raised: the leader rolls back the *batch* (all commands executed together), and
+executes it again with the error in place of that command.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Admit = Callable[[int, int], bool]
 def bounded(args: list[bytes], reply: Reply, admit: Admit | None = None, position: int = 0) -> Reply:
     """Returns `reply`, the reply to the command `args`, or an error if it is too large or `admit` refuses it.
 
-    `admit` is called with `position`, the command's index in its batch, and the size of a large reply.
+    `admit` is called only for a reply above `LARGE_REPLY_BYTES`. `position` is the command's index in its batch.
 
     Raises:
         Ended: the reply is refused, and the command may have written.

@@ -5,8 +5,8 @@ A *base* record holds a complete value, and a *delta* changes part of it; an *em
 
 A chain is one int. From the most significant end, it holds the 64-bit locations of its records, the newest last; one
 bit that says whether the newest record is an empty delta; and twelve set bits. A chain is therefore larger than any
-location, and its size field (the low twelve bits) reads as 4095, "size unknown". Code that reads a small record
-straight from its location therefore skips chains without an extra test.
+location, and its size field (the low twelve bits) reads as 4095, "size unknown". Code that handles only locations
+with a known size thus skips chains without an extra test.
 """
 
 from __future__ import annotations
