@@ -1,8 +1,8 @@
 """`respkv cluster`: generates the configuration files of a local cluster and runs it.
 
 Each node's file, DIR/node-i/respkv.toml, is written once and never modified. It contains the cluster secret, so only
-its owner may read it. `respkv.cli.supervisor` runs the nodes, including those for which the operator has added such a
-file with the `join` option, which makes a node join the running cluster.
+its owner may read it. To add a node to the cluster, the operator creates another such file with the `join` option; that
+node is then run with the others.
 """
 
 from __future__ import annotations

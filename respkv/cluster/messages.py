@@ -59,7 +59,10 @@ class PingWithClaim(NamedTuple):
 
 
 class Greeting(msgspec.Struct, frozen=True):
-    """Describes the sender's process. It is the fourth field of a ping that shares its frame with `HELLO`.
+    """Describes the sender's process.
+
+    A link's first *frame* (a list of messages sent together) holds `HELLO` and a ping, whose fourth field is this
+    greeting.
 
     Attributes:
         version: the highest cluster version that the sender supports.

@@ -13,7 +13,7 @@ _SEPARATORS: Final = {"user": "\n", "rename-command": "\n", "client-output-buffe
 
 
 def redis_flags(words: Sequence[str]) -> dict[str, str] | None:
-    """Returns the flags in `words` as name -> value; a leading file is under the name `config`. Raises ConfigError.
+    """Returns the flags in `words` as name -> value; a leading FILE is returned as `config`. Raises ConfigError.
 
     Returns None if `words` ask for help, or use nothing that is specific to Redis: a leading file, a flag that only
     Redis has, or a flag with several arguments, such as `--bind a b`.

@@ -45,8 +45,11 @@ class Usage:
             self.note(key)
 
     def recording_uses(self, get: Callable[[int, bytes], Any]) -> Callable[[int, bytes], Any]:
-        """Wraps `get(slot, key)`, the direct lookup for GET, so that it records each use. A result of False is not
-        recorded: the caller then executes GET as an ordinary command, which records the use."""
+        """Wraps the key lookup `get(slot, key)` so that each call records a use of `key`.
+
+        A call that returns False records nothing. That result means that the read must be repeated as an ordinary GET
+        command, which records the use itself.
+        """
 
         def noted(slot: int, key: bytes) -> Any:
             value = get(slot, key)
@@ -78,7 +81,7 @@ class Recency(Usage):
 
 
 class Frequency(Usage):
-    """Counts uses, for the `*-lfu` policies. Each integer holds the minute of the last use above the 8-bit counter."""
+    """Counts uses, for the `*-lfu` policies. A key's integer is `minute_of_last_use << 8 | counter`."""
 
     lfu = True
 

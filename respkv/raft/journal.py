@@ -60,7 +60,7 @@ class Journal:
         synced_at: the Unix time of the last completed sync.
         frame_bytes: the size of the newest frame.
         written_bytes: the size of all frames appended since it was opened.
-        is_idle: whether little has been written recently; set by `respkv.node.idle_journal`.
+        is_idle: whether little has been written recently. The journal's owner sets it.
         resizer: grows and shrinks the segment files.
     """
 
@@ -96,8 +96,8 @@ class Journal:
 
         `shards` are the shards that the node is configured to hold. Those that the journal does not contain start
         empty, with the voter status `status_if_new`, which says whether the replica may vote. If `shards` is None, the
-        node holds whichever shards the journal contains. `locked` is called once the directory is locked, before
-        anything is allocated.
+        node holds whichever shards the journal contains. `locked` is called once the directory is locked, before any
+        segment is read or created.
 
         Raises:
             ForeignJournal: it contains a shard that is not among `shards`.

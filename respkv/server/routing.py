@@ -73,7 +73,7 @@ class SlotRouter:
         return self.only_handle or self.handle_of_slot[slot_of(key)]
 
     def may_span(self, session: Session) -> bool:
-        """Returns whether there are several shards, and the client's commands are atomic across them."""
+        """Returns whether there are several shards and this client may use cross-shard transactions."""
         return self.only_handle is None and not session.cluster_view and self.has_transactions()
 
     def common_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool) -> ShardHandle | None:

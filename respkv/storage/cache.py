@@ -39,8 +39,10 @@ class ReadCache:
             self._free_bytes -= len(key) + len(value if isinstance(value, bytes) else value[1]) + ENTRY_BYTES
 
     def changed(self, keys: Iterable[bytes], written: Mapping[bytes, object]) -> None:
-        """Updates the cache after `keys` were written. A cached key gets its new value if `written` maps it to a
-        complete string, and is evicted otherwise.
+        """Updates the cache after `keys` were written. `written` maps keys to their new values, where known.
+
+        A cached key is updated if its new value is a string, given as bytes or as a `Record` with an expiry. Otherwise
+        it is evicted.
         """
         values, free_bytes = self._values, self._free_bytes
         for key in filter(values.__contains__, keys):

@@ -29,7 +29,7 @@ class ScratchShard:
     """Executes commands on an empty storage `engine`.
 
     A command for a database other than 0 must be wrapped by `respkv.shard.protocol.runs.sent_by`, which prefixes it
-    with the database number. `now_ms` is the Unix time that commands see, by default that of the frozen clock.
+    with the database number. The `now_ms` of `execute` is the Unix time that commands see, by default `FROZEN_MS`.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -68,7 +68,7 @@ class ScratchShard:
         return None
 
     def _reclaim_space(self) -> None:
-        """Frees disk space as a node does: removes the elements of deleted collections and runs Bitcask merges."""
+        """Frees disk space: removes the elements of deleted collections and runs Bitcask merges."""
         for keys in filter(None, self._machine.orphans.find()):
             self._commit([[SWEEP_OP, *keys]], FROZEN_MS)
         engine = self._machine.engine

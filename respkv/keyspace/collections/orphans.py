@@ -1,4 +1,4 @@
-"""Finds orphans: the pages of large collections that no longer exist.
+"""Finds orphans: the pages that a large collection (such as a hash or list) leaves behind when it is removed.
 
 A large collection is a tree of *pages*, or *parts*, each stored under an internal key. Deleting, overwriting or
 expiring a collection removes only its *root*, the page that is stored under the collection's own key, whatever its
@@ -78,7 +78,8 @@ class Orphans:
 
     def _owner(self, name: bytes, version: int, seen: _Seen) -> _Seen | None:
         """Checks the collection whose name part is `name`. Returns None if it no longer exists, and otherwise its key
-        and record versions, which the next check receives as `seen` to skip unchanged records."""
+        with the versions of its name part and root. A *version* identifies one write of a page. Pass the result to the
+        next check as `seen`, so that unchanged pages are not read again."""
         engine = self._engine
         if seen[0] != version:
             record = engine.get(name, PARTS_BUCKET)

@@ -96,8 +96,8 @@ class StreamRoot(Root):
     `head` holds the last id, the greatest deleted id, the number of entries ever added, and the number assigned to the
     newest consumer group. `head` is written into the page's image and into each of its delta records.
 
-    `indexes` caches, in memory only, the indexes of a group's pending entries. Its key is the group's number and the
-    class of the index: by consumer or by delivery time (`respkv.keyspace.collections.pending`).
+    `indexes` holds lookup tables, in memory only, that find a group's pending entries by consumer or by delivery time.
+    It is keyed by the group's number, and then by the class of the table.
     """
 
     head: list[Any] = field(default_factory=lambda: [ID_MIN, ID_MIN, 0, 0])

@@ -30,7 +30,7 @@ class Call(Request, eq=False):
     """A client's command that is being executed. A handler returns the reply, or calls `later()` and returns `LATER`.
 
     Attributes:
-        batch, token: the receiver of the reply, and the index that identifies this command to it.
+        batch, token: the object that collects the reply, and the number under which it expects this command's reply.
         in_transaction: the command runs inside EXEC or a script, so it must not block.
     """
 

@@ -72,9 +72,9 @@ def read_local(
 ) -> Reply | LargeValue | NotLocal:
     """Executes a read on this node's replica, provided that it holds the leader lease at the monotonic time `now`.
 
-    The batched route passes the command's `keys`, and `args` as a client would send them. The general route passes
-    None, because its `args` may be prefixed with the client's database or ACL user, and may have to raise `keymiss`
-    notifications; it gets a `LargeValue` for a large string.
+    If the command's `keys` are given, `args` must be exactly as a client would send them. If `keys` is None, `args` may
+    be prefixed with the client's database or ACL user, the read may publish `keymiss` notifications, and a GET of a
+    large string returns a `LargeValue`.
 
     Returns `NOT_LOCAL` if there is no lease, the stored value is corrupt, or the read has to wait for the Raft log, for
     example because a key has expired since the timestamp of the last log entry. Raises RespError for the command's own

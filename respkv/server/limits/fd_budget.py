@@ -38,8 +38,9 @@ def allowed() -> int:
 def _needed(config: Config, data_files: int, nodes: int = 0) -> tuple[int, int]:
     """Returns the numbers of descriptors that the node always needs, and that it may need in addition.
 
-    The additional ones are for unauthenticated connections to the peer port, and for snapshots, which keep every
-    Bitcask data file and its hint file open. `nodes` is the size of the cluster; 0 takes it from the configuration.
+    The additional ones are for connections from other nodes that have not authenticated yet, and for Raft snapshots,
+    which keep every Bitcask data file and its hint file open. `nodes` is the size of the cluster; 0 takes it from the
+    configuration.
     """
     nodes = nodes or len(config.cluster.nodes)
     ports = len({config.port, config.cluster_port, config.tls_port, config.tls_cluster_port} - {0}) + (nodes > 1)

@@ -91,7 +91,7 @@ class Pause:
     # -- cluster-wide pauses
 
     def broadcast(self, milliseconds: int, *, everything: bool, done: Callable[[list[Response]], None]) -> None:
-        """Asks all connected peers to pause for `milliseconds`; 0 ends their pause."""
+        """Asks all connected peers to pause for `milliseconds`; 0 ends their pause. `done` gets their responses."""
         self._peer_messages.request_all(
             lambda request: PauseRequest(0, request, milliseconds, everything), done, timeout_s=_PEER_TIMEOUT_S
         )

@@ -1,6 +1,7 @@
-"""A node's part in comparing the checksums of replicas: routes the messages and keeps every shard's report.
+"""Checks that the replicas of each shard hold the same data, by comparing their checksums.
 
-A *report* holds the progress and the results of a shard's comparisons, as published by its leader.
+Each shard's leader runs the comparisons, and publishes their progress and results as a *report*. This module routes a
+node's messages about comparisons, and keeps the newest report of every shard.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Admission control: decides which writes a shard refuses when memory or disk space is short.
 
-Reaching `maxmemory` refuses commands that add data. A filling disk refuses more and more kinds of command, and those
-that remove data last (`respkv.server.limits.disk_space`). A command's *growth* (`Growth`) ranks how much space it can
-consume, from none to new data. A *restriction* rejects every command of at least a given growth.
+Reaching `maxmemory` refuses commands that add data. As the disk fills, more kinds of command are refused, and those
+that remove data are refused last. A command's *growth* (`Growth`) ranks how much space it can consume, from none to new
+data. A *restriction* rejects every command of at least a given growth.
 
 A batch is a group of client commands that is replicated as a unit. It consists of *runs*: sequences of commands, or of
 *plain SETs*, which have no options and are already encoded for storage.

@@ -223,7 +223,8 @@ def lookup_keys(spec: Spec, args: list[bytes]) -> Sequence[bytes]:
     """Returns the keys that a command looks up for reading, in order and with repetitions.
 
     These are the keys that Redis counts in `keyspace_hits` and `keyspace_misses` and reports in `keymiss` events.
-    Commands that return the value that they replace count their own lookup (`Db.read_string`).
+    The key of a command that returns the value it replaces, such as GETSET, is not included: that lookup is counted
+    when the command executes.
     """
     if spec.name == "object":  # its subcommands declare the keys; MEMORY's lookups are never counted
         return keys_of(args)

@@ -3,7 +3,8 @@ each. Deleting it removes only the record of the key itself. Every replica frees
 proposes Raft entries that remove their records. Both are done in short slices, so that even a huge collection does not
 block the event loop.
 
-One pass over both is a *round*, and starts about once a second. It takes a few milliseconds if there is nothing to do.
+A *round* removes the records and then frees the cached pages. One starts about once a second, and takes a few
+milliseconds if there is nothing to do.
 """
 
 from __future__ import annotations

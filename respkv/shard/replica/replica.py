@@ -66,7 +66,7 @@ class Replica:
         shard, epoch: the shard in the node's current topology, and that topology's version number. In epoch 1,
             `shard.replicas` are the initial members; later they are only the desired members (see `follow`).
         invitation: the leader's request to create this replica, if it has not existed before.
-        handle: routes this node's commands for the shard. The replica attaches itself to it; by default a new one.
+        handle: routes this node's commands for the shard. The replica attaches itself to it. None creates one.
         snapshot_limit: the rate limit that the snapshot transfers of the node's replicas share.
 
     Attributes:
@@ -233,16 +233,16 @@ class Replica:
         self._run(self.leader_role.acknowledge_durable)
 
     def try_idle(self) -> bool:
-        """Returns whether this is the shard's only replica and it has no work left. If not, sets `dirty`.
+        """Returns whether this is the shard's only replica and it has no work left.
 
-        `dirty` means that the replica is scheduled for a call of `pump`, which proposes waiting writes and serves
-        reads.
+        Sets `dirty`, the flag that says a call of `pump` is due, to the opposite. `pump` proposes waiting writes and
+        serves reads.
         """
         self.dirty = not self.leader_role.is_idle
         return not self.dirty
 
     def apply_acknowledged(self) -> None:
-        """Applies the committed entries whose clients have already been answered, or on a follower all committed ones.
+        """Applies the committed entries whose writes are already acknowledged, or on a follower all committed entries.
 
         Call it at the end of the event loop iteration.
         """

@@ -1,8 +1,8 @@
 """Implements WATCH on the leader with a version for each watched key, which is valid until the key is written.
 
-WATCH gets versions (`watch_versions`) from the leader, and EXEC presents them again. The transaction is aborted if the
-leader does not have one of them: the key was written, another leader issued the version, it is older than `WATCH_S`, or
-more than `VERSIONS_MAX` keys are watched. Aborting is always safe, because clients retry.
+WATCH gets the versions from the leader, and EXEC sends them back. The transaction is aborted if the leader no longer
+has one of them: the key was written, another leader issued the version, it is older than `WATCH_S`, or more than
+`VERSIONS_MAX` keys are watched. Aborting is always safe, because clients retry.
 
 Versions exist only in the leader's memory. A key's expiry counts as a change; its later removal from storage does not.
 """
@@ -47,7 +47,7 @@ class Watches:
         for key in keys:
             watch_versions = (
                 db.watch_versions if db.has_written(key) else self.watch_versions
-            )  # only this run sees its own writes
+            )  # a version issued after an unapplied write is kept apart until that write is applied
             known = watch_versions.pop(key, None)
             version = next(self._numbers) if known is None else known[0]
             watch_versions[key] = version, now

@@ -214,15 +214,15 @@ class Bitcask(KeydirQueries):
         sizes: list[int],
         records: bytes,
     ) -> None:
-        """Appends strings without expiry.
+        """Like `append`, for records that each set a key to a string without an expiry.
 
-        `records` is their concatenated records and `sizes` the length of each, from `record.encode_puts(keys, values)`.
-        `slots` are the buckets of the keys.
+        `records` is the concatenation of the encoded records, `sizes` the length of each, and `slots` the bucket of
+        each key.
         """
         self.append(index, term, clock_ms, Columns(slots, keys, sizes, records))
 
     def batch(self) -> Batch:
-        """Returns a new, empty batch for `commit`. Use one at a time, because its reads see the current data."""
+        """Returns a new, empty batch for `commit`. Use one at a time: a batch is not isolated from other commits."""
         return Batch(self)
 
     def commit(self, batch: Batch, index: int, term: int, clock_ms: int) -> None:
@@ -606,7 +606,7 @@ class Bitcask(KeydirQueries):
             raise OSError(errno.ENOSPC, reason, str(self.path))
 
     def end_file(self) -> None:
-        """Starts a new active file. Maintenance calls this, but never during an `append_in_slices`."""
+        """Starts a new active file. Do not call it during an `append_in_slices`."""
         self._roll_over(0)
 
     def replace_files(self, merged: list[DataFile], into: DataFile) -> None:

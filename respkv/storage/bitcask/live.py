@@ -55,7 +55,8 @@ def locations(buckets: list[Table]) -> Iterator[list[int]]:
 
 
 def _slices(entries: list[int]) -> Iterator[list[int]]:
-    """Expands keydir entries into slices of locations. The entry of a key with partial updates holds several."""
+    """Yields the locations in the keydir `entries`, about `SLICE_KEYS` at a time. An entry holds several locations if
+    its key's value is stored as several records."""
     if entries and max(entries) >= CHAIN_MIN:
         found: list[int] = []
         for entry in entries:

@@ -4,8 +4,9 @@ Recovery runs whenever a Bitcask directory is opened. The *log* is the sequence 
 atomic batch of records, with its *log index* (the Raft index of the write). The *seal* is the empty frame that ends a
 full file.
 
-The files are replayed in order, from their hints where those are valid and frame by frame otherwise. The first
-incomplete frame, or the first file that does not continue its predecessor, after index `i` is one of two things:
+The files are replayed in order, from their hints where those are valid and frame by frame otherwise. Replay stops
+at the first incomplete frame, or at the first file that does not continue its predecessor. If `i` is the last index
+replayed, the data after it is one of two things:
 
 - *Corruption*, if there is evidence that this data was once durable: a later frame records that an index above `i` was
   synced; or the file is sealed (it ends exactly with its seal, has a hint, or is a merge result); or a later file is
