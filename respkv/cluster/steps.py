@@ -5,7 +5,7 @@ goal. The shard's leader then changes its Raft configuration to match, and repor
 map, which shard 0 stores, so any leader of shard 0 can continue a change.
 
 A change completes only when no connected node is still *refilling* a replica of any shard (copying its data from the
-leader), because operators and scripts take its completion as the signal to stop the next node.
+leader), because operators and scripts take its completion to mean that it is safe to stop a node.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. A `view` says which
 nodes are alive, and has their latest reports.

@@ -143,9 +143,9 @@ def _translated(written: str, name: str, text: str, warnings: list[ConfigWarning
 
 
 def _redis_value(written: str, name: str, text: str, previous: Any) -> Any:
-    """Parses a value literally, as Redis does.
+    """Parses a directive's value for option `name`. As in Redis, no further quotes or whitespace are stripped.
 
-    `name` is the option, and `previous` its value from earlier directives, which some add to instead of replacing.
+    `previous` is the option's value from earlier directives. For some options, the new value is appended to it.
     """
     if name == NODES:
         return _nodes_from_text(written, text)

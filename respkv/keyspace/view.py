@@ -198,7 +198,7 @@ class ReadView:
 
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """The values of string keys; None for those that are absent or hold another type. Raises RespError when the
-        values exceed the reply size limit. Outside a write transaction, values in the read cache are not counted."""
+        values exceed the reply size limit. Outside a write transaction, cached values do not count towards it."""
         one, meter = self._string_or_none, Meter()
         if self.batch is not None:
             return meter.collect(map(one, keys))

@@ -121,8 +121,11 @@ class WriteTxn(ReadView):
 
     @property
     def watch_versions(self) -> dict[bytes, tuple[int, float]]:
-        """The versions that WATCH has issued for keys that the open write transaction had already written. EXEC aborts
-        if a watched key no longer has its version, so a further write to a key removes it from this dict."""
+        """The version number and WATCH time of each key that was watched after the open write transaction wrote it.
+
+        A further write removes the key from this dict. That invalidates the version, so the watching client's EXEC
+        aborts.
+        """
         return self._begin_write().watch_versions
 
     @property
@@ -131,8 +134,8 @@ class WriteTxn(ReadView):
         return self._changes is not None and self._changes.are_full
 
     def has_written(self, key: bytes) -> bool:
-        """Whether the open write transaction has written `key`. Removing an expired key does not count. Once a flush
-        has discarded earlier writes of the transaction, this is true for every key."""
+        """Whether the open write transaction has written `key`. Removing an expired key does not count. Once FLUSHDB
+        or FLUSHALL has discarded earlier writes of the transaction, this is true for every key."""
         batch = self.batch
         if batch is None:
             return False

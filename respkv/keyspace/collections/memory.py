@@ -1,9 +1,10 @@
 """The page cache of a shard's collections, and the conversion of changed pages into records.
 
 A *page* holds a bounded number of items, and is written to the storage engine as *records*: a full copy, then the later
-changes. A collection is one page or, if it is large, one or two B+ trees of pages; `order` selects the tree. Its *root*
-page is stored under its key. A large collection also has a *name part*: a record that holds its key, so that its pages
-can be garbage collected.
+changes. A collection is one page or, if it is large, one or two B+ trees of pages. Parameters named `order` are the
+number of the tree: a sorted set has tree 0 by member and tree 1 by score. A collection's *root* page is stored under
+its key. A large collection also has a *name part*: a record that holds its key, so that its pages can be garbage
+collected.
 
 A root page is cached with the *version* of its newest record, an identifier that changes with every write. If the
 storage engine reports another version, as after applying another leader's entry, the page is loaded again. The other
@@ -68,7 +69,7 @@ def _root_class(record_type: int) -> type[Page]:
 
 
 class Pages:
-    """The page cache of one shard. `check` is called for each page visited, and may suspend a slow command."""
+    """The page cache of one shard. `check` is called for each page visited, and may yield to the event loop."""
 
     def __init__(self, engine: Engine, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
         self._memory_bytes = memory_bytes

@@ -89,7 +89,7 @@ class Reader:
         available_bytes: the remaining budget for decoded strings, so that a small compressed input cannot exhaust
             memory.
         available_items: the remaining budget for the elements of listpacks and the other compact encodings.
-        check: called before each compact encoding is parsed, so that a slow command can be suspended.
+        check: called before each compact encoding is parsed, so that a slow command can yield to the event loop.
     """
 
     def __init__(

@@ -60,7 +60,7 @@ VALKEY_VERSION: Final = 80
 
 class Value(NamedTuple):
     """A decoded value. `content` is `bytes` for a string, a list for a list or set, a dict for a hash or sorted set,
-    and `[metadata, entries, consumer group state]` (`StreamValue.content`) for a stream."""
+    and `[metadata, entries, consumer group state]` for a stream."""
 
     type: int  # see `respkv.keyspace.values`
     content: Any

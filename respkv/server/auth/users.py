@@ -137,7 +137,8 @@ class SharedUsers:
     def is_durable(self) -> bool:
         """Whether the enforced record would survive a restart.
 
-        Until then it is not announced to peers, and the replica of shard 0 may hold the node's only copy.
+        While this is false, the record is not announced to peers, and the node's only copy on disk may be the one in
+        its replica of shard 0.
         """
         return not self._needs_file or self._persisted == self._access.record
 

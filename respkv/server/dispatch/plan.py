@@ -63,7 +63,7 @@ class Plan:
         keyed: (position, shard, index in the shard's result) for each command with keys.
         fanned_out: (position, parts, each part's index in its shard's result) for each keyspace-wide command.
         local: the positions of the server commands.
-        rejected: (position, error) for each command that the client may not run any more.
+        rejected: (position, error) for each command that fails a check at EXEC, such as the client's ACL rules.
         databases: the selected database after each command.
         flushes: (position, function that logs the reply) for each FLUSHALL and FLUSHDB.
     """

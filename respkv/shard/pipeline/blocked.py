@@ -5,9 +5,8 @@ a client is to send its command to the leader as a `Block` operation, which serv
 *waiter*. To *withdraw* it is to ask the leader to remove it from the wait queues.
 
 The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken
-connection to a peer, this node therefore registers its unserved clients again. It knows which clients were served from
-its own log, or otherwise from a leader's last reply. A node without a replica registers its clients again every few
-seconds.
+connection to a peer, this node therefore registers its unserved clients again. Its own log, or else a leader's last
+reply, tells it which clients were served. A node without a replica registers its clients again every few seconds.
 
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
@@ -45,6 +44,7 @@ class BlockedClient:
     """A client in a blocking command. `answer` is called once, with its reply.
 
     Attributes:
+        number: identifies it among this node's blocked clients, in log entries and in messages between nodes.
         known: the log index up to which a leader has confirmed that it was not served; -1 if no leader has queued it.
         is_withdrawing: its removal from the wait queues has been requested.
         is_abandoned: it has disconnected or received an error, and takes no further reply.
@@ -265,7 +265,7 @@ class BlockedClients:
     def record_served(self, origin: Origin) -> None:
         """Records that an entry of another leader has served a blocked client, and answers it if it is on this node.
 
-        `origin` is the part of the entry that holds the client's node, its negated number and its reply.
+        `origin` is the part of the entry that holds the client's node, its `number` (negated) and its reply.
         """
         machine = self._state.reader
         assert machine is not None

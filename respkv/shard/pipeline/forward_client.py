@@ -101,7 +101,7 @@ class ForwardClient:
         return True
 
     def _limit_scripts(self, batch: ClientBatch) -> None:
-        """Splits a batch after `SCRIPTS_MAX` scripts, because the leader must run a forwarded batch to its end."""
+        """Splits a batch after `SCRIPTS_MAX` scripts, because the leader cannot split a forwarded batch."""
         if len(batch.sinks) > SCRIPTS_MAX and batch.is_divisible:
             commands = [args for run in batch.runs for args in run.commands]
             positions = [position for position, args in enumerate(commands) if runs_scripts(args)]

@@ -3,8 +3,8 @@
 The leader checks that the commands of a forwarded batch exist, run on a shard and have a valid number of arguments. A
 follower checks that an entry can be decoded and that its columns (parallel lists of keys, sizes and records) are
 consistent. The records, which are the entry's writes in the storage format, are not parsed, which would be slow; their
-CRC is verified when they are read. Entries of version 0.1.0 hold commands instead of records, and are checked like
-forwarded commands.
+CRC is verified when they are read. Entries written by respkv 0.1.0 hold commands instead of records, and are checked
+like forwarded commands.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ def check_append(
 ) -> None:
     """Raises BadMessage if an `APPEND` (Raft AppendEntries) message holds an entry that could not be applied here.
 
-    `is_allowed` checks the commands in entries of version 0.1.0. For an entry in the current format that is not
-    chunked, `decoded` is called with its index, its bytes and the decoded entry. A message that does not continue the
-    local log is not checked, because the Raft group rejects it.
+    `is_allowed` checks the commands in entries written by respkv 0.1.0. For an entry in the current format,
+    `decoded` is called with its index, its bytes and the decoded entry, unless it is so large that it is replicated in
+    chunks. A message that does not continue the local log is not checked, because the Raft group rejects it.
     """
     _, _, _, _, prev, prev_term, _, entries = message
     if prev > log.last_index or log.term_at(prev) not in {None, prev_term}:

@@ -51,7 +51,7 @@ class Checksum:
 
 
 class ChecksumJob:
-    """Waits until `replica` has applied entry `index`, freezes `buckets`, and computes their checksum in slices.
+    """Waits until `replica` has applied entry `index`, freezes `buckets`, and computes their checksum incrementally.
 
     A replica can have only one unfinished job. The view is closed on the thread of `worker`, because that may free the
     disk blocks of files that a Bitcask merge has deleted.

@@ -198,8 +198,8 @@ class Executor:
         """Encodes the changes of the first `count` commands as records. Like a command, this may be suspended or fail.
 
         A failure is attributed to the last write that names the key being encoded. If none does, as with the undeclared
-        keys of a script, it is attributed to the last write. Each retry of the commands then fails one more write,
-        until the responsible one is removed.
+        keys of a script, it is attributed to the last write. The commands are then executed again without that write,
+        which repeats until the write that causes the failure has been dropped.
         """
         try:
             return self._db.end()
@@ -369,9 +369,10 @@ class Executor:
             host.clustered = host.is_tentative = False
 
     def _run_for(self, who: bytes, args: list[bytes]) -> Reply:
-        """Executes a command in its client's database, and attributes its writes to that client.
+        """Executes a command in the database that its client has selected.
 
-        `who` is one byte with the database number, followed by the client's tag if it uses CLIENT TRACKING NOLOOP.
+        `who` is one byte with the database number. If the client uses CLIENT TRACKING NOLOOP, an identifier of the
+        client follows. It is recorded with the command's writes, so that the client gets no invalidations for them.
         """
         db, observer = self._db.database(database_of(who)), self._db.observer
         if observer is None or len(who) == 1:

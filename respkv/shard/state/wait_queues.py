@@ -87,7 +87,8 @@ class WaitQueues:
     def block(self, args: list[bytes], db: Db, run: Callable[[list[bytes]], Reply]) -> Reply:
         """Executes a `Block` operation: runs the command, and queues its client if there is nothing to return.
 
-        `run` executes a command. A queued client gets `[WAITING, applied log index, command...]` instead of a reply.
+        The callback `run` executes one command. For a queued client, the result is
+        `[WAITING, applied log index, command...]` instead of the command's reply.
         """
         node, number, arrived_ms, known, command = Block.decode(args)
         name, is_new = (node, number), known < 0
@@ -140,14 +141,17 @@ class WaitQueues:
         return UNKNOWN if known < self.known_from else None
 
     def serve(self, db: Db, run: Callable[[list[bytes]], Reply]) -> None:
-        """Executes the commands of the waiters on the keys in `db.ready`, which may have received data."""
+        """Serves the waiters on the keys in `db.ready`, which are the keys that may have received data.
+
+        The callback `run` executes one command.
+        """
         while db.ready:
             key = next(iter(db.ready))
             del db.ready[key]
             self._serve_key(db, key, run)
 
     def _serve_key(self, db: Db, key: bytes, run: Callable[[list[bytes]], Reply]) -> None:
-        """Serves the waiters of `key` in arrival order. A served command that writes `key` makes it ready again."""
+        """Serves the waiters of `key` in arrival order. If their commands write `key`, it re-enters `db.ready`."""
         queues = self.of_key.get(key, {})
         heads = [queue[0] for queue in queues.values()]
         heapify(heads)

@@ -1,8 +1,8 @@
 """Implements `Engine.freeze`: a point-in-time view of a range of *buckets* (key partitions, such as hash slots).
 
-Records never change, so a copy of the keydir's *locations* (file number, offset and size) identifies the state. Like a
-snapshot, the view opens the data files again, which keeps them readable after a merge has removed them. A value is a
-base record followed by any *deltas*, which are partial updates.
+Records never change, so a copy of the keydir's *locations* (file number, offset and size) identifies the state. The
+view opens its own descriptors for the data files, which keeps them readable after a merge has removed them. A value is
+a base record followed by any *deltas*, which are partial updates.
 """
 
 from __future__ import annotations
