@@ -2,8 +2,7 @@
 
 The exit status is 0 on success, 1 if the command ran and found a problem, and 2 for a usage or configuration error.
 Such an error is printed on standard error as one line that names the option, never as a traceback. Subcommands are
-imported on demand: `respkv server` with plain flags starts without `respkv.cli.commands`, which declares every command
-and its help.
+imported on demand: `respkv server` normally starts without importing `respkv.cli.commands`, the full argument parser.
 """
 
 from __future__ import annotations

@@ -187,7 +187,7 @@ def inspect(directory: Path, cluster_map: ClusterMap, node: str) -> Manifest:
     """Returns the manifest with which `node` may open `directory`. Changes nothing.
 
     `cluster_map` is the map that the node starts with. If the result names another node or other members than the map,
-    the directory is a copy that may only be used if every node has the same one.
+    the directory is a copy, which may be used only if every node starts from the same copy.
 
     Raises:
         WrongDirectory: the map or the configuration contradicts the directory.

@@ -14,8 +14,8 @@ membership change on. No replica is created or dropped before that, so until the
 older releases can read.
 
 A replica that is empty and does not vote when the node first sees a changed map is dropped as well. The node may have
-created it from an outdated configuration after losing its disk, and will be invited if it is still a member. If the
-configuration gives a shard one replica, that replica is recreated as the only voter. Such an empty replica is dropped
+created it from outdated startup options after losing its disk, and will be invited if it is still a member. If those
+options give a shard one replica, that replica is recreated as the only voter. Such an empty replica is dropped
 too, unless the map still places the shard on this node alone. It would otherwise elect itself as a second leader.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.

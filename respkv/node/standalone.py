@@ -112,7 +112,7 @@ class _MapReceiver:
         """Does nothing: the member dials again."""
 
     def on_ping(self, _name: str, _claim: Any, /) -> None:
-        """Does nothing: data directories are compared only after the node has started."""
+        """Ignores what a peer's ping says about its data directory; that is checked only after the node has started."""
 
     def receive(self, name: str, message: Message, /) -> None:
         if message[0] != MAP or self.map is not None:

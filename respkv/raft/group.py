@@ -1,7 +1,8 @@
 """One replica of a shard's Raft group: PySyncObj's algorithm, driven by respkv's event loop and hardened around it.
 
 PySyncObj, a Raft library that `pysyncobj_adapter` wraps, keeps terms, votes, roles, the log and the followers' indexes.
-The modules around it decide which messages it sees and when its responses leave the node. They enforce these rules:
+The modules of this package decide which messages it sees and when its responses leave the node. They enforce these
+rules (module names in parentheses):
 
 1. An acknowledgement or a vote is sent only after the entries, term and vote that it reflects are durable. The leader's
    own entries likewise count towards the commit index only once they are durable (`follower`, `elections`,

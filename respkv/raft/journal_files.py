@@ -50,7 +50,7 @@ fills, and one large allocation would skip the stages in which clients can still
 
 CLEARED_BYTES: Final = 8 << 20
 """How many bytes after the first frame of a compacted segment are zero-filled during startup. A worker thread fills the
-rest later (`Resizer.zero_fill_tail`)."""
+rest later."""
 
 
 @dataclass(slots=True)

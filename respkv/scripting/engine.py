@@ -9,7 +9,8 @@ limit, or by an unexpected exception in a call into Python. The caller must disc
 Rules for the boundary between Python and Lua, which the lupa package implements:
 
 - The only Python exception that reaches Lua is `_FAILED`; otherwise scripts could hold Python objects.
-- No allocation may fail while lupa converts values, or the process deadlocks. `Memory` enforces the limit accordingly.
+- No allocation may fail while lupa converts values, or the process deadlocks. The memory limit is therefore checked
+  before values are passed to Lua.
 - lupa ties a Lua object to the coroutine that passed it, and crashes if it is used or released after that coroutine was
   collected. No argument may outlive its call, not even in a traceback.
 """

@@ -5,7 +5,7 @@ is sent between MULTI and EXEC in two cases:
 
 - It contains a transaction of the source, whose writes readers of the target should see all at once.
 - It contains a command with several keys. If those are on several shards, the target would interrupt the pipeline for a
-  two-phase commit of that command alone, whereas a transaction needs one for all its commands.
+  two-phase commit of that command alone, whereas a transaction needs only one for all its commands.
 """
 
 from __future__ import annotations

@@ -106,7 +106,10 @@ class _Link(Client):
         return data
 
     def begin(self, replication: bytes, offset: int) -> Resync:
-        """Sends PSYNC for the stream with the ID `replication`, from `offset` on. Raises ClientError."""
+        """Sends PSYNC for the stream with the ID `replication`, from `offset` on, and returns the parsed reply.
+
+        Raises ClientError.
+        """
         self.call("REPLCONF", "capa", "eof", "capa", "psync2")
         with suppress(ClientError):  # only Valkey knows this option
             self.call("REPLCONF", "version", _VERSION)

@@ -163,9 +163,9 @@ def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
 def expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
     """Converts the time argument of the SET family to an expiry time in ms: `base_ms` plus `text` times `unit_ms`.
 
-    `text` must be positive. `base_ms` is the current time for a TTL, or the Unix epoch for EXAT and PXAT, both on the
-    clock by which the shard expires keys. That clock never goes backwards and may thus be ahead of Unix time, so the
-    epoch is not always 0.
+    `text` must be positive. The result is on the clock by which the shard expires keys, which never goes backwards and
+    may thus be ahead of Unix time. For a TTL, `base_ms` is that clock's current time. For EXAT and PXAT, it is how far
+    that clock is ahead, normally 0.
 
     Raises RespError (not an integer; invalid expire time in command `name`).
     """

@@ -342,6 +342,7 @@ class BatchedRoute:
     ) -> bool:
         """Submits a whole pipeline of single-key writes. Returns False, having done nothing, for any other pipeline.
 
+        `commands` is the pipeline with its keys in stored form, and `resolved` holds the `KeyedCommand` of each.
         This applies the checks of `_target` once per distinct command and to all keys together, which is much cheaper.
         """
         session, router = batch.connection.session, self._router
@@ -381,10 +382,10 @@ class BatchedRoute:
     def submit_unpipelined(
         self, writes: list[UnpipelinedWrite], now: float
     ) -> tuple[list[CrossClientBatch], list[UnpipelinedWrite]]:
-        """Submits one write for each of several clients, in one batch for each shard and kind of write.
+        """Submits one write for each of several clients, grouped by shard and kind of write.
 
-        The kinds are plain SETs, scripts that may need other shards, and all other writes. Returns the batches, and the
-        writes that need the general route.
+        The kinds are plain SETs, scripts that may need other shards, and all other writes. Returns the groups, which
+        collect the replies, and the writes that need the general route.
         """
         cross_shard, is_sharded = self._cross_shard, self._router.only_handle is None
         groups: dict[tuple[ShardHandle, _Kind], CrossClientBatch] = {}

@@ -83,7 +83,7 @@ class CommandRunner:
     def run_arrived(self) -> None:
         """Parses and executes the input of the connections in `arrived`.
 
-        Replies are only queued, so the caller must ensure that a loop iteration is running or scheduled to send them.
+        Replies are only queued, so the caller must ensure that they are sent afterwards.
         """
         lookup = self._batched.commands.get
         while arrived := self.arrived:

@@ -206,7 +206,7 @@ class Evictor:
         self.evicted, self._was_over_s, self._over_since = 0, 0.0, None
 
     def _update_usage_tracking(self) -> None:
-        """Enables the LRU or LFU tracking that the policy needs, and updates its clock to the shard's time."""
+        """Enables the LRU or LFU tracking that the policy needs, and gives it the current time."""
         for replica in self._replicas:
             usage = replica.machine.db.usage
             if (None if usage is None else type(usage)) is not self._usage:

@@ -135,7 +135,7 @@ class Sentinel:
                 connection.publish_switch()
 
     def tick(self) -> None:
-        """Selects the master again, and disconnects clients of `port` if the node is no longer ready.
+        """Selects the master again, and disconnects clients of the data port (`port`) if the node is no longer ready.
 
         The node calls this about ten times per second.
         """
@@ -152,8 +152,8 @@ class Sentinel:
         """Disconnects the clients of `port` and `tls-port`, because only that makes them ask for the master again.
 
         The first call closes them all. Peers may still report this node as the master for a few seconds, so later calls
-        close the clients that have come back and are waiting for a shard or for messages. INFO and health checks keep
-        working.
+        close the clients that have come back and are waiting for a reply or for Pub/Sub messages. INFO and health
+        checks keep working.
         """
         closed = 0
         for connection in list(self._data_clients.values()):

@@ -98,7 +98,7 @@ class Round:
     # -- called by the execution
 
     def submit(self, branch: Branch, args: list[bytes], position: int) -> Deferred:
-        """Buffers a command of the transaction at `position`."""
+        """Buffers in `branch` a command of the transaction at `position`. Returns a function that gets its reply."""
         index = len(branch.positions)
         branch.buffered.append(args)
         branch.positions.append(position)
@@ -150,7 +150,10 @@ class Round:
             self.announce(is_committed=False)
 
     def fail(self, position: int, error: RespError) -> None:
-        """Aborts the round. Its other transactions are executed again, without the one at `position`."""
+        """Aborts the round because the transaction at `position` has failed with `error`.
+
+        The round's other transactions are then executed again without it.
+        """
         if self._failure is None:
             self._failure = position, error
             self.abort()

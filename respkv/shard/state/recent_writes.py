@@ -1,7 +1,7 @@
 """Remembers which keys the last few log entries of a shard wrote, to validate reads that span shards.
 
-Such a read fetches its values from each shard, and then asks each shard whether they are still current
-(`VALIDATE_OP`). If all are, they were current together at the moment between the two phases.
+Such a read fetches its values from each shard, and then asks each shard whether they are still current. If all are,
+they were current together at the moment between the two phases.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ _CRC_RESIDUE = record.CRC_RESIDUE
 
 
 class Reader:
-    """The read path over a keydir and its data files. `Bitcask` adds writing."""
+    """The read path over a keydir and its data files."""
 
     def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int) -> None:
         self.path = path
@@ -198,7 +198,10 @@ class Reader:
         return found[1] if found is not None and found[0] == key else None
 
     def _combine(self, entry: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[Piece]]:
-        """Combines the deltas of the chain `entry`, and reports an inconsistent one as corruption."""
+        """Combines `deltas`, those of the chain `entry`, for a string whose base value has `base_bytes` bytes.
+
+        Returns the final length, and the changed ranges as (offset, bytes). Raises `Damaged` for an inconsistent delta.
+        """
         try:
             return combine(base_bytes, [delta.value for delta in deltas])
         except BadDelta as bad:
