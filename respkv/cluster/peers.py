@@ -7,9 +7,9 @@ most `HANDSHAKES_MAX` connections may be in this phase; beyond that the oldest i
 If both nodes dial at once, the link dialed by the lower node id is kept. A link that carries traffic is never replaced
 by one to a second process with the same node id.
 
-With a `Gate`, which decides whether to accept a peer, a new link is *blocked*: it carries only pings and control
-messages, and counts as connected once the gate unblocks it. A ping may carry a *claim* for the gate: the sender's
-description of its data directory.
+With a `Gate`, which decides whether to accept a peer, a new link is *blocked*: it carries only pings and *control
+messages* (those between the two nodes' gates), and counts as connected once the gate unblocks it. A ping may carry a
+*claim* for the gate: the sender's description of its data directory.
 
 Delivery is at most once, and in order for the lifetime of a link. A link that breaks loses the messages in flight, and
 `disconnected` is called. A node that shuts down gracefully first asks its peers to stop sending, and waits up to
@@ -75,7 +75,7 @@ class Peers:
             raises `BadMessage`, the link is closed.
         connected, disconnected: called with the peer's id when a link becomes ready and when it is lost.
         dirty: called when there is output to flush in this loop iteration.
-        configured: the nodes of the configuration, whose addresses are dialed as well as those in the map.
+        configured: the nodes in this node's configuration. Their addresses are dialed as well as the cluster map's.
         tls: the TLS contexts for links, or None for plain TCP.
         on_peer_time: called with a peer's id and the current reading of its wall clock in milliseconds.
         on_topology_mismatch: called with the topology hash of a peer of this cluster whose topology differs.
@@ -125,7 +125,7 @@ class Peers:
         self._watcher: asyncio.Task[None] | None = None
 
     async def start(self, addresses: Sequence[str], port: int) -> None:
-        """Listens on the peer port and dials the other nodes, unless there is no secret.
+        """Listens on the peer port and dials the other nodes. A single node without a cluster secret does neither.
 
         Raises ConfigError if it cannot listen.
         """

@@ -4,8 +4,9 @@ A `FIXED` parameter has one possible value, and CONFIG SET rejects any other bec
 respkv lacks (`replicaof`, `min-replicas-to-write` and so on).
 
 A parameter in `WITHOUT_EFFECT` is accepted and reported, so that tools and scripts that set it keep working. It changes
-nothing except what OBJECT ENCODING reports for collections. It cannot be set by a file, flag or variable, and a restart
-resets it. `appendonly no` is accepted because it only asks for a weaker guarantee.
+nothing, except that encoding thresholds such as `set-max-intset-entries` affect replies as in Redis (OBJECT ENCODING,
+for example). It cannot be set by a file, flag or environment variable, and a restart resets it. `appendonly no` is
+accepted because it only asks for a weaker guarantee.
 """
 
 from __future__ import annotations

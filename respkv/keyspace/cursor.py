@@ -1,8 +1,8 @@
 """SCAN cursors. A cursor is a position in an order of keys that is the same on all nodes and shards.
 
 Keys are ordered by hash slot (by group of 16 slots in databases other than 0), and then by their *rank*, which is the
-top 24 bits of the hash of the key, including its *database prefix*, with which the keys of databases other than 0 are
-stored. A cursor at the start of a slot is just the slot number.
+top 24 bits of the hash of the stored key. In databases other than 0, a stored key starts with a *database prefix*. A
+cursor at the start of a slot is just the slot number.
 
 | bits  | field    |
 | ----- | -------- |
@@ -29,8 +29,8 @@ RANK_SHIFT: Final = 40
 class Cursor(NamedTuple):
     """The position at which a scan continues. Cursors of one database compare in scan order.
 
-    `database` is stored only with a rank other than 0. The node that merges the replies of several shards then needs it
-    to compute the ranks of keys.
+    `database` is set only if `rank` is not 0. `has_passed` then needs it to compute a key's rank, which depends on the
+    database prefix.
     """
 
     slot: int

@@ -41,8 +41,8 @@ class Tombstone(NamedTuple):
     """The Raft state that a node keeps after its replica of a shard was removed.
 
     Attributes:
-        removed_at: the log index of a configuration that excludes the replica. A leader's invitation to create the
-            replica again is outdated unless it has a higher index.
+        removed_at: the log index of a configuration that excludes the replica. A leader's request to recreate the
+            replica is outdated unless it carries a higher index.
         term, voted_for: kept so that a later replica of the shard never votes twice in one term.
         voter_status: the `VoterStatus` with which a later replica of the shard on this node starts.
     """
@@ -228,8 +228,10 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         return self.counted(sequence)
 
     def counted(self, sequence: int) -> bool:
-        """Counts frames up to `sequence` as durable, synced or not. Returns whether entries, term or vote became
-        durable."""
+        """Counts frames up to `sequence` as durable. Returns whether entries, term or vote became durable.
+
+        Unless `appendfsync` is `always`, a frame is counted as soon as it is written, before it is synced.
+        """
         written, durable, state = self._written, self.durable, self.state_durable
         if not state and 0 <= self._state_sequence <= sequence:
             self.state_durable = True

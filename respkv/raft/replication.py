@@ -2,12 +2,12 @@
 
 At most `WINDOW_BYTES` are in flight to a follower, in messages of about `MESSAGE_BYTES` (at least one entry each), so a
 slow or unresponsive follower costs its leader no more than one window. A follower that needs trimmed entries is listed
-in `needs_snapshot` and receives only heartbeats. The entries that a non-voter lacks are spread over a few seconds
-(`respkv.raft.catch_up`).
+in `needs_snapshot` and receives only heartbeats. A non-voter's backlog of entries is paced: it is sent over a few
+seconds, not all at once (`respkv.raft.catch_up`).
 
 A lost message is detected by the next heartbeat, which names the last entry sent, so the follower asks for what it
 lacks. While the window is full, a heartbeat names the last acknowledged entry instead, because it may overtake a large
-message. That lasts until nothing has been acknowledged for `LOST_AFTER_S`.
+message. If nothing is acknowledged for `LOST_AFTER_S`, one heartbeat names the last entry sent, to detect a loss.
 
 Every message says how far the follower may apply. When the last entry of the log has been applied and no further entry
 is pending, an early heartbeat announces this, so that a client who learns of a write and then asks a follower finds it

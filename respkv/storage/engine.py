@@ -9,9 +9,9 @@ Terms:
 
 - A *bucket* is a numbered set of keys; the caller supplies the function that maps a key to its bucket. Keys in *hidden*
   buckets belong to the caller's own bookkeeping and are left out of `len` and iteration. A *group* is a range of
-  buckets whose keys one record, a *clear*, can delete.
+  buckets, and a *clear* is a record that deletes all keys of a group.
 - A value is a *base* record, which is complete, followed by any number of *deltas*, which are partial updates. The
-  engine applies the deltas of strings; for other types it returns them unchanged (`versions`).
+  engine applies the deltas of strings; for other types `Engine.versions` returns them unchanged.
 - A *record version* is an opaque integer that identifies a stored record, for validating caches. Equal versions mean
   that the key was not written in between. A version may also change without a write, for example in a *merge* (the
   compaction of data files), and it is meaningless to any other engine object.
@@ -224,8 +224,8 @@ class Engine(Protocol):
         """Like `get`, but avoids loading large values: it may return their `Measure` instead. A string without expiry
         may be returned as `bytes`.
 
-        If obtaining that metadata needs a read of a record that may be large, `before_read(key)` is called first. It
-        may let maintenance run, but no entry may be applied meanwhile.
+        If obtaining that metadata needs a read of a record that may be large, `before_read(key)` is called first.
+        That callback may let maintenance run, but no entry may be applied meanwhile.
         """
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:

@@ -4,8 +4,8 @@
 majority. A directory is *half-recovered* if that command was interrupted in it.
 
 A copy of a member's directory may run as a single node, to inspect its data. After a membership change its Raft logs
-name the other voters, so it is first *detached*: rewritten in the same way, as a one-node cluster. Unlike
-`respkv recover`, this does not stop the nodes of the original cluster.
+name the other voters, so it is first *detached*: rewritten as the directory of a new one-node cluster. The original
+cluster is not affected.
 """
 
 from __future__ import annotations

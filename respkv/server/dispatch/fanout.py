@@ -47,10 +47,7 @@ class FanOutCall(Caller):
             self._values = [oversize.with_traceback(None)] * len(self._values)
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing, because `put` receives every error.
-
-        This method is for receivers that store the reply `ok` for a SET in advance, and must replace it on failure.
-        """
+        """Does nothing, because `put` receives every reply, including errors."""
 
     def all_submitted(self) -> None:
         """Records that every part has been submitted.

@@ -9,7 +9,9 @@ LOCAL_RUNS_TO_FORGET: Final = 20
 
 
 class SpanningScripts:
-    """Remembers the scripts that have used undeclared keys on other shards, by the hash of their text, SHA-1 or name.
+    """Remembers the scripts that have used undeclared keys on other shards.
+
+    Each script is identified by the Python `hash()` of its text or SHA-1, and a function by that of its name.
 
     A script is normally tried on the shard of its declared keys. If it needs another shard, it is rolled back and sent
     to shard 0, which coordinates cross-shard transactions. Remembered scripts go to shard 0 directly, because the

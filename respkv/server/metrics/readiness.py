@@ -13,9 +13,9 @@ A shard may be without a leader for `GRACE_TIMEOUTS` election timeouts before th
 election meanwhile, and a load balancer must not drop every node because one leader failed. There is no grace period
 when the node has no link to a majority of the replicas, because no election can help then.
 
-A node that starts without its data becomes ready only when its replicas vote again. A rolling restart that stopped the
-next node earlier would lose the majority. Replicas that are added or repaired later do not affect readiness, because
-the node keeps serving by forwarding.
+A node that starts without its data becomes ready only when its replicas vote again. Otherwise a rolling restart could
+stop the next node too early and lose the majority. Replicas that are added or repaired later do not affect readiness,
+because the node keeps serving by forwarding commands to the leader.
 
 A node that refuses writes because its disk or memory is full is still ready: it serves reads and deletes.
 """
@@ -80,9 +80,8 @@ class _LeaderContact(DiscardingCaller):
     def is_refilling(self) -> bool:
         """Whether the local replica has yet to regain its data and its vote, so that the shard lacks redundancy.
 
-        Always false for a shard with a single voter, which has no redundancy to protect. That is the state after
-        `respkv recover` (disaster recovery from a lost majority), when every node may be copying a shard's data, and
-        clients must be able to reach them.
+        Always false for a shard with a single voter, which has no redundancy to protect. After disaster recovery, every
+        node may be copying the data of such a shard, and must still become ready so that clients can reach it.
         """
         group = self._handle.group
         return not is_voting(group) and (group is None or len(group.configuration.voters) != 1)

@@ -1,9 +1,9 @@
 """Compares the checksums of one shard's replicas while this node leads the shard.
 
-The storage engine groups keys into numbered *buckets*, which are mostly hash slots. A comparison covers one range of
-buckets at a time. A shard's *report* holds the progress and the results, and is sent to all nodes. A comparison is
-*on-demand* if an operator has requested it (CLUSTER VERIFY), and a *background* one otherwise. A *mismatch* names a
-range whose checksums differ and the replicas suspected of being wrong.
+A *bucket* is a numbered set of keys in the storage engine, such as one hash slot of database 0. A comparison proceeds
+one range of buckets at a time. A shard's *report* holds the progress and the results, and is sent to all nodes. A
+comparison is *on-demand* if an operator has requested it (CLUSTER VERIFY), and a *background* one otherwise. A
+*mismatch* names a range whose checksums differ and the replicas suspected of being wrong.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from respkv.storage.engine import Engine
 log = structlog.get_logger()
 
 RANGE_KEYS: Final = 20_000
-RANGE_BYTES: Final = 256 << 20  # a frozen range keeps merged files on disk, so it should not take long
+RANGE_BYTES: Final = 256 << 20  # files replaced by a merge stay on disk while a range is read, so keep it small
 ATTEMPTS_MAX: Final = 3
 RECHECK_S: Final = 10.0
 INCOMPLETE_RETRY_S: Final = 3600

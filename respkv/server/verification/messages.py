@@ -1,7 +1,7 @@
 """The peer messages for comparing the checksums of a shard's replicas.
 
-They may be sent only to peers that support cluster version 2 (of the peer protocol), because older releases do not know
-them.
+They may be sent only to peers that support version 2 of the peer protocol, because older releases do not know them.
+A *bucket* is a numbered set of keys in the storage engine, such as one hash slot of database 0.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ RESEND_S: Final = 1.0
 
 
 class ChecksumRequest(Message, tag=CHECKSUM_REQUEST):
-    """Asks a replica for the checksum of a range of storage buckets (mostly hash slots) as of log `index`.
+    """Asks a replica for the checksum of a range of buckets as of log `index`.
 
     The range starts at `first_bucket` and excludes `end_bucket`. `number` counts the leader's requests in its `term`,
     and a request with a higher `(term, number)` supersedes this one. `is_background` is true for an automatic

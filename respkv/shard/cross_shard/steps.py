@@ -1,8 +1,8 @@
 """*Steps*: internal commands that a cross-shard command executes on a single shard, besides ordinary commands.
 
-A step is sent to its shard as an *operation*: the argument list that `step_args` builds. Keys are named as the client
-names them, and belong to the database in which the step executes. A *copy* is a key of another shard that exists on
-this one only while one command runs, so that the command needs no cross-shard implementation of its own.
+A step is sent to its shard as an *operation*: the argument list that `step_args` builds. The keys in a step belong to
+the database in which it executes. A *copy* is a temporary duplicate of another shard's key. It exists on this shard
+only while one command runs, so that the command needs no cross-shard implementation of its own.
 
 A step that *counts no lookups* leaves `keyspace_hits` and `keyspace_misses` unchanged. Raising `Ended` aborts the
 transaction with an error reply.
@@ -58,7 +58,7 @@ class CopyOut(_Step):
 
 
 class WithCopies(_Step):
-    """Creates `copies` temporarily, executes the command that `step_args` appended, and replies as that one does."""
+    """Creates `copies` temporarily, executes the command that `step_args` appended, and returns its reply."""
 
     copies: list[Copy]
 

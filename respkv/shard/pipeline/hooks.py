@@ -26,14 +26,17 @@ class RoundParticipant(Protocol):
 
 @dataclass(slots=True)
 class ServerHooks:
-    """The server's callbacks for one shard. The defaults do nothing. A client is a connection or the name of a node."""
+    """The server's callbacks for one shard. The defaults do nothing.
+
+    A callback's `client` is the connection that sent the command, or the name of the node that forwarded it.
+    """
 
     on_slow: Callable[[Any, list[bytes], float], None] = lambda _client, _args, _seconds: None
     """Called on the leader for each command that took long enough for the slow log."""
     on_script_flush: Callable[[Any, ScriptFlush], None] = lambda _client, _flush: None
     """Called on the leader for each FLUSHALL or FLUSHDB that a local client's script called."""
     on_forwarded_flush: Callable[[str, int, ScriptFlush], None] = lambda _node, _request, _flush: None
-    """Called on the leader for each FLUSHALL or FLUSHDB that a forwarded script called.
+    """Called on the leader for each FLUSHALL or FLUSHDB called by a script that another node forwarded.
 
     The arguments are the forwarding node, its request number and the flush, whose `position` is the script's index in
     that request.

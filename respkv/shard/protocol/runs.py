@@ -111,7 +111,7 @@ def decode_runs(data: bytes) -> list[Run]:
 
 
 def count_ops(runs: Iterable[Run]) -> int:
-    """Counts the commands that get an individual reply, which excludes plain SETs."""
+    """Counts the commands in the `Ops` runs, that is, all commands except plain SETs."""
     return sum(len(run.commands) for run in runs if isinstance(run, Ops))
 
 

@@ -1,7 +1,7 @@
 """Opens a storage engine in a background thread, so that a node keeps serving while a replica loads a snapshot.
 
-Opening builds the index of all keys, which takes seconds per million keys. Like other background work it runs in
-slices with pauses, which leave the GIL to the event loop and the CPU to other processes.
+Opening builds the index of all keys, which takes seconds per million keys. The work runs in short slices with
+pauses, which leave the GIL to the event loop and the CPU to other processes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ Python's default of 5 ms, one loop iteration would take tens of milliseconds.
 """
 SLICE_S: Final = 0.001
 PACED_SHARE: Final = 0.5
-"""The load pauses between slices only for this fraction of the time that the snapshot transfer took. The leader retains
-its log until the snapshot is loaded, and speeds up a transfer when that log grows quickly; the load must then not take
-long either.
+"""The load stops pausing once it has taken this fraction of the snapshot's transfer time.
+
+The leader cannot trim its log until the snapshot is loaded. A fast transfer may mean that the leader hurried because
+that log is growing quickly, so the load must be fast too.
 """
 
 OpenEngine = Callable[[Callable[[], None]], Engine]

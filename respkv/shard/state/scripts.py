@@ -228,7 +228,7 @@ class Scripts:
         self._texts, self._bytes, self._engine = {}, 0, None
 
     def invalidate(self) -> None:
-        """Invalidates the caches after a rollback or a leader change, when the stored scripts may differ from them."""
+        """Invalidates the script and library caches when they may differ from storage, as after a leader change."""
         self._texts = None
         self.libraries.invalidate()
 
