@@ -3,8 +3,9 @@
 `respkv status --json` prints these structs, so their fields are a stable interface (docs/status.md). A field is
 None if no node reports it: releases without `INFO membership` describe only their own replicas.
 
-The *cluster map* is the replicated record of the members and of replica placement; a *change* is a membership change. A
-*zone* is a failure domain. Shard 0 coordinates cross-shard transactions.
+The *cluster map* is the replicated record of the members and of replica placement; a *change* is a membership change,
+which has one *step* for each shard that it affects. A *zone* is a failure domain. Shard 0 coordinates cross-shard
+transactions.
 """
 
 from __future__ import annotations

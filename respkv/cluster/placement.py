@@ -16,7 +16,7 @@ from respkv.cluster.map import Placement
 
 @dataclass(frozen=True)
 class Choice:
-    """The nodes for one shard's replicas: all of `kept`, and `count` of the `candidates`. Earlier ones win ties."""
+    """The nodes for one shard's replicas: all of `kept`, and `count` of the `candidates`, whose order breaks ties."""
 
     kept: tuple[str, ...]
     candidates: tuple[str, ...] = ()

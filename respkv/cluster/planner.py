@@ -55,7 +55,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decision(NamedTuple):
-    """A plan and the map that puts it into effect, which is the given map itself unless the plan is `new`."""
+    """A plan and the cluster map that puts it into effect. The map is unchanged unless the plan's state is `new`."""
 
     plan: Plan
     map: ClusterMap

@@ -82,8 +82,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The whole status. `node` is the reporting node, and a node is alive if it is connected to that one.
 
     `history_id` is the random cluster id in the reporting node's data directory, or "" until the nodes agree on one.
-    `revision` counts all updates of the cluster map, and `epoch` only those of nodes or replicas. `version` is the
-    cluster version, which selects the peer protocol and file formats.
+    `revision` counts all updates of the cluster map, and `epoch` only those that change its nodes or replicas.
+    `version` is the cluster version, which selects the peer protocol and file formats.
     """
 
     node: str

@@ -1,8 +1,8 @@
 """Reports of how far a node's Raft logs are committed and synced.
 
-Each node stores its peers' last reports in its *manifest*, the file that identifies its data directory and theirs. A
-directory whose logs end before the reported indexes is a copy that was taken while the node was running, which
-`respkv.node.claims` detects when the node reconnects.
+Each node stores its peers' last reports in its *manifest*, the file that records the ids of its own and its peers' data
+directories. A directory whose logs end before the reported indexes is a copy that was taken while the node was running,
+which `respkv.node.claims` detects when the node reconnects.
 """
 
 from __future__ import annotations

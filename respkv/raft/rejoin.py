@@ -28,9 +28,9 @@ X has those entries now, and its term only increases.
 *Stranger.* X may have voted in a term that only the candidate knows of. That candidate made the term durable before it
 requested the vote. The highest term of *all* other replicas, when asked, is therefore an upper bound on every term in
 which X voted or acknowledged anything. X continues as a learner in that term, with its vote marked as cast. Fewer
-responses are not enough: the missing replica may be that candidate, and X's old vote may still reach it. Another
-stranger responds too. Its candidacies ended when it lost its state, and if it was a leader, the m - 2 replicas that
-elected it besides X know the term.
+responses are not enough: the missing replica may be that candidate, and X's old vote may still reach it. The response
+of another stranger counts too: its candidacies ended when it lost its state, and if it was a leader, the m - 2 replicas
+that elected it besides X know the term.
 
 *New.* X sends the others its *incarnation*, the random id of its journal, and each stores it durably before it
 responds. X becomes a voter once more than half of the others know it by this incarnation and none that responded knows
@@ -45,8 +45,8 @@ stranger has one way out, *admission*: a leader's `Invitation` message whose com
 non-voter with its current incarnation. That entry was written after the loss, and after any earlier incarnation had
 been removed from the voters, so no vote or acknowledgement that X has forgotten can complete a majority any more. X
 continues as a learner in the inviting leader's term, so it votes only once it holds that entry, and then refuses every
-candidate whose configuration still counts its predecessor. Every replica that is created by an invitation starts as a
-stranger, because it cannot tell whether it had a predecessor.
+candidate whose configuration still counts an earlier incarnation of X. Every replica that is created by an invitation
+starts as a stranger, because it cannot tell whether it had an earlier incarnation.
 
 If a majority has lost its state, no safe recovery exists. The shard stays without a leader and logs that it is waiting.
 """

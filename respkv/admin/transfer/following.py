@@ -233,7 +233,7 @@ class Following:
         return None
 
     def _execute(self, groups: list[Group]) -> None:
-        """Replays the steps of `groups` at the target.
+        """Replays `groups` of consecutive steps at the target, each as a transaction if that is needed and supported.
 
         The keys of a step that is rejected, or may have run after its `safe_until_ms`, become stale. So do all keys of
         later steps that use one of them.

@@ -2,6 +2,6 @@
 
 A collection of at most `pages.PAGE_ITEMS_MAX` items and `pages.PAGE_BYTES_MAX` bytes is one *page* (the unit of storage
 and caching), stored under its own key. A larger collection, and every stream, is a tree of pages whose root is stored
-under the key (`tree`). Commands use `HashValue` and the other classes in `kinds`, whatever the size. `memory` caches
-pages and turns changed pages into records.
+under the key (see the module `tree`). Commands use `HashValue` and the other classes in the module `kinds`, whatever
+the size. The module `memory` caches pages and encodes changed pages for the storage engine.
 """

@@ -80,7 +80,7 @@ class StreamValue(Collection):
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:
-        """Builds the root page of a stream, which holds the tops of both trees, from `items`:
+        """Builds the object stored under a stream's key, which holds the root nodes of both trees, from `items`:
         `[metadata, rows of tree 0, rows of tree 1]`, with each row as a (key, row) pair. The metadata is the last id,
         the greatest deleted id, the number of entries ever added and the highest group number. Empty `items` give an
         empty stream."""

@@ -65,8 +65,8 @@ def _without_footer(
     payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend
 ) -> Reader:
     """Verifies the footer and returns a reader for the rest of the payload. The reader decodes at most
-    `value_bytes_max` bytes and `items_max` compactly encoded elements, and calls `check` periodically. Raises
-    BadChecksum."""
+    `value_bytes_max` bytes and `items_max` compactly encoded elements, and calls `check` periodically so that the
+    caller can yield to the event loop. Raises BadChecksum."""
     end = len(payload) - _FOOTER.size
     if end < 0:
         raise BadChecksum
@@ -95,7 +95,7 @@ def load_libraries(payload: bytes, value_bytes_max: int) -> list[bytes]:
 
 def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend) -> Value:
     """Decodes a DUMP payload to its type, its content and, for a hash, its field expiries. `check` is called
-    periodically and may suspend the command.
+    periodically, so that the caller can yield to the event loop.
 
     Raises:
         BadChecksum: the footer is invalid.

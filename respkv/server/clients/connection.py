@@ -223,7 +223,7 @@ class Connection(asyncio.Protocol):
             self._close_with_protocol_error()
 
     def resume(self, reason: int = 0) -> None:
-        """Clears the pause `reason` (a `FlowControl` bit such as `HELD`, or 0), and executes the backlog if possible.
+        """Clears `reason`, a bit that says why reading is paused (0 for none), and executes the backlog if possible.
 
         Reading from the socket resumes once the backlog is empty and the reply queue is below its limits.
         """

@@ -162,8 +162,8 @@ class Tracking:
     def changed(self, shard: int, keys: Iterable[tuple[bytes, bytes]], *, whole: bool = False) -> None:
         """Invalidates keys that were written in `shard`.
 
-        `keys` holds pairs of a key, with its database prefix, and the writer's mark, which may be empty. `whole` means
-        that the shard was emptied by FLUSHALL or FLUSHDB before these writes.
+        `keys` holds pairs of a key as stored, which also encodes its database number, and the writer's mark, which may
+        be empty. `whole` means that the shard was emptied by FLUSHALL or FLUSHDB before these writes.
         """
         if whole:
             self._flush(shard, everybody=True)

@@ -10,7 +10,7 @@ are batched. A slow run is suspended at the end of the event loop iteration and 
 
 Plain SETs (without options) are already encoded as records and need no execution, so up to three entries of them may be
 in flight, each at least as large as the earlier ones together. Writes are also held back while clients are still
-sending (`respkv.shard.pipeline.pace`).
+sending, to form larger batches (`respkv.shard.pipeline.pace`).
 """
 
 from __future__ import annotations
@@ -310,7 +310,7 @@ class LeaderRole:
         return False
 
     def _on_suspended(self) -> None:
-        """Schedules the resumption of a slow run. A run that waits for another shard is resumed by that response."""
+        """Schedules a slow run to resume. A run that waits for another shard resumes when that shard responds."""
         self._reader.scripts.running = self._machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
         if self._machine.suspender.is_waiting:
             return
@@ -415,8 +415,8 @@ class LeaderRole:
     def abandon_run(self) -> None:
         """Abandons the suspended run, if any, and puts its batches back at the head of the queue.
 
-        Forwarded batches are refused only once the term has ended (`refuse_stale`). If this node stays the leader,
-        later batches of the same clients would otherwise overtake them.
+        That includes forwarded batches, which are returned to their nodes only once the term has ended. If they were
+        returned while this node stays the leader, later batches of the same clients could overtake them.
         """
         if not self.is_suspended:
             return
@@ -490,7 +490,7 @@ class LeaderRole:
         """Handles a command that has read a corrupt record from the disk.
 
         A shard with other replicas requeues the batches until leadership has moved to an intact replica. Otherwise the
-        command fails and the others run again.
+        command fails, and the other commands run again.
         """
         if self._leadership.is_replicated:
             self._needs_corrupt_record = True

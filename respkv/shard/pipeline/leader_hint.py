@@ -25,8 +25,9 @@ class LeaderHint:
     """This node's view of a shard's leader.
 
     The node either *follows the log* of its local replica, which names the leader and shows the outcome of the
-    forwarded write batches, or it relies on the responses of other nodes. The latter applies without a replica, and
-    also while the replica does not vote yet and may be far behind, or is being removed and may receive no more entries.
+    write batches that this node has forwarded to the leader, or it relies on the responses of other nodes. The latter
+    applies without a replica, and also while the replica does not vote yet and may be far behind, or is being removed
+    and may receive no more entries.
 
     Attributes:
         replicas: the nodes to which the cluster topology assigns the shard. The first is the *preferred leader*.
@@ -141,7 +142,7 @@ class LeaderHint:
         return 0 <= term < self.term and not self.was_transferred(term)
 
     def no_leader_at(self, name: str) -> None:
-        """Notes that node `name` is unreachable or knows no leader, so that the next candidate is tried."""
+        """Notes that node `name` is unreachable or knows no leader, so that another node is tried next."""
         if self._hint == name:
             following = self._candidates.index(name) + 1 if name in self._candidates else 0
             self._guess(self._candidates[following:] + self._candidates[:following])
@@ -165,8 +166,8 @@ class LeaderHint:
 class LeaderChangeLog:
     """Logs the leader that a replica follows, so that every node's log shows each leader change.
 
-    A new leader logs `leader_elected` itself. A voter also logs when it has had no leader for `missed_s` seconds; a
-    replica that does not vote cannot detect that.
+    The replica's own election is omitted, because it is already logged as `leader_elected`. A voter also logs when it
+    has had no leader for `missed_s` seconds; a replica that does not vote cannot detect that.
     """
 
     def __init__(self, node: str, missed_s: float, now: float) -> None:

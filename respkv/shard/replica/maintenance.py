@@ -31,7 +31,8 @@ SYNC_EVERY_BYTES = 8 << 20
 VERIFIED_FOR_S = 5.0
 MEMBERS_CONNECTED_S = 10.0
 """An entry counts as stored by all members once they have all stayed connected for this long after it was replicated.
-A follower cannot know more, and a member that does not sync every write may lose recent entries."""
+A follower does not know the other members' match indexes, so it can only estimate this. The delay also allows for
+members that do not sync every write and may lose recent entries."""
 KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
 
 
@@ -207,7 +208,7 @@ class ReplicaMaintenance:
     def _tail(self, limit: int, times: int) -> int:
         """Returns the index, at most `limit`, up to which the Raft log must be trimmed to fit the retention size.
 
-        That size is `times` times `journal-keep-bytes` for the journal, and an equal share of it for each shard's log.
+        For the journal, that size is `journal-keep-bytes` multiplied by `times`. Each shard's log gets an equal share.
         """
         shard_log, config = self.group.log, self._config
         index, excess = shard_log.base_index, shard_log.bytes - times * self._keep_bytes

@@ -111,7 +111,7 @@ class Membership:
 
     Attributes:
         is_removed: this replica's removal is committed, and the node may drop it. It never becomes false again.
-        is_step_deferred: a slow command or a partly appended large one has kept the leader from taking its next step.
+        is_step_deferred: the leader's next step was held up by a slow command, or by a large one still being appended.
             Call `advance` before more commands are executed, because under continuous load every `tick` may find
             another such command in progress.
     """

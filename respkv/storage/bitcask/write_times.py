@@ -1,4 +1,4 @@
-"""Estimates when a record was written from its position in the log, at no cost to reads and writes.
+"""Estimates when a record was written from its position in the data files, at no cost to reads and writes.
 
 `WriteTimes.mark` periodically records the length of the *active* data file (the one being appended to) together with
 `clock_ms`, the timestamp of the last applied Raft entry in Unix milliseconds. Each such sample is a *mark*. For a file
