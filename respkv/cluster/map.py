@@ -5,10 +5,11 @@ The authoritative copy is an internal record that shard 0 replicates, and every 
 each shard's own Raft log.
 
 The *topology* lists the nodes and each shard's replicas, and its *epoch* is its version number. Until the first
-membership change, the topology has epoch 1 and each node derives it from its configured `cluster.*` options, as nodes
-of cluster version 1 always do. From then on those options only supply additional addresses to dial.
+membership change, the topology has epoch 1 and each node derives it from its configured `cluster.*` options. After
+that change, those options only supply additional addresses to dial.
 
-The *cluster version* selects the peer messages and file formats that nodes may use.
+The *cluster version* selects the peer messages and file formats that nodes may use. Version 1 allows no membership
+changes.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
         cluster: the cluster's random id, which every data directory records too; empty while the revision is 0.
         former_clusters: the cluster's earlier ids. `respkv recover` assigns a new id when it rebuilds a cluster that
             has lost its majority. Nodes that still have one of them are refused.
-        founding: the hash of the initial topology (the last one of epoch 1), which nodes present when they connect.
+        founding: the hash of the topology before the first membership change. Nodes present it when they connect.
         zones: the failure domain of each node that has named one.
         removed: the ids of former nodes, which are never used again.
         change, last_change: the running change, and the one that ended most recently.

@@ -74,7 +74,7 @@ _HARMLESS: Final = frozenset({
     "slowlog-entry-max-argc", "slowlog-entry-max-string-len", "stream-idmp-duration", "stream-idmp-maxsize",
     "syslog-facility", "syslog-ident", "tls-auto-reload-interval", "vset-force-single-threaded-execution",
 })  # fmt: skip
-"""Directives that are ignored whatever their value, besides the compatibility parameters that CONFIG GET reports."""
+"""Directives that are ignored whatever their value."""
 
 
 @cache

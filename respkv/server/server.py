@@ -385,9 +385,10 @@ class Server:
         return self.maps.current.version >= MEMBERSHIP_VERSION
 
     def _has_transactions(self) -> bool:
-        """Whether cross-shard transactions are allowed, or are about to be because the cluster is new.
+        """Whether cross-shard transactions are allowed, or are about to be.
 
-        They need cluster version 2 of the peer protocol and the disk formats.
+        They need cluster version 2 of the peer protocol and the disk formats. A new cluster switches to that version
+        automatically once all of its nodes are connected.
         """
         if self._is_version_2():
             return True

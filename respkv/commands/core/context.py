@@ -79,7 +79,7 @@ class Context:
     `value_bytes_max` limits the values that commands such as APPEND can build. It is the same on all nodes, regardless
     of `proto-max-bulk-len`, so that any leader can modify a value that an earlier leader created.
 
-    SCAN iterates over keys in the order of their hash slots. `may_split_slots` returns whether it may return a cursor
+    SCAN iterates over keys in the order of their hash slots. `may_split_slots` returns whether SCAN may return a cursor
     in the middle of a slot, which requires that all nodes run a version that understands such a cursor.
     """
 

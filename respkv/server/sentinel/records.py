@@ -3,7 +3,8 @@
 A record is a map with string values. It has the fields of Redis Sentinel that are meaningful here, and omits those
 about Sentinel's own monitoring links and Redis replication offsets.
 
-The *master* is the node that clients are sent to. Every node serves all keys on `port`, its *standalone view*.
+The *master* is the node that clients are sent to. A node's *standalone view* is its ordinary client port, on which it
+serves all keys.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ Record = dict[bytes, bytes]
 
 
 class Records:
-    """Builds the records from the cluster's current nodes and the statuses that they have reported to `selection`.
+    """Builds the records from the cluster's current nodes and from `selection`, which holds the ports and the
+    availability that each node last reported.
 
     Attributes:
         name: the master name that clients ask for.

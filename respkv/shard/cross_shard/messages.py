@@ -1,4 +1,4 @@
-"""The messages between the coordinator of a cross-shard round (one two-phase commit) and its participants.
+"""The messages of a *round*: one two-phase commit of one or more cross-shard transactions.
 
 The *coordinator* is shard 0's leader, and the *participants* are the leaders of the round's other shards. A participant
 *prepares* by storing the round's writes durably, and *settles* by applying or dropping them once it knows the outcome.

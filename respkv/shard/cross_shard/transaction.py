@@ -42,7 +42,7 @@ class CrossShardTransaction:
         position: the transaction's index among the commands of the Raft log entry that shard 0 is executing.
 
     Attributes:
-        used: the shards that have been given a command, other than a script itself.
+        used: the shards that have been given a command. A script counts only through the commands that it calls.
     """
 
     def __init__(self, local: LocalShard, ownership: Ownership, coordinator: Coordinator, position: int) -> None:
@@ -119,7 +119,7 @@ class CrossShardTransaction:
         return self._coordinator.submit(self._local.db, shard, args, self._position)
 
     def check_script_call(self, args: list[bytes]) -> None:
-        """Raises `Ended` if a script would add data to another shard that is out of memory.
+        """Raises `Ended` if `args`, a script's `redis.call`, would add data to another shard that is out of memory.
 
         For commands outside scripts, the client's node has already checked the memory limits of all their shards.
         """
@@ -152,10 +152,9 @@ def _reply_of(deferred: Deferred) -> Reply:
 
 @dataclass(slots=True)
 class _ClientShards:
-    """Executes commands of a transaction in `database`. `mark` identifies the client for CLIENT TRACKING's NOLOOP.
+    """Sends a transaction's commands, including the `redis.call`s of its scripts, to the shards that own their keys.
 
-    Multi-key commands reach other shards through it, as do the `redis.call`s of the client's scripts. It implements
-    their interfaces, `commands.Shards` and `OtherShards`.
+    The commands execute in `database`. `mark` identifies the client for CLIENT TRACKING's NOLOOP.
     """
 
     transaction: CrossShardTransaction

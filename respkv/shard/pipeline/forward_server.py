@@ -53,7 +53,7 @@ class Responder(NamedTuple):
 class Forwarded(Caller):
     """Collects the replies to another node's batch or reads, and sends them in one response.
 
-    Reads that fail are reported as refused, so that the forwarding node sends them again.
+    If a request for reads fails as a whole, its status is `REFUSED`, so that the forwarding node sends it again.
     """
 
     __slots__ = ("_kind", "_peer", "_request", "_responder", "_values", "commands", "failed", "value_bytes")
@@ -111,7 +111,7 @@ class Forwarded(Caller):
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
-        """Truncates the response at the first read that was refused because of the limit on undelivered replies.
+        """Truncates the response at the first read that failed because too many reply bytes were waiting to be sent.
 
         The forwarding node sends the unanswered reads again. At least one reply is kept.
         """

@@ -2,8 +2,8 @@
 
 A read waits for the leader lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
 response, or for a large value to be read from disk. The *entry in flight* is the Raft entry that the leader has
-proposed and not yet applied. A read of a collection that it changes waits until it is applied, and is answered before
-the next entry is proposed. At its deadline a read gets `-CLUSTERDOWN`.
+proposed and not yet applied. If that entry changes a collection, a read of the collection waits until the entry is
+applied, and is answered before the next entry is proposed. At its deadline a read gets `-CLUSTERDOWN`.
 
 A read must not see later writes of its own client. So pending reads join the batch of writes that is about to be
 proposed, and a batch that is forwarded to the leader includes the pending reads of its clients.

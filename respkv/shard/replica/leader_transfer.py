@@ -74,8 +74,8 @@ class LeaderTransfers:
     def start(self, to: str | None = None) -> bool:
         """Transfers leadership to node `to`, or else to the most up-to-date follower. Returns whether it started.
 
-        A slow command that is still executing is aborted first, so that its sender learns of that before the transferee
-        leads and can retry there.
+        A slow command that is still executing is aborted first, so that the node that sent the command learns of the
+        abort before the new leader takes over, and can retry the command there.
         """
         lag = {name: lag for name, lag in self._group.lag().items() if self._may_lead(name) and to in (None, name)}
         if lag:

@@ -6,16 +6,16 @@
 | data without it (version 0.1.0)    | the number that matches the shards in the node's Raft logs; 3 if unclear  |
 | nothing                            | the configured number, or else 1                                          |
 
-The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`. Before the cluster upgrades to a newer
-protocol and format version, the directory is *marked*: `{"shards": 0, "agreed": true, "count": 3, "version": 2}`. A
-`shards` of 0 stops earlier versions at startup. They would otherwise set aside as corrupt a journal (the node's Raft
-logs) that they do not understand.
+The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`; `agreed` is false while the number is
+unconfirmed. Before the cluster upgrades to a newer protocol and format version, the directory is *marked*:
+`{"shards": 0, "agreed": true, "count": 3, "version": 2}`. A `shards` of 0 stops earlier versions at startup. They would
+otherwise quarantine as corrupt a journal (the node's Raft logs) that they do not understand.
 
-In a cluster of several nodes, that default of 1 is a *guess*: the cluster may be older, and this node may have lost its
-disk. While the guess is unconfirmed, the node's replicas neither vote nor acknowledge entries. A majority of the other
-nodes with the same cluster map (the record of nodes and shards) confirms it. If a peer has another number, this node
-restarts with that number. It may keep its journal, because a shard has the same replicas whatever the number
-(`respkv.cluster.topology`).
+In a cluster of several nodes, the default of 1 shard is a *guess*: the cluster may already exist with another number,
+and this node may have lost its disk. While the guess is unconfirmed, the node's replicas neither vote nor acknowledge
+entries. A majority of the other nodes with the same cluster map (the record of nodes and shards) confirms it. If a peer
+has another number, this node restarts with that number. It may keep its journal, because the nodes that hold a given
+shard do not depend on the number of shards.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class ShardCountGuess:
             self.is_open = False
 
     def use(self, cluster_map: ClusterMap) -> None:
-        """Treats the number of shards as confirmed if `cluster_map` was committed by Raft. It is already on disk."""
+        """Confirms the number of shards if Raft has committed `cluster_map`. The number is then already on disk."""
         self.is_open = self.is_open and not cluster_map.revision
 
     def correct(self, fingerprint: str) -> bool:

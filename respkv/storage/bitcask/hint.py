@@ -10,10 +10,10 @@ The layout is columnar, so that loading takes a few passes in C. All integers ar
 | 8              | magic                          | `RKVHINT1`                                                    |
 | 4              | head crc                       | crc32 of the rest of the header, up to the first column       |
 | 4              | column crc                     | crc32 of all columns                                          |
-| 4              | seed                           | the data file's seed (from its salt, ids and generation)      |
+| 4              | seed                           | the checksum of the data file's identity                      |
 | 4              | cleared                        | 1 if the file clears all keys; only later records are listed  |
 | 8              | data_bytes                     | the length of the data file                                   |
-| 8 each         | index, term, clock_ms          | from the data file's last frame                               |
+| 8 each         | index, term, clock_ms          | Raft index, term and timestamp of the data file's last frame  |
 | 8              | put_bytes                      | the size of all its records that have a value                 |
 | 8              | tombstone_bytes                | the size of its tombstones and clears                         |
 | 8 each         | rows, specials, key_blob_bytes | the lengths of the columns                                    |

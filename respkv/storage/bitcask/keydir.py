@@ -149,7 +149,10 @@ class Keydir:
         return bool(self._discarded)
 
     def put(self, bucket: int, key: bytes, location: int, field: int) -> None:
-        """Makes the record at `location` the newest of `key`. `field` is its `expire_ms`, negative for a delta."""
+        """Makes the record at `location` the newest of `key`.
+
+        `field` is the record's `expire_ms`: its expiry in Unix milliseconds, 0 for none, or negative for a delta.
+        """
         keys, expire_ms = self.buckets[bucket], field
         if field < 0:
             before = keys.get(key)

@@ -7,7 +7,7 @@ from respkv.storage.bitcask.log import Log
 
 
 class SyncPoint:
-    """A pending sync that makes all commits up to the log index `index` durable. Created by `Bitcask.sync_point`."""
+    """A pending sync that makes all writes up to Raft log index `index` durable. Created by `Bitcask.sync_point`."""
 
     __slots__ = ("_cask", "_files", "_finished", "_name_new", "index")
 
