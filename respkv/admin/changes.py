@@ -1,6 +1,6 @@
 """A client for CLUSTER CHANGE, the command that plans, starts and reports membership changes.
 
-It fails over to another member when its node is down, partitioned or removed.
+It fails over to another member when the one that it uses is down, partitioned or removed.
 """
 
 from __future__ import annotations

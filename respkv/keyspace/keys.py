@@ -1,6 +1,6 @@
 """`Keys`: counts, lists and samples the keys of one database of a shard, including an open transaction's changes.
 
-The storage engine lists keys by *bucket*: one slot in database 0, and 16 slots in any other database. A *stored* key
+The storage engine lists keys by *bucket*, which covers one hash slot in database 0 and 16 in the others. A *stored* key
 includes its database's prefix, and a *live* key has not expired. A key's *rank*, the top bits of its hash, orders it
 within its bucket for SCAN. The *open transaction* holds the writes of the Raft log entry that is being executed.
 """
@@ -210,7 +210,7 @@ class Keys:
 
     def _applied(self, numbers: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, stored keys) as of the last applied entry, or nothing if the open transaction has flushed the
-        database."""
+        database. Keys whose hash is below `first_hash` may be omitted."""
         batch = self._db.batch
         if batch is None or not batch.is_cleared(self._buckets.start):
             yield from self._db.engine.scan(numbers, first_hash)

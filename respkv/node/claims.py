@@ -71,7 +71,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         cluster, directory: the random ids of the cluster and of this directory.
         runs: the tokens of the directory's recent runs, by number.
         restored_from: if the cluster was restored by copying one directory to all nodes, the `contents` of that copy.
-        incarnation: the random id of the Raft journal (`respkv.raft.identity`), which earlier releases exchange too.
+        incarnation: the random id of the journal.
         contents: a digest of the directory id and of each Raft log's last index and term; equal for copies of one
             directory.
         applied: for each shard, a summary of its applied entries.

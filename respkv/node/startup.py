@@ -2,14 +2,15 @@
 
 | the data directory holds            | the node starts with                                        |
 | ----------------------------------- | ----------------------------------------------------------- |
-| a map that has been changed online  | that map; the configuration only adds addresses to dial     |
+| a map updated by membership changes | that map; the configuration only adds addresses to dial     |
 | data, and no such map               | the topology of its configuration                           |
-| nothing, and `join` applies         | the map that a member returns (`respkv.node.join`)          |
+| nothing, and `--join` is given      | the map that a member returns (`respkv.node.join`)          |
 | nothing, and a member dials it      | that member's map (`respkv.node.standalone`)                |
 | nothing                             | the topology of its configuration, as a new directory       |
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Its *topology* is the
-part that lists them. A configuration describes a topology too.
+part that lists them. A configuration describes a topology too. `--join` is ignored if the configuration already lists
+this node among several.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ log = structlog.get_logger()
 
 
 def must_join(config: Config) -> bool:
-    """Returns whether the node must join a cluster (`--join`) to get its map. Raises WrongDirectory if it has data."""
+    """Returns whether the node must join a cluster (`--join`) to get its map.
+
+    Raises WrongDirectory if it must, but its directory holds data.
+    """
     if not config.join or config.is_listed or changed_map(config.dir) is not None:
         return False
     if _has_shards(config.dir):
@@ -52,7 +56,7 @@ def must_wait_for_members(config: Config) -> bool:
 
 
 def changed_map(directory: Path) -> ClusterMap | None:
-    """Returns the stored map if it has been changed online, so that it overrides the configuration."""
+    """Returns the stored map if a membership change has updated it, so that it overrides the configuration."""
     stored = map_store.read(directory)
     return stored.map if stored is not None and stored.map.has_changed else None
 

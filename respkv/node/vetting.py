@@ -2,7 +2,8 @@
 
 A *link*, the connection between two nodes, carries traffic only after both ends have passed this check. Each end sends
 a *claim*, a description of its data directory. Most of it comes from the *manifest*, the file that records the
-directory's cluster, node and runs, and the latest run of each peer.
+directory's cluster, node and runs, and the latest run of each peer. The *cluster map* is the replicated record of the
+cluster's nodes (its *members*) and of each shard's replicas. Only links to members are vetted.
 
 Each start of a node is a *run* with a random token. A node stores the token before it connects, and each peer records
 it before accepting a message. A directory that lacks the run a peer remembers is therefore a stale copy. A running node
@@ -21,17 +22,12 @@ recorded it, and the node stops if a peer remembers another directory. With one 
 by creating the file `accept-data-loss` (`ACCEPT_DATA_LOSS`) in the directory. The replicas then wait for only one peer,
 whose map shows whether their shards have moved.
 
-*Members* are those of the current cluster map. Only their links are vetted; `respkv.node.gossip` filters out the
-others.
-
-*Cluster id.* Until the nodes have agreed on one (`respkv.node.cluster_id`), the other checks apply alone.
+*Cluster id.* Once the nodes have agreed on a random id (`respkv.node.cluster_id`), both ends of a link must have it.
 `respkv recover` rebuilds a cluster offline from its surviving directories, under a new id. A node of such a cluster
 does not stop even if a majority of its peers have another id.
 
 A peer that runs an earlier respkv version sends no claim, only the random id of its *journal*, the write-ahead log that
 holds its Raft logs. It is accepted unless it is a voter and that id differs from the recorded one (`introduced`).
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
@@ -82,7 +78,7 @@ class Links(Protocol):
         """Lets the link carry traffic, if it does not already."""
 
     def block(self, name: str) -> None:
-        """Stops all traffic except claims and pings, if the link carries any."""
+        """Blocks the link, if it is not blocked already."""
 
 
 @dataclass
@@ -119,7 +115,7 @@ class Vetting:
             not be ticked or given messages.
 
     Args:
-        found: the manifest that the startup check (`manifest.inspect`) has read or inferred.
+        found: the directory's manifest at startup, or an inferred one if the file is missing.
         groups: the node's Raft groups by shard, which must not have been ticked yet. The mapping may change later.
         may_bootstrap: false if an empty directory may only join an existing cluster.
     """
@@ -204,7 +200,7 @@ class Vetting:
     def _may_replace_data(self) -> bool:
         """Whether this empty directory may have taken the place of one whose shards cannot be refilled.
 
-        A shard does not count if a membership change is moving it to this node, or if its leader has invited this node
+        A shard does not count if a membership change is moving it to this node, or if its leader has added this node
         as a non-voter. Its data is elsewhere in both cases.
         """
         invited = {shard for shard, group in self._groups.items() if self._node in group.configuration.non_voters}
@@ -232,7 +228,10 @@ class Vetting:
         self._follow_map()
 
     def _refuse_backup_of_moved_shard(self) -> None:
-        """Refuses a backup, despite `ACCEPT_DATA_LOSS`, if it is the only voter of a shard that has since moved."""
+        """Raises WrongDirectory, despite `ACCEPT_DATA_LOSS`, if the directory is a backup from before a shard moved.
+
+        This applies only if the backup makes this node the shard's only voter, so that it would become a second leader.
+        """
         if not self._accepts_loss:
             return
         for shard, group in self._groups.items():
@@ -371,7 +370,7 @@ class Vetting:
             self._links.unblock(name)
 
     def _members(self) -> dict[str, _Peer]:
-        """Returns the connected peers, except removed nodes that are completing their requests in flight."""
+        """Returns the connected members. A removed node may still be connected, to complete its requests in flight."""
         others = set(self._others)
         return {name: peer for name, peer in self._peers.items() if name in others}
 

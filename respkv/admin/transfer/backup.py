@@ -158,7 +158,8 @@ def write_backup(
 ) -> int:
     """Exports every shard of the cluster to which the node at `first` belongs, and returns the number of keys.
 
-    If a node fails, the export starts again with new snapshots. Raises ClientError and OSError.
+    `with_users` includes the ACL users. If a node fails, the export starts again with new snapshots. Raises ClientError
+    and OSError.
     """
     aux = {users.AUX_FIELD: users.fetch_users(first)} if with_users else {}
     writer, leaders = Writer(_SyncedWriter(output), aux=aux), _Leaders(first)

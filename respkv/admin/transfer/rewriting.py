@@ -42,7 +42,7 @@ def for_client(command: list[bytes]) -> list[bytes] | None:
 
 
 def _repeatable_function(subcommand: bytes, words: list[bytes]) -> list[bytes]:
-    """Adds REPLACE to FUNCTION LOAD or RESTORE, because all masters of a cluster replicate the same libraries."""
+    """Adds REPLACE to FUNCTION LOAD or RESTORE, because the same library arrives from every master of a cluster."""
     if subcommand == b"LOAD":
         return [subcommand, b"REPLACE", words[-1]]
     if subcommand == b"RESTORE" and words[-1].upper() != b"FLUSH":
@@ -82,8 +82,8 @@ def is_replayable(command: Sequence[bytes]) -> bool:
     """Whether the command has the same effect on any server on which the keys that it names have the same values.
 
     False for SORT, which also reads the keys that match its patterns, and whose order depends on the server. Also false
-    for XADD and XTRIM with MINID and either DELREF or ACKED: Redis 8.8 replicates a wrong threshold for `MINID ~`
-    there, and replaces the `~` by `=`.
+    for XADD and XTRIM with MINID and either DELREF or ACKED: with those options, Redis 8.8 replicates `MINID ~` as
+    `MINID =` with a wrong threshold.
     """
     if command[0] in (b"XADD", b"XTRIM"):
         options = set(map(bytes.upper, command[2:8]))

@@ -3,8 +3,8 @@
 No reader ever sees an expired field. The *root page* of a hash, which is stored under its key, holds a lower bound for
 its earliest field expiry (`Page.due_ms`). After that time, the hash cannot be read as a whole until its expired fields
 are removed, which needs a Raft log entry. A command that accesses only the fields it names, such as HGET, treats an
-expired field as absent. A read outside a log entry raises `ReadNeedsLog` for such a field and is repeated through the
-log, because otherwise the field could reappear under a new leader whose clock is behind.
+expired field as absent. A read that is served without a log entry raises `ReadNeedsLog` for such a field and is
+repeated through the log, because otherwise the field could reappear under a new leader whose clock is behind.
 
 Fields that are never read are removed by active expiry, like keys. Each hash with field expiries has a *timer*: an
 internal key that expires at `due_ms`, and thereby *fires*. A timer that is out of date, because its hash was replaced,
@@ -34,7 +34,7 @@ def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
     """Removes the expired fields of the hash under `key`. Returns its root page, or None if no field is left.
 
     Raises:
-        ReadNeedsLog: the caller is a read outside a log entry, which cannot write.
+        ReadNeedsLog: the caller is a read that is served without a log entry, so it cannot write.
     """
     if db.batch is None:
         raise ReadNeedsLog

@@ -11,12 +11,14 @@ touches one leaf page and its ancestors.
 
 | record | image                                             | operations                                  |
 | ------ | ------------------------------------------------- | ------------------------------------------- |
-| root   | `[id, last number, node...]`                      | last number, then each top node's list      |
+| root   | `[id, last number, node...]`                      | last number, each top node's operations     |
 | node   | `[height, bounds, numbers, counts, child_due_ms]` | `[at, count, due]`, or `[at, removed, ...]` |
 
-In the second operation, `removed` is followed by the four lists for the children that replace the removed ones. The
-children of a node of height 0 are leaf pages, which hold the items. The id is random. Each child is stored under an
-internal key made of the id and its page number, and number 0 holds the collection's key.
+`last number` is the highest page number assigned so far. A node's first operation sets the item count and earliest
+expiry of the child at index `at`. The second replaces `removed` children from `at` on, and continues with the four
+lists (`bounds` to `child_due_ms`) of the new children. The children of a node of height 0 are leaf pages, which hold
+the items. The id is random. Each child is stored under an internal key made of the id and its page number. The internal
+key with number 0 stores the name of the collection.
 
 While commands execute, only the counts in the nodes change. Pages are split, merged and removed when the write
 transaction ends, after all commands of a Raft log entry.
@@ -248,8 +250,8 @@ class Root(Page):
         return encode([self.family, self.last, *[top.as_list() for top in self.tops]])
 
     def take_log(self) -> bytes:
-        """Encodes the pending operations of the top nodes as a delta, and clears them. A new page number is written
-        even if nothing else has changed, because it must never be assigned again."""
+        """Encodes the pending operations of the top nodes as a delta, and clears them. A new value of `last` is
+        written even if nothing else has changed, because a page number must never be assigned twice."""
         logs, has_numbers, self.log = [top.log for top in self.tops], bool(self.log), ()
         for top in self.tops:
             top.log = ()

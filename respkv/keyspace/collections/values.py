@@ -1,12 +1,12 @@
 """The base classes of the collections that commands use. They hide whether a collection is one page or a tree.
 
-Commands get a collection from `Db`, a shard's keyspace: `Db.collection` finds one, and `Db.changing` also creates it. A
-collection that becomes empty deletes its key. Each type has its own module.
+Commands get a collection from `Db`, a shard's keyspace: `Db.collection` finds one, and `Db.changing` creates it if it
+is missing. A collection that becomes empty deletes its key. Each type has its own module.
 
-A *page* holds a bounded number of items, and is the unit of storage and caching. A large collection has one B+ tree of
-pages, or two for a sorted set or stream; `order` selects the tree. A *path* lists the nodes from the top of a tree to a
-leaf, each with the index of the child taken. A *write transaction* collects the writes of all commands in one Raft log
-entry.
+A *page* holds a bounded number of items, and is the unit of storage and caching. A *small* collection is one page. A
+*large* one has one B+ tree of pages, or two for a sorted set or stream; `order` selects the tree. A *path* lists the
+nodes from the top of a tree to a leaf, each with the index of the child taken. A *write transaction* collects the
+writes of all commands in one Raft log entry.
 """
 
 from __future__ import annotations

@@ -188,8 +188,8 @@ def _read_up_to(entry_id: bytes, ids: list[bytes], last_id: bytes) -> int | None
 
 
 def _group(source: Reader, number: int, version: int) -> list[tuple[bytes, list[Any]]]:
-    """Decodes one consumer group to respkv's storage form: a (sort key, list of attributes) pair for the group, for
-    each consumer and for each pending entry (`respkv.keyspace.collections.streams`)."""
+    """Decodes one consumer group to (sort key, attributes) pairs: for the group, each consumer and each pending entry.
+    `number` identifies the group in the sort keys of its consumers and pending entries."""
     prefix = number.to_bytes(4, "big")
     name, last_id = source.string(), _id(source)
     read = source.length() if version > 1 else _UNKNOWN

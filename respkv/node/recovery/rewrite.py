@@ -54,7 +54,7 @@ def _path_in(directory: Path) -> Path:
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Locks the data directory as a running node does, until the block or `finish` ends.
+    """Locks the data directory as a running node does, until the `with` block ends or, earlier, `finish` returns.
 
     Raises JournalInUse if another process holds it, and OSError if I/O fails.
     """
@@ -183,7 +183,7 @@ def _make_only_voter(
 
 
 def _write_membership(directory: Path, pending: Pending, disk: Disk) -> None:
-    """Stores the plan's cluster map (its nodes and replicas), and a new manifest with no earlier start and no peer."""
+    """Stores the plan's cluster map (its nodes and replicas), and a new manifest with no record of past starts."""
     cluster_map, node = pending.plan.map, pending.node
     blank = Manifest(
         node=node,

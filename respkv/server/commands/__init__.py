@@ -2,9 +2,9 @@
 
 Importing this package registers them in the command table. Each is a function `fn(call, *components) -> Reply | Later`,
 declared with `kind="server"`. `call` holds the command's arguments and the client's connection. Each further parameter
-receives the node's component, such as the client registry, whose class is that parameter's type annotation
-(`respkv.server.dispatch.handlers`). A function returns `Later` if it replies asynchronously. Replies and error texts
-match Redis 7.0, and docstrings describe any difference.
+is injected by its type annotation: it receives the node's instance of that class, such as the client registry. A
+function returns `Later` if it replies asynchronously. Replies and error texts match Redis 7.0, and docstrings describe
+any difference.
 """
 
 from respkv.server.commands import (  # noqa: F401 - importing them registers their commands

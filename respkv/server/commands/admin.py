@@ -71,7 +71,7 @@ def role(call: Call, replicas: LocalReplicas) -> Reply:
     syntax="[TO (target: host port:integer [FORCE])] [ABORT] [TIMEOUT milliseconds:integer]",
 )
 def failover(call: Call, router: SlotRouter, replicas: LocalReplicas, peers: Peers) -> Reply:
-    """Transfers leadership of the shards that this node leads. Unlike after a shutdown, it may be elected again.
+    """Transfers leadership of the shards that this node leads. The node may be elected again later.
 
     Commands wait during the brief transfer. If the other node does not take over, this one remains leader, so there is
     never anything to ABORT and TIMEOUT has no effect.
@@ -123,9 +123,10 @@ def failover(call: Call, router: SlotRouter, replicas: LocalReplicas, peers: Pee
     history=("7.0.0 Takes `ABORT`, `FORCE` and `NOW`",),
 )
 def shutdown(call: Call, control: NodeControl) -> Reply | Later:
-    """Stops the node gracefully. No data is ever unsaved, so the options have no effect and there is nothing to abort.
+    """Stops the node gracefully. That always syncs the journal, so the options have no effect.
 
-    As in Redis there is no reply: the connection closes when the node has stopped.
+    There is never a shutdown to ABORT. As in Redis there is no reply: the connection closes when the node has
+    stopped.
     """
     options = {option.upper() for option in call.args[1:]}
     if not options <= {b"SAVE", b"NOSAVE", b"NOW", b"FORCE", b"ABORT"} or {b"SAVE", b"NOSAVE"} <= options:

@@ -95,7 +95,7 @@ class Channels:
     def deliver(self, channel: bytes, message: bytes, *, sharded: bool = False, standalone_only: bool = False) -> int:
         """Sends `message` to the subscribers of `channel` and returns the number of deliveries.
 
-        `standalone_only` skips the Redis Cluster clients, which are those of `cluster-port`.
+        `standalone_only` skips the clients that connected to the Redis Cluster listener (`cluster-port`).
         """
         if sharded:
             return self._send(SHARD_CHANNEL, channel, [b"smessage", channel, message], False)

@@ -3,8 +3,8 @@
 A command that moves or pops elements becomes a few single-key commands, so its collections are not copied. Any other
 command runs unchanged on the shard of its destination key, with temporary copies of its other keys.
 
-Errors must be those of a single shard. Arguments are therefore validated by executing the command, or a part of it, on
-a shard on which it can have no effect.
+A command must return the same errors as when all its keys are on one shard. Arguments are therefore validated by
+executing the command, or a part of it, on a shard on which it can have no effect.
 
 A `Deferred` is a function that returns a command's reply once that has arrived. `spec` is the command's metadata from
 the command table. To abort the transaction that a command belongs to, the functions here raise `Ended`.
@@ -236,7 +236,7 @@ def _msetex(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes
 
 
 def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
-    """Swaps two databases on every shard. Fails if, on any shard, they hold more keys than SWAPDB may move."""
+    """Swaps two databases on every shard. This rewrites their keys, so it fails if any shard has too many."""
     databases = [shards.in_database(number) for number in dict.fromkeys(map(database, args[1:]))]
     sizes = [[each.submit(shard, [b"DBSIZE"]) for each in databases] for shard in range(shards.count)]
     shards.wait()

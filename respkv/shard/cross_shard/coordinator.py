@@ -4,7 +4,7 @@ A *round* is the two-phase commit of the cross-shard transactions in one *run*, 
 for one Raft log entry of shard 0. Shard 0's leader is its *coordinator*, and the leaders of the other shards in a round
 are its *participants*. Shard 0's other writes wait until the round ends. So that a failed shard does not delay them
 again and again, it is marked as unavailable until it answers a probe. Transactions that need it are refused without
-being executed, and their clients' nodes resubmit them.
+being executed, and the node that the client is connected to resubmits them.
 
 A participant *prepares* by storing its writes durably without applying them. The coordinator then adds a *decision* to
 commit (the round's id, stored once per participant) to its own log entry.

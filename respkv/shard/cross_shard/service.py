@@ -98,7 +98,7 @@ class CrossShard:
     def announce_stall(self) -> None:
         """Extends the election timeout of every shard that this node leads, because its event loop may block.
 
-        A leader change in any participant would abort the round, and a retry would block the loop again.
+        A leader change in any shard of a round would abort that round, and a retry would block the loop again.
         """
         for handle in self._handles:
             handle.leadership.extend_election_timeout()
@@ -122,7 +122,7 @@ class CrossShard:
 class _ShardHooks:
     """The callbacks (`CrossShardHooks`) that one shard's leader calls during a run, for cross-shard work.
 
-    On shard 0 they execute whole transactions, and finish or abort the round when the run ends. On a participant they
+    On shard 0 they execute whole transactions, and finish or abort the round when the run ends. On other shards they
     execute the commands that the coordinator sends.
     """
 

@@ -35,7 +35,7 @@ class Backlog:
         return True
 
     def is_congested(self, client: Any) -> bool:
-        """Whether `client` has to read from its socket before more replies are fetched for it."""
+        """Whether `client` must consume its earlier replies before more of its reads are forwarded to a leader."""
         return False
 
 

@@ -4,7 +4,7 @@ There is no manifest; the file names define the *log*, which is the sequence of 
 
 | name                   | meaning                                                                               |
 | ---------------------- | ------------------------------------------------------------------------------------- |
-| `000012.0.data`        | file 12 as written by commits; the newest such file is the active one                 |
+| `000012.0.data`        | file 12, never merged; the newest such file is the active one, which gets the appends |
 | `000003-000007.2.data` | the second-generation merge of files 3 to 7; older generations of these are leftovers |
 | `000012.0.hint`        | the keys of the data file with the same name, for fast startup; can be rebuilt        |
 | `000012.0.data.tmp`    | an incomplete data file (likewise for hints), removed when the directory is opened    |

@@ -8,8 +8,8 @@ a hint file unless it is merged first: when the same keys are overwritten repeat
 it is full, and is never read again. Under heavy write load (`Bitcask.is_busy`) the newest sealed file is neither merged
 nor given a hint until the next one is full, which leaves less to copy.
 
-A *tally* scans the keydir and sums the live bytes of each file; commits do not track them. An outdated tally can only
-be too high, because sealed files gain no records.
+A *tally* scans the keydir and sums the live bytes of each file; writes do not update these sums. An outdated tally
+can only be too high, because sealed files gain no records.
 
 The tally determines what to *merge* (see the module `merge`): sequences of adjacent files whose dead fraction exceeds
 `merge_dead_ratio`, or many small files. A tombstone is needed as long as an older file may hold a record of its key. A
@@ -383,8 +383,8 @@ class Maintenance:
     def _is_dirty(self, file: DataFile, needed: int, dead_ratio: float) -> bool:
         """Whether the file's dead fraction exceeds `dead_ratio`. `needed` is the bytes that a merge would copy from it.
 
-        Until the file is first merged, the headers of its frames (commits) count as dead, because a merge combines
-        frames.
+        Until the file is first merged, the headers of its frames (batches of records) count as dead, because a merge
+        combines frames.
         """
         records = file.put_bytes + file.tombstone_bytes
         total = records if file.name.generation else file.length - _EMPTY_BYTES

@@ -13,8 +13,8 @@ points at it, and *dead* afterwards.
 5. The originals are removed. If a crash leaves them, the next startup recognizes them as leftovers by their names.
 
 Before step 3 only the `.tmp` files have changed, so a merge can be aborted at any time. It is aborted when the disk is
-full or less than the configured reserve of free space (`Bitcask.reserve_bytes`) would remain. The open descriptors of
-snapshots keep removed files readable.
+full or less than the configured reserve of free space (`Bitcask.reserve_bytes`) would remain. A snapshot that is being
+read is not affected by step 5, because it holds its own file descriptors.
 """
 
 from __future__ import annotations

@@ -48,10 +48,10 @@ def take(cask: Log) -> Snapshot:
 def install(path: Path, incoming: Path, disk: Disk) -> None:
     """Replaces the data in the directory `path` with the snapshot files in `incoming`, which is consumed.
 
-    Both must be on the same file system. `path` is created if it is missing, and must not be open (`Locked`). Any other
-    file in `incoming` raises `ValueError`, and a missing data file raises `Damaged`; the contents are verified when the
-    directory is opened. The call blocks until the result is durable. After a crash or an `OSError`, the next opening
-    finds either the old data or the new.
+    Both must be on the same file system. `path` is created if it is missing. Raises `Locked` if a Bitcask has `path`
+    open, `ValueError` if `incoming` holds anything but data and hint files, and `Damaged` if a data file is missing;
+    the contents are verified when the directory is opened. The call blocks until the result is durable. After a crash
+    or an `OSError`, the next opening finds either the old data or the new.
     """
     names = sorted(entry.name for entry in incoming.iterdir())
     unexpected = [name for name in names if Name.parse(name) is None]
