@@ -137,15 +137,14 @@ def start_respkv_single(
 def start_respkv_cluster(
     directory: Path, shards: int, appendfsync: str, code: Path = REPOSITORY, **options: str
 ) -> Iterator[Target]:
-    """Starts three nodes that each replicate every shard. The target is the leader with one shard, else node one."""
+    """Starts three nodes that each replicate every shard. The target is node one, which leads shard 0."""
     first = free_ports(NODES)
     ports = [first + i for i in range(NODES)]
     arguments = ["cluster", str(directory / "data"), "--nodes", str(NODES), "--shards", str(shards)]
     arguments += ["--replicas", str(NODES), "--port", str(first)]
     options |= {"APPENDFSYNC": appendfsync}
     with _start_respkv(code, directory, arguments, options, ports, shards) as leaders:
-        port = leaders["shard0"] if shards == 1 else first
-        yield _respkv_target(port, ports, leaders, shards, appendfsync)
+        yield _respkv_target(first, ports, leaders, shards, appendfsync)
 
 
 @contextmanager
@@ -164,6 +163,8 @@ def _start_respkv(
             leaders, steady_since = found, time.monotonic()
         if len(ports) > 1 and time.monotonic() - steady_since < STEADY_S:
             return "leaders still move"
+        if leaders["shard0"] != ports[0]:  # another node won the first election, and would hand over during a run
+            return "shard 0 is not yet led by its preferred node"
         ask(ports[0], "SET", "ready", "yes")
         ask(ports[0], "DEL", "ready")
         return None
