@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core.table import Spec, resolve
-from respkv.commands.keys.sort import indirect_key_option
+from respkv.commands.keys.sort import SORTS, indirect_key_option
 from respkv.keyspace.system import client_key
 from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
@@ -75,6 +75,8 @@ class CrossShardRoute:
     def takes_command(self, session: Session, request: Request) -> bool:
         """Whether a command outside MULTI needs cross-shard execution. KEYS, SCAN, DBSIZE and the like do not."""
         spec = request.spec
+        if spec.first == spec.last > 0 and spec.keys_of is None and spec.name not in SORTS:  # it uses exactly one key
+            return False
         is_keyless_read = spec.fan_out is not None and not spec.key_specs and not changes_data(spec)
         return not is_keyless_read and self.takes_transaction(session, [request], ())
 
