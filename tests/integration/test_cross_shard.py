@@ -25,6 +25,7 @@ from respkv.keyspace.system import PARTS_BUCKET
 from respkv.net.schema import BadMessage, Message
 from respkv.node.core import NodeCore
 from respkv.resp.encoder import encode_commands
+from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.dispatch.spanning_scripts import LOCAL_RUNS_TO_FORGET
 from respkv.shard.cross_shard import participant, steps
 from respkv.shard.cross_shard import round as rounds
@@ -328,14 +329,25 @@ async def test_a_script_that_turns_out_to_need_another_shard_is_applied_once(nod
 async def test_only_the_scripts_of_a_batch_that_need_another_shard_are_resubmitted(node: Node) -> None:
     script = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1]) -- %d"
     clients = [node.connect() for _ in range(12)]
-    await asyncio.gather(*(client.ping() for client in clients))
-    local = node.key(1, "local")
+    local, other = node.key(1, "local"), node.key(1, "other")
+    for n, client in enumerate(clients):  # only scripts that have stayed on their shard are batched
+        await client.eval(script % n, 1, other, other)
     calls = [client.eval(script % n, 1, node.b, node.c if n % 2 else local) for n, client in enumerate(clients)]
     replies = await asyncio.gather(*calls)
     assert sorted(replies[::2]) == sorted(replies[1::2]) == [1, 2, 3, 4, 5, 6]
     assert node.stats.commands == 6
-    assert (await node.client.info("commandstats"))["cmdstat_eval"]["calls"] == 12
+    assert (await node.client.info("commandstats"))["cmdstat_eval"]["calls"] == 24
     assert await node.client.get(node.b) == "12"
+
+
+@with_node
+async def test_a_script_is_batched_only_after_it_has_stayed_on_its_shard(node: Node) -> None:
+    counts = []
+    with patch.object(ScriptBatch, "operations", autospec=True, side_effect=ScriptBatch.operations) as submitted:
+        for key in (node.b, node.b, node.c, node.b):
+            await node.client.eval("return redis.call('INCR', ARGV[1])", 1, node.b, key)
+            counts.append(submitted.call_count)
+    assert counts == [0, 1, 2, 2]
 
 
 @with_node
@@ -343,6 +355,7 @@ async def test_a_command_sent_before_the_reply_to_a_script_does_not_overtake_it(
     node.drops = lambda message: isinstance(message, Outcome)
     reader, writer = await asyncio.open_connection("127.0.0.1", node.core.config.port)
     stats = node.core.server.timekeeper.stats
+    await node.client.eval("return redis.call('INCR', ARGV[1])", 1, node.b, node.b)  # so that it is batched next time
     with patch.object(participant, "ASK_AFTER_TICKS", 10**9):
         await node.client.mset({node.a: 1, node.b: 1})  # shard 1 stays prepared, so the script waits for it
         for command in (["EVAL", "return redis.call('INCR', ARGV[1])", "1", node.b, node.c], ["INCR", node.c]):

@@ -395,7 +395,7 @@ class BatchedRoute:
             session = connection.session
             handle = self._target(session, command, args)
             may_span = is_sharded and command.key_index == _SCRIPT_KEY_INDEX
-            if handle is None or (may_span and not cross_shard.may_stay_local([hash(args[1])])):
+            if handle is None or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local):
                 declined.append((connection, command, args))
                 continue
             kind: _Kind = "plain" if command.spec is _SET and len(args) == 3 else "script" if may_span else "other"

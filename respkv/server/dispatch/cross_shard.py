@@ -230,6 +230,8 @@ class _Submission:
                 self._route.spanning_scripts.note_spanning(self._scripts)
                 self._coordinate()
             else:
+                if not isinstance(reply, RespError):
+                    self._route.spanning_scripts.note_local(self._scripts)
                 done(reply)
 
         operation = for_shard(self._connection.session, args, database, TENTATIVE)

@@ -21,11 +21,13 @@ class SpanningScripts:
 
     def __init__(self) -> None:
         self._runs_left: dict[int, int] = {}  # oldest first
+        self.local: set[int] = set()  # the scripts that have run, stayed on their shard, and are not remembered above
 
     def has_any(self, scripts: list[int]) -> bool:
         return not self._runs_left.keys().isdisjoint(scripts)
 
     def note_spanning(self, scripts: list[int]) -> None:
+        self.local.difference_update(scripts)
         self._runs_left.update(dict.fromkeys(scripts, LOCAL_RUNS_TO_FORGET))
         while len(self._runs_left) > SCRIPTS_REMEMBERED:
             del self._runs_left[next(iter(self._runs_left))]
@@ -35,3 +37,6 @@ class SpanningScripts:
             self._runs_left[script] -= 1
             if not self._runs_left[script]:
                 del self._runs_left[script]
+        if len(self.local) >= SCRIPTS_REMEMBERED:
+            self.local.clear()
+        self.local.update(script for script in scripts if script not in self._runs_left)
