@@ -79,6 +79,7 @@ def cluster_with(directory: Path, key: str) -> Iterator[TestCluster]:
         write(cluster["n1"], key)
         cluster.wait_settled()
         wait_identified(cluster)
+        wait_until(lambda: all("cluster_version_raised" in node.log() for node in cluster.nodes), "the version is 2")
         yield cluster
 
 
@@ -241,6 +242,12 @@ def test_the_example_secret_cannot_create_a_public_cluster_but_an_existing_one_k
 
 def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_path: Path, foreign: Path) -> None:
     program = Version("bf34db6").program(tmp_path / "program")
+    with running_cluster(tmp_path / "other", shards=1, start=False) as other:
+        program.run(other["n1"])  # keeps this cluster at version 1
+        other.start()
+        write(other["n1"], "foreign")
+        other.wait_settled()
+        other.stop()
     with running_cluster(tmp_path / "cluster", shards=1, start=False) as cluster:
         n1, n2, n3 = cluster.nodes
         for node in cluster.nodes:
@@ -255,9 +262,14 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
             write(alone, "forked")
             assert alone.stop() == 0
         CURRENT.run(n3)
-        for wrong, cause in ((forked, "single node"), (foreign, "different history")):
+        for wrong, cause in ((forked, "single node"), (other["n3"].directory, "different history")):
             replace_directory(n3, wrong)
             assert cause in startup_error(n3)
+        replace_directory(n3, foreign)  # at version 2, so the node refuses the links before it can compare histories
+        n3.start()
+        wait_until(lambda: n3.log().count("supports only cluster version 1") >= 2, "n3 refuses both peers")
+        assert keys(n1) == {"first", "second"}
+        n3.kill()
         replace_directory(n3, own)
         cluster.start()
         for node in (n2, n1):
