@@ -27,6 +27,17 @@ STEP = 100
 TIMEOUT_S = 60.0
 KINDS = ("hash", "set", "zset", "list")
 
+# A command with an unknown outcome can still take effect after a later read, so only idempotent commands are retried.
+# These scripts change the list only if its end (or start) is still the number in ARGV[1].
+PUSH_ONCE = """
+if (redis.call('LINDEX', KEYS[1], -1) or '-1') == ARGV[1] then redis.call('RPUSH', KEYS[1], unpack(ARGV, 2)) end
+return redis.call('LLEN', KEYS[1])
+"""
+POP_ONCE = """
+if redis.call('LINDEX', KEYS[1], 0) == ARGV[1] then redis.call('LPOP', KEYS[1], ARGV[2]) end
+return redis.call('LLEN', KEYS[1])
+"""
+
 
 class Window(threading.Thread):
     """A sliding range of numbers in the collection `key`, and the thread that writes it."""
@@ -68,8 +79,6 @@ class Window(threading.Thread):
                     self._client.close()
                 self._client = None
                 time.sleep(0.1)
-                if args[0] in ("RPUSH", "LPOP"):
-                    return None
 
     def _add(self, count: int) -> None:
         numbers = range(self.end, self.end + count)
@@ -81,22 +90,17 @@ class Window(threading.Thread):
             case "zset":
                 self._ask("ZADD", self.key, *[word for number in numbers for word in (number, number)])
             case "list":
-                while self._ask("RPUSH", self.key, *numbers) is None and self._edge(-1) != numbers[-1]:
-                    assert self._edge(-1) == self.end - 1
+                assert self._ask("EVAL", PUSH_ONCE, 1, self.key, self.end - 1, *numbers) == numbers.stop - self.first
         self.end += count
 
     def _remove(self, count: int) -> None:
         numbers = range(self.first, self.first + count)
         match self.kind:
             case "list":
-                while self._ask("LPOP", self.key, count) is None and self._edge(0) != numbers.stop:
-                    assert self._edge(0) == self.first
+                assert self._ask("EVAL", POP_ONCE, 1, self.key, self.first, count) == self.end - numbers.stop
             case kind:
                 self._ask({"hash": "HDEL", "set": "SREM", "zset": "ZREM"}[kind], self.key, *numbers)
         self.first += count
-
-    def _edge(self, position: int) -> int:
-        return int(self._ask("LINDEX", self.key, position) or -1)
 
     def content(self, client: redis.Redis) -> list[int]:
         match self.kind:
