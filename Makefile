@@ -3,8 +3,8 @@
 #   make run        start a three-node cluster in ./data; connect with: redis-cli -p 7001
 #   make lint       run ruff, the format check, mypy and the import contracts
 #   make test       lint, then unit, contract and integration tests; installs nothing outside the checkout
-#   make test-all   `make test`, then property, fuzz, simulation, release, compatibility and crash tests;
-#                   as root, installs the tools that they need with apt
+#   make test-all   `make test`, then property, fuzz, simulation, release, compatibility and crash tests,
+#                   and `make lowest`; as root, installs the tools that they need with apt
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
 #   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
 #   make libraries  run Celery, BullMQ, Sidekiq and other libraries while nodes are killed
@@ -25,9 +25,6 @@ LOCK := tests/requirements.txt
 WORKERS ?= 3
 PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
-# The simulation uses no real time, so it runs in the background on otherwise idle CPU time, without timeouts.
-SIMULATE := nice -n 19 $(BIN)/pytest -q -p no:timeout -o addopts=-ra -W ignore::pytest.PytestWarning tests/sim
-
 # The tests start thousands of Python processes, which should not each compile what they import.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -44,25 +41,34 @@ SEED ?= 0
 SECONDS ?= 60
 ENGINE ?= seeds
 
-.PHONY: run test test-all lint libraries lowest lock sim bench crash fuzz clean
+.PHONY: run test test-all test-core test-extended test-redis-8 tools lint libraries lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
 	$(BIN)/respkv cluster ./data
 
-test: lint
-	$(BIN)/pytest $(PARALLEL) tests/integration tests/contract tests/unit
+test: lint test-core
 
-test-all: test
+# The installations run beside the linters and not beside tests, which their disk writes would stall.
+test-all:
+	@$(MAKE) --no-print-directory -j2 lint tools .venv-lowest/.stamp
+	@.ci/suites test-core test-extended test-redis-8 lowest
+
+tools:
 	@.ci/redis
 	@.ci/node
 	@.ci/browser
 	@.ci/go
 	@.ci/haproxy
 	@.ci/deploy $(PYTHON)
-	mkdir -p build; $(SIMULATE) >build/sim.log 2>&1 & trap "kill $$!" INT TERM; \
-	$(BIN)/pytest $(PARALLEL) tests/crash tests/released tests/fuzz tests/property tests/models tests/compat; \
-	status=$$?; wait $$! || status=1; cat build/sim.log; exit $$status
+
+test-core: .venv/.stamp-dev
+	$(BIN)/pytest $(PARALLEL) tests/integration tests/contract tests/unit
+
+test-extended: .venv/.stamp-dev
+	$(BIN)/pytest $(PARALLEL) tests/crash tests/released tests/fuzz tests/property tests/models tests/compat
+
+test-redis-8: .venv/.stamp-dev
 	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" \
 		$(BIN)/pytest -q -n $(WORKERS) $(NEWER:%=tests/compat/test_%.py) \
 		tests/compat/test_multi_key_commands.py::test_redis_8_commands

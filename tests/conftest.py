@@ -1,4 +1,4 @@
-"""Shared test configuration: Hypothesis profiles and isolation from the developer's environment and other tests."""
+"""Shared test configuration: Hypothesis profiles, the failure list, and isolation of tests from their environment."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from functools import partialmethod
 
 import pytest
 import redis
+import redis.asyncio
 import structlog
 from hypothesis import HealthCheck, settings
 
@@ -19,6 +20,20 @@ from respkv.raft import journal_files
 settings.register_profile("default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("thorough", deadline=None, max_examples=2000, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
+
+
+def pytest_runtest_logreport(report: pytest.TestReport | pytest.CollectReport) -> None:
+    """Appends one line per failure to the file `FAILURES_FILE`, if that variable is set. `.ci/suites` prints it."""
+    path = os.environ.get("FAILURES_FILE")
+    if path and report.failed and "PYTEST_XDIST_WORKER" not in os.environ:  # workers also report to the controller
+        crash = getattr(report.longrepr, "reprcrash", None)
+        lines = crash.message.splitlines()[:1] if crash else report.longreprtext.splitlines()[-1:]
+        with open(path, "a") as file:
+            print(f"FAILED {report.nodeid.removeprefix('tests/')[:130]} - {''.join(lines)[:170]}", file=file)
+
+
+def pytest_collectreport(report: pytest.CollectReport) -> None:
+    pytest_runtest_logreport(report)
 
 
 @pytest.fixture(autouse=True)
@@ -74,5 +89,6 @@ def _default_signals_in_children() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _long_client_timeouts() -> None:
     """Raises redis-py's default timeout of 5 s, after which it would send a slow command a second time."""
-    for kind in (redis.Redis, redis.connection.AbstractConnection):
-        kind.__init__ = partialmethod(kind.__init__, socket_timeout=120)
+    for module in (redis, redis.asyncio):
+        for kind in (module.Redis, module.connection.AbstractConnection):
+            kind.__init__ = partialmethod(kind.__init__, socket_timeout=120)
