@@ -32,6 +32,7 @@ def test_every_input_is_accepted_or_cleanly_rejected(name: str) -> None:
 def test_every_input_uses_bounded_memory(name: str) -> None:
     target = TARGETS[name]
     target(Random(0))  # warms up one-time allocations
+    gc.freeze()  # otherwise each collection below traverses the whole test session
     tracemalloc.start()
     try:
         for seed in range(20):
