@@ -9,12 +9,13 @@ import pytest
 
 from tests.compat.import_sources import Sources
 from tests.compat.targets import LocalTarget, SocketTarget, StringsTarget
-from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, running_cluster, running_redis
+from tests.support.cluster import NodeProcess, TestCluster, running_redis
+from tests.support.running import stable_cluster
 
 
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), **STABLE_LEADERS) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
         assert all(node.running for node in cluster.nodes), "a node exited during the tests"
         for node in cluster.nodes:
@@ -32,7 +33,7 @@ def cluster(shared_cluster: TestCluster) -> TestCluster:
 
 @pytest.fixture(scope="session")
 def shared_single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    with running_cluster(tmp_path_factory.mktemp("single"), nodes=1, shards=3) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("single"), nodes=1, shards=3) as cluster:
         yield cluster.nodes[0]
         assert cluster.nodes[0].running, "the node exited during the tests"
         assert "Traceback" not in cluster.nodes[0].log(), cluster.nodes[0].log()[-5000:]
@@ -40,7 +41,7 @@ def shared_single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProc
 
 @pytest.fixture
 def single(shared_single: NodeProcess) -> NodeProcess:
-    """One node, the default configuration, no keys."""
+    """One node with three shards and no keys."""
     with shared_single.client() as client:
         client.flushall()
     return shared_single

@@ -35,6 +35,7 @@ _IN_NO_ORDER = frozenset(
     (b"KEYS", b"HKEYS", b"HVALS", b"HRANDFIELD", b"SMEMBERS", b"SPOP", b"SRANDMEMBER", b"SINTER", b"SUNION", b"SDIFF")
 )
 _TIME_MIN = 1 << 40
+_ELAPSED_S_MAX = 60  # the targets run a command at different times; the TTLs that tests set differ by more than this
 _LATER_FIELDS = frozenset((b"inactive", b"active-time"))  # XINFO fields added in Redis 7.2
 _LAG_FIELDS = (b"entries-read", b"lag")  # Redis 7.0 miscounts them; test_redis_8.py compares them
 LIST_KEY = b"list"  # holds a non-string value on both targets
@@ -240,7 +241,7 @@ def comparable(args: Command, reply: Any) -> Any:
     if name in _IN_NO_ORDER and isinstance(reply, list):
         return isinstance(reply, Members), sorted(reply)
     if name in (b"HTTL", b"HPTTL"):
-        return [pytest.approx(each, abs=5000 if name == b"HPTTL" else 5) for each in reply]
+        return [pytest.approx(each, abs=_ELAPSED_S_MAX * (1000 if name == b"HPTTL" else 1)) for each in reply]
     if name == b"ZRANDMEMBER" and isinstance(reply, list):
         return sorted(reply)
     if name in (b"SSCAN", b"HSCAN", b"ZSCAN"):
@@ -251,14 +252,21 @@ def comparable(args: Command, reply: Any) -> Any:
     if name == b"RANDOMKEY" or (name in (b"OBJECT", b"MEMORY") and args[1].upper() != b"IDLETIME"):
         return reply is None
     if name == b"OBJECT" and type(reply) is int:  # a time in seconds, which may advance
-        return pytest.approx(reply, abs=5)
+        return pytest.approx(reply, abs=_ELAPSED_S_MAX)
     if name in (b"TTL", b"PTTL", b"EXPIRETIME", b"PEXPIRETIME") and reply > 0:
-        unit_ms = 1 if name.startswith(b"P") else 1000
-        return pytest.approx(reply, abs=5000 / unit_ms)
+        return pytest.approx(reply, abs=_ELAPSED_S_MAX * (1000 if name.startswith(b"P") else 1))
     return reply
 
 
+def _compares_equal_ttls(args: Command, earlier: list[Command]) -> bool:
+    """Whether `args` has GT or LT and a TTL that was used before. It then depends on whether a millisecond passed."""
+    name, *words = (word.upper() for word in args)
+    is_conditional = name in (b"EXPIRE", b"PEXPIRE") and not {b"GT", b"LT"}.isdisjoint(words[2:])
+    return is_conditional and any(args[2] in each for each in earlier)
+
+
 def assert_same(redis: Target, ours: Target, commands: list[Command]) -> None:
+    commands = [args for at, args in enumerate(commands) if not _compares_equal_ttls(args, commands[:at])]
     # Redis counts an expired key until it is accessed; respkv does not. SCAN accesses all of them.
     look = [b"SCAN", b"0", b"COUNT", b"100000"]
     commands = [args for asked in commands for args in ([look, asked] if asked[0].upper() == b"DBSIZE" else [asked])]

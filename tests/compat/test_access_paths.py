@@ -11,8 +11,8 @@ import pytest
 
 from respkv.admin.client import Address
 from respkv.admin.transfer.backup import write_backup
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
-from tests.support.running import Wire
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.running import Wire, stable_cluster
 
 BLOCKING = {
     "BLPOP jobs{a} 0": "RPUSH jobs{a} job",
@@ -25,8 +25,7 @@ BLOCKING = {
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     options = {"LOG_FORMAT": "json", "RENAME_COMMAND": "FLUSHDB WIPE"}
-    with running_cluster(tmp_path_factory.mktemp("guards"), nodes=3, shards=1, **options) as cluster:
-        cluster.wait_preferred_leaders()
+    with stable_cluster(tmp_path_factory.mktemp("guards"), nodes=3, shards=1, **options) as cluster:
         yield cluster
 
 

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 import pytest
 import redis
 
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.running import stable_cluster
 
 START_S = 60.0  # four nodes start at once, possibly on a busy machine
 
@@ -16,8 +17,7 @@ START_S = 60.0  # four nodes start at once, possibly on a busy machine
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """Four nodes; one of them holds no replica of shard 0."""
-    with running_cluster(tmp_path_factory.mktemp("users"), nodes=4, shards=4, start=False) as cluster:
-        cluster.start(START_S)
+    with stable_cluster(tmp_path_factory.mktemp("users"), nodes=4, shards=4) as cluster:
         yield cluster
 
 
@@ -159,4 +159,4 @@ def test_nodes_without_shard_0_keep_a_private_copy_of_the_users(cluster: TestClu
     kept = [node.directory / "users" for node in cluster.nodes if (node.directory / "users").exists()]
     assert kept == [without_shard_0(cluster).directory / "users"]
     assert kept[0].stat().st_mode & 0o777 == 0o600
-    assert b"user grace" in kept[0].read_bytes()
+    wait_until(lambda: b"user grace" in kept[0].read_bytes(), "the file has the new user")

@@ -54,13 +54,13 @@ def test_set_options(client: redis.Redis) -> None:
     assert client.set("key", "2", nx=True) is None
     assert client.set("absent", "2", xx=True) is None
     assert client.set("key", "2", xx=True, get=True) == b"1"
-    assert client.set("key", "3", ex=100) is True
+    assert client.set("key", "3", ex=1000) is True
     assert client.set("key", "4", keepttl=True) is True
-    assert 95 < client.ttl("key") <= 100
+    assert 900 < client.ttl("key") <= 1000
     assert client.set("key", "5") is True
     assert client.ttl("key") == -1
-    assert client.set("key", "6", px=50_000) is True
-    assert 49_000 < client.pttl("key") <= 50_000
+    assert client.set("key", "6", px=500_000) is True
+    assert 400_000 < client.pttl("key") <= 500_000
     at = int(time.time()) + 1000
     assert client.set("key", "7", exat=at) is True
     assert client.expiretime("key") == at

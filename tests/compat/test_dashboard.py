@@ -20,7 +20,8 @@ from respkv.admin.client import Address
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
 from respkv.cli.top import _command_deltas
-from tests.support.cluster import ROOT, TestCluster, free_ports, running_cluster
+from tests.support.cluster import ROOT, START_S, TestCluster, free_ports, running_cluster
+from tests.support.running import embedded_server
 
 HOSTILE = "<img src=x onerror=\"document.title='run'\">"
 
@@ -34,7 +35,7 @@ class Site:
         headers = {"Accept": accept, "Host": host} | (
             {"Authorization": f"Basic {b64encode(user.encode()).decode()}"} if user else {}
         )
-        connection = HTTPConnection("127.0.0.1", self.port, timeout=10)
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=START_S)
         connection.request("GET", path, headers=headers)
         return connection.getresponse()
 
@@ -42,7 +43,7 @@ class Site:
 @pytest.fixture(scope="module")
 def site() -> Iterator[Site]:
     port = free_ports(1)
-    with respkv.Server(metrics_port=port, slowlog_log_slower_than=0) as server:
+    with embedded_server(metrics_port=port, slowlog_log_slower_than=0) as server:
         yield Site(server, port)
 
 
@@ -55,14 +56,14 @@ def client(site: Site) -> Iterator[redis.Redis]:
 def test_the_terminal_view_shows_the_dashboard_data(site: Site, client: redis.Redis) -> None:
     client.set("a", "1")
     command = [sys.executable, "-m", "respkv", "top", "--once", "--every", "0.1", "--url", site.server.url]
-    shown = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True, cwd=ROOT).stdout
+    shown = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=True, cwd=ROOT).stdout
     assert {"Nodes", "Shards", "Commands", "Slow commands"} <= {line.strip() for line in shown.splitlines()}
 
 
 def test_an_invalid_refresh_interval_is_rejected(site: Site) -> None:
     for every in ("-1", "nan", "inf"):
         command = [sys.executable, "-m", "respkv", "top", f"--every={every}", "--url", site.server.url]
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, cwd=ROOT)
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=False, cwd=ROOT)
         assert (ended.returncode, ended.stderr) == (2, "respkv: --every: must be 0 to 3600 seconds\n")
 
 
@@ -118,7 +119,7 @@ def rendered(port: int, profile: Path) -> str:
     command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
     command += ["--disable-background-networking", f"--user-data-dir={profile}", "--virtual-time-budget=5000"]
     command += ["--dump-dom", f"http://127.0.0.1:{port}/"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
+    return subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=True).stdout
 
 
 @needs_chromium

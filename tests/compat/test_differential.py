@@ -46,7 +46,8 @@ from tests.compat.targets import (
     comparable,
     plain,
 )
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster
+from tests.support.cluster import NodeProcess, TestCluster
+from tests.support.running import stable_cluster
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -221,7 +222,7 @@ def test_a_node_with_three_shards_matches_redis(
 
 @pytest.fixture(scope="module")
 def one_shard(tmp_path_factory: pytest.TempPathFactory, protocol: int) -> Iterator[StringsTarget]:
-    with running_cluster(tmp_path_factory.mktemp("one-shard"), nodes=1, shards=1) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("one-shard"), nodes=1, shards=1) as cluster:
         target = StringsTarget(cluster.nodes[0].port, protocol)
         yield target
         target.close()

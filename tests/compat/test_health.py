@@ -53,8 +53,12 @@ def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_rep
             wait_for_readiness(node, 200)
             wait_until(lambda node=node: health_of(node) is None, "respkv.health passes")
         monkeypatch.setenv("RESPKVCLI_AUTH", PASSWORD)
-        wait_until(lambda: cli.main(["status", "--url", f"127.0.0.1:{first.port}"]) == 0, "status passes")
-        assert "warning" not in capsys.readouterr().out
+
+        def passes_without_a_warning() -> bool:
+            status = cli.main(["status", "--url", f"127.0.0.1:{first.port}"])
+            return "warning" not in capsys.readouterr().out and status == 0
+
+        wait_until(passes_without_a_warning, "status passes without a warning")
         [outsider] = [node for node in cluster.nodes if not node.shards()]
         leader = cluster.leader(0)
         followers = [node for node in cluster.nodes if node not in (leader, outsider)]

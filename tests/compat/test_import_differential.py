@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-import respkv
 from respkv.cluster.slots import slot_of
 from respkv.keyspace import hyperloglog
 from tests.compat import import_sources
 from tests.compat.import_sources import WAIT_S, Connection, Sources, compare, is_error
 from tests.compat.import_workload import RARE_TEMPLATES, SHORT_TTL_MS_MAX, TEMPLATES, Workload
 from tests.support.cluster import wait_until
+from tests.support.running import embedded_server
 
 _FIRST, _, _LAST = os.environ.get("IMPORT_SEEDS", "0").partition("-")
 SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)
@@ -38,7 +38,7 @@ def shards() -> int:
 
 @pytest.fixture
 def target(shards: int) -> Iterator[Connection]:
-    with respkv.Server(cluster_shards=shards) as server, Connection(server.port) as connection:
+    with embedded_server(cluster_shards=shards) as server, Connection(server.port) as connection:
         yield connection
 
 

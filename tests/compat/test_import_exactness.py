@@ -15,6 +15,7 @@ from respkv.admin.transfer.source import RIGHTS
 from respkv.cluster.slots import slot_of
 from tests.compat.import_sources import WAIT_S, Connection, Sources, begin_migration, compare, end_migration
 from tests.support.cluster import ROOT, wait_until
+from tests.support.running import embedded_server
 
 HOUR_MS = 3_600_000
 SLOT = slot_of(b"{a}")  # the second of two masters owns it
@@ -22,7 +23,7 @@ SLOT = slot_of(b"{a}")  # the second of two masters owns it
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[respkv.Server]:
-    with respkv.Server() as server:
+    with embedded_server() as server:
         yield server
 
 

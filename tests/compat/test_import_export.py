@@ -21,13 +21,14 @@ import redis
 import respkv
 from tests.compat.import_sources import WAIT_S
 from tests.support.cluster import ROOT, free_ports, running_redis, wait_until
+from tests.support.running import embedded_server
 
 LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[respkv.Server]:
-    with respkv.Server() as server:
+    with embedded_server() as server:
         yield server
 
 
@@ -131,7 +132,7 @@ def test_import_and_export_work_through_pipes(server: respkv.Server, ours: redis
     command = [sys.executable, "-m", "respkv"]
     done = subprocess.run([*command, "export", "--url", server.url], cwd=ROOT, capture_output=True, check=True)
     assert done.stderr.endswith(b"--users includes them\n16 keys written\n")
-    with respkv.Server() as other:
+    with embedded_server() as other:
         for data, status in ((done.stdout[:-100], 1), (done.stdout, 0)):
             copying = subprocess.run([*command, "import", "--url", other.url], cwd=ROOT, input=data, check=False)
             assert copying.returncode == status

@@ -16,6 +16,7 @@ import respkv
 from respkv.admin.transfer.comparing import differences
 from tests.compat.import_sources import PROGRAMS, WAIT_S, Connection, Sources
 from tests.support.cluster import ROOT, wait_until
+from tests.support.running import embedded_server
 
 LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 AOF = "--appendonly", "yes", "--appendfsync", "always", "--aof-timestamp-enabled", "yes"
@@ -25,7 +26,7 @@ each_program = pytest.mark.parametrize("program", PROGRAMS)
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[respkv.Server]:
-    with respkv.Server(appendfsync="no") as server:
+    with embedded_server(appendfsync="no") as server:
         yield server
 
 
@@ -200,7 +201,7 @@ def test_a_cluster_without_psync_is_scanned(sources: Sources, new: Connection) -
 
 
 def test_a_backup_can_include_users(sources: Sources, tmp_path: Path) -> None:
-    with respkv.Server(requirepass="old") as old, respkv.Server() as new:
+    with embedded_server(requirepass="old") as old, embedded_server() as new:
         old.client().execute_command("ACL SETUSER app on >secret ~app:* &news +@read +backup (~log:* +rpush)")
         old.client().set("a", 1)
         plain, full = tmp_path / "plain.rdb", tmp_path / "full.rdb"
@@ -217,7 +218,7 @@ def test_a_backup_can_include_users(sources: Sources, tmp_path: Path) -> None:
 
 
 def test_restoring_users_does_not_remove_the_password_of_the_target(tmp_path: Path) -> None:
-    with respkv.Server() as old, respkv.Server(requirepass="new") as new:
+    with embedded_server() as old, embedded_server(requirepass="new") as new:
         old.client().execute_command("ACL SETUSER saver on >pw %R~* +backup +info +cluster|nodes +acl|list")
         cli("export", tmp_path / "backup.rdb", "--url", f"redis://saver:pw@127.0.0.1:{old.port}", "--users")
         output = cli("import", tmp_path / "backup.rdb", "--url", new.url, "--users")
@@ -237,7 +238,7 @@ def test_databases_are_imported_one_by_one_and_compared(sources: Sources) -> Non
     old("FUNCTION", "LOAD", library % 1)
     run(old, "SELECT 3; SET a 1; SELECT 5; SET b 2; SELECT 20; SET c 3")
     source = f"redis://127.0.0.1:{old.port}"
-    with respkv.Server() as new:
+    with embedded_server() as new:
         for database in ("/3", "?db=5"):
             assert "1 key copied" in cli("import", source + database, "--url", new.url, "--once")
         assert new.client().fcall("f", 0) == 1
@@ -252,7 +253,7 @@ def test_an_import_fails_if_the_target_evicts_keys(sources: Sources) -> None:
     old = sources.server()
     for number in range(3000):
         old("SET", f"key{number}", os.urandom(5000))
-    with respkv.Server(max_data_bytes="100kb", maxmemory_policy="allkeys-lru") as new:
+    with embedded_server(max_data_bytes="100kb", maxmemory_policy="allkeys-lru") as new:
         output = cli("import", f"127.0.0.1:{old.port}", "--url", new.url, "--once", status=1)
         assert "the copy is incomplete, because the target has evicted" in output
 
@@ -261,10 +262,10 @@ def test_files_of_redis_in_a_new_data_directory_are_named(sources: Sources) -> N
     old = sources.server(*AOF)
     run(old, "SET a 1; SAVE")
     directory = directory_of(old)
-    with respkv.Server(directory) as server:
+    with embedded_server(directory) as server:
         log = (directory / "respkv.log").read_text()
         for name in ("appendonlydir", "dump.rdb"):
             assert f"respkv import {directory / name} --url 127.0.0.1:{server.port}" in log
     (directory / "respkv.log").unlink()
-    with respkv.Server(directory):
+    with embedded_server(directory):
         assert "redis_data_not_loaded" not in (directory / "respkv.log").read_text()

@@ -9,11 +9,12 @@ import pytest
 import respkv
 from respkv.cli.transfer import run_compare
 from tests.compat.import_sources import Connection, Sources
+from tests.support.running import embedded_server
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[respkv.Server]:
-    with respkv.Server(cluster_shards=3, cluster_timeout_ms=30_000) as server:
+    with embedded_server(cluster_shards=3) as server:
         yield server
 
 

@@ -32,7 +32,7 @@ def node(cluster: TestCluster) -> NodeProcess:
 @pytest.fixture
 def django_cache(node: NodeProcess) -> Iterator[DjangoCache]:
     url = f"redis://127.0.0.1:{node.port}"
-    cache = DjangoCache(url, {"TIMEOUT": 100, "VERSION": 1, "KEY_PREFIX": "site"})
+    cache = DjangoCache(url, {"TIMEOUT": 1000, "VERSION": 1, "KEY_PREFIX": "site"})
     yield cache
     cache.close()
 
@@ -43,7 +43,7 @@ def test_django_cache_stores_values_and_their_ttl(django_cache: DjangoCache, nod
     assert cache.get("page") == {"title": "Home", "tags": [1, 2.5, None]}
     assert cache.get("none", "default") == "default"
     with node.client() as client:
-        assert 90 < client.ttl("site:1:page") <= 100
+        assert 900 < client.ttl("site:1:page") <= 1000
     assert cache.add("page", "other") is False
     assert cache.add("new", "first") is True
     assert cache.touch("new", timeout=None) is True
@@ -73,9 +73,9 @@ def test_django_cache_supports_bulk_operations_and_counters(node: NodeProcess) -
     cache.set("versioned", "one")
     assert cache.incr_version("versioned") == 2
     assert cache.get("versioned", version=2) == "one"
-    assert cache.set_many({"brief": 1}, timeout=50) == []
+    assert cache.set_many({"brief": 1}, timeout=500) == []
     with node.client() as client:
-        assert 40 < client.ttl(":1:brief") <= 50
+        assert 400 < client.ttl(":1:brief") <= 500
     assert cache.clear() is True
     assert cache.get_many(values) == {}
     cache.close()
@@ -204,11 +204,11 @@ def rate_limited(client: Any, user: str, limit: int, window_s: int) -> bool:
 
 def test_a_rate_limiter_enforces_its_limit_across_nodes(cluster: TestCluster) -> None:
     clients = [node.client() for node in cluster.nodes]
-    passed = [not rate_limited(clients[number % 3], "ann", 10, 100) for number in range(30)]
+    passed = [not rate_limited(clients[number % 3], "ann", 10, 1000) for number in range(30)]
     assert passed == [True] * 10 + [False] * 20
-    assert not rate_limited(clients[0], "bob", 10, 100)
-    assert 90 < clients[1].ttl("rate:ann") <= 100
+    assert not rate_limited(clients[0], "bob", 10, 1000)
+    assert 900 < clients[1].ttl("rate:ann") <= 1000
     clients[2].pexpire("rate:ann", 1)
-    wait_until(lambda: not rate_limited(clients[0], "ann", 10, 100), "a new window")
+    wait_until(lambda: not rate_limited(clients[0], "ann", 10, 1000), "a new window")
     for client in clients:
         client.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 import redis
@@ -45,38 +45,45 @@ def in_a_transaction_that_writes(client: redis.Redis, line: str) -> None:
     in_a_transaction(client, line, "SET D x")
 
 
-def counted(
-    client: redis.Redis, nodes: Sequence[redis.Redis], run: Callable[[redis.Redis, str], None], line: str, state: str
-) -> tuple[int, int]:
-    def counts() -> list[int]:
-        found = [node.info("stats") for node in nodes]
+class Lookups:
+    """Counts the hits and misses of commands on all `nodes`. The commands are sent to the first one."""
+
+    def __init__(self, *nodes: redis.Redis) -> None:
+        self._nodes = nodes
+        self._totals = self._read_totals()
+
+    def _read_totals(self) -> list[int]:
+        found = [node.info("stats") for node in self._nodes]
         return [sum(each[f"keyspace_{name}"] for each in found) for name in ("hits", "misses")]
 
-    client.delete(*words("K K2 D"))
-    if STATES[state]:
-        client.set(*words(" ".join(STATES[state])) if STATES[state][1] else (words("K")[0], ""))
-    before = counts()
-    run(client, line)
-    hits, misses = (after - earlier for after, earlier in zip(counts(), before, strict=True))
-    with suppress(redis.ResponseError):
-        client.execute_command("UNWATCH")
-    return hits, misses
+    def of(self, run: Callable[[redis.Redis, str], None], line: str, state: str) -> list[int]:
+        """Returns the hits and misses of `line`, including the DEL and SET that create `state`, which have none."""
+        client, before = self._nodes[0], self._totals
+        client.delete(*words("K K2 D"))
+        if STATES[state]:
+            client.set(*words("K"), STATES[state][1])
+        run(client, line)
+        self._totals = self._read_totals()
+        if line.startswith("WATCH"):
+            client.execute_command("UNWATCH")
+        return [after - earlier for after, earlier in zip(self._totals, before, strict=True)]
 
 
 @pytest.mark.parametrize("run", [alone, in_a_transaction, in_a_transaction_that_writes])
 def test_hits_and_misses_match_redis(
     redis_port: int, single: NodeProcess, cluster: TestCluster, run: Callable[[redis.Redis, str], None]
 ) -> None:
-    with redis.Redis(port=redis_port, single_connection_client=True) as real:
+    with ExitStack() as stack:
+        real = Lookups(stack.enter_context(redis.Redis(port=redis_port, single_connection_client=True)))
+        client, *clients = (
+            stack.enter_context(node.client(single_connection_client=True)) for node in (single, *cluster.nodes)
+        )
+        one_node, three_nodes = Lookups(client), Lookups(*clients)
         for line in COMMANDS.strip().replace("\n", "|").split("|"):
             for state in STATES:
-                expected = counted(real, [real], run, line, state)
-                with single.client(single_connection_client=True) as client:
-                    assert counted(client, [client], run, line, state) == expected, (line, state)
-                clients = [node.client(single_connection_client=True) for node in cluster.nodes]
-                assert counted(clients[0], clients, run, line, state) == expected, (line, state, "cluster")
-                for client in clients:
-                    client.close()
+                expected = real.of(run, line, state)
+                assert one_node.of(run, line, state) == expected, (line, state)
+                assert three_nodes.of(run, line, state) == expected, (line, state, "cluster")
 
 
 def test_a_large_value_counts_as_a_normal_hit(single: NodeProcess) -> None:

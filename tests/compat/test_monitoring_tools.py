@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.support.cluster import NodeProcess, TestCluster, free_ports, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, free_ports, running_redis, wait_until
 
 needs_memtier = pytest.mark.skipif(not shutil.which("memtier_benchmark"), reason="memtier_benchmark is not in PATH")
 needs_exporter = pytest.mark.skipif(
@@ -94,7 +94,9 @@ def test_the_prometheus_exporter_scrapes_every_node(cluster: TestCluster) -> Non
 
 
 @needs_exporter
-def test_the_prometheus_exporter_finds_every_metric_it_finds_in_redis(single: NodeProcess, redis_port: int) -> None:
+def test_the_prometheus_exporter_finds_every_metric_it_finds_in_redis(single: NodeProcess, tmp_path: Path) -> None:
+    """It starts its own redis-server, because the metrics of the shared one depend on the tests that ran before."""
+
     def found(port: int) -> dict[str, float]:
         client = redis.Redis(port=port)
         client.set("expires", "x", ex=100)
@@ -111,7 +113,8 @@ def test_the_prometheus_exporter_finds_every_metric_it_finds_in_redis(single: No
         """Returns the metric names, without the exporter's own metrics or the names of individual settings."""
         return {name.partition("{")[0] for name in metrics if name.startswith("redis_")}
 
-    theirs, own = found(redis_port), found(single.port)
+    with running_redis(tmp_path) as redis_port:
+        theirs, own = found(redis_port), found(single.port)
     assert names(theirs) <= names(own)
     for name in ("redis_total_reads_processed", "redis_total_writes_processed", "redis_allocator_frag_ratio",
                  "redis_slowlog_length", "redis_last_slow_execution_duration_seconds"):  # fmt: skip

@@ -14,7 +14,8 @@ import respkv.server.commands  # noqa: F401  (fills the table)
 from respkv.commands.core.table import COMMANDS
 from tests.compat.histories import LAST, TYPES, History
 from tests.compat.targets import Command, SocketTarget, comparable, encode, parse_reply
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster
+from tests.support.cluster import NodeProcess, TestCluster
+from tests.support.running import stable_cluster
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -170,7 +171,7 @@ def same(args: Command, expected: Any, found: Any) -> bool:
 @pytest.fixture(scope="module")
 def one_shard(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """Two nodes: a leader and a follower."""
-    with running_cluster(tmp_path_factory.mktemp("one-shard"), nodes=2, shards=1) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("one-shard"), nodes=2, shards=1) as cluster:
         yield cluster
 
 

@@ -410,16 +410,19 @@ def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
     with Wire(port) as reader, Wire(port) as writer:
         reader.raw("HELLO 3")
         assert reader("CLIENT TRACKING ON") == b"OK"
+        reader.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for number in range(200):
             reader.send("GET k", f"INCRBY k {number}", "GET k")
             writer("SET k 0")
-        seen = reader.raw("PING")
-        values = re.findall(rb"(?<=\$)\d+\r\n(?!invalidate)(\d+)\r\n", seen)
-        assert seen.count(b"invalidate") >= 100
-        assert len(values) >= 200
-        last_invalidation = seen.rindex(b"invalidate")
-        last_reply = seen.rindex(b"\r\n:")
-        assert last_invalidation > last_reply
+        invalidation, seen = [b"invalidate", [b"k"]], []
+        while len(seen) - seen.count(invalidation) < 3 * 200:
+            seen.append(reader.reply())
+        reader.send("PING")  # only now, because an invalidation may follow all replies that are pending
+        seen += iter(reader.reply, b"PONG")
+        assert seen.count(invalidation) >= 100
+        assert sum(isinstance(each, bytes) for each in seen) >= 200
+        last_increment = max(at for at, each in enumerate(seen) if isinstance(each, int))
+        assert invalidation in seen[last_increment:]
 
 
 def test_a_disconnected_subscriber_is_not_counted(port: int, wire: Wire) -> None:

@@ -169,7 +169,7 @@ def test_cached_values_are_not_fetched_again(cluster: TestCluster, caches: list[
 
 def test_no_client_cache_stays_stale_across_leader_changes(tmp_path: Path) -> None:
     """Leaders are killed, restarted, frozen and resumed. Afterwards every cache must reflect every write."""
-    with running_cluster(tmp_path) as cluster, ExitStack() as stack:
+    with running_cluster(tmp_path, CLUSTER_TIMEOUT_MS="20000") as cluster, ExitStack() as stack:
         cluster.wait_preferred_leaders()
         steady = cluster["n3"]
         cache, writer = stack.enter_context(caching(steady)), stack.enter_context(steady.client())

@@ -35,7 +35,7 @@ keys = st.sampled_from([b"a", b"a", b"a", b"b", b"c", LIST_KEY])
 values = st.sampled_from([b"hello", b"hello", b"1", b"2", b"12.5", b"", b"x" * 300])
 numbers = st.one_of(st.integers(-9, 9).map(b"%d".__mod__), odd_numbers)
 times = st.one_of(
-    st.tuples(words(b"EX", b"PX"), st.sampled_from([b"100", b"100000", b"0", b"-1", b"x"])),
+    st.tuples(words(b"EX", b"PX"), st.sampled_from([b"100000", b"200000", b"0", b"-1", b"x"])),
     st.tuples(words(b"EXAT", b"PXAT"), st.sampled_from([b"1", b"9999999999999", b"x"])),
 )
 conditions = st.one_of(

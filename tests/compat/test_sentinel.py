@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 import redis
 
-import respkv
 from tests.compat.test_tls import Authority
-from tests.support.cluster import free_ports, running_cluster, running_redis, wait_until
-from tests.support.running import HOST, Wire, running_processes
+from tests.support.cluster import free_ports, running_redis, wait_until
+from tests.support.running import HOST, Wire, embedded_server, running_processes, stable_cluster
 from tests.support.sentinel import agreed_master, enable_sentinel, sentinel_port
 
 END = b"end of the replies"
@@ -62,9 +61,10 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]
             file.write_text(f"bind {HOST}\nport {port}\nsentinel monitor mymaster {HOST} {master} 2\n")
             commands.append((["redis-server", str(file), "--sentinel"], port))
         stack.enter_context(running_processes(commands, directory))
-        cluster = stack.enter_context(running_cluster(directory / "cluster", nodes=2, shards=1, start=False))
+        cluster = stack.enter_context(stable_cluster(directory / "cluster", nodes=2, shards=1, start=False))
         enable_sentinel(cluster.nodes)
         cluster.start()
+        cluster.wait_preferred_leaders()
         found = sentinel_port(agreed_master(cluster.nodes)), first
         wait_until(lambda: all(map(knows_the_other_node, found)), "both systems know all their nodes")
         yield found
@@ -134,7 +134,7 @@ def test_with_tls_the_port_uses_tls_and_announces_the_tls_port(tmp_path: Path) -
     certificate, key = authority.issue("node")
     files = {"tls_cert_file": certificate, "tls_key_file": key, "tls_ca_cert_file": authority.file}
     settings = {"ssl": True, "ssl_certfile": certificate, "ssl_keyfile": key, "ssl_ca_certs": authority.file}
-    with respkv.Server(sentinel_port=True, tls_port=tls_port, **files) as server:
+    with embedded_server(sentinel_port=True, tls_port=tls_port, **files) as server:
 
         def write_through_sentinel() -> None:
             sentinel = redis.Sentinel([(HOST, server.sentinel_port)], sentinel_kwargs=settings)

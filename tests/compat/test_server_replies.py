@@ -311,7 +311,11 @@ WAIT 0 0
 
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
-    with running_redis(tmp_path_factory.mktemp("redis")) as theirs, respkv(tmp_path_factory.mktemp("node")) as ours:
+    options = "--slowlog-log-slower-than", "60000000"  # by default, a preempted command would enter the slow log
+    with (
+        running_redis(tmp_path_factory.mktemp("redis"), *options) as theirs,
+        respkv(tmp_path_factory.mktemp("node"), *options) as ours,
+    ):
         yield theirs, ours
 
 

@@ -28,6 +28,7 @@ new_ids = st.one_of(
     ids,
 )
 numbers = st.one_of(st.integers(-1, 6).map(b"%d".__mod__), st.integers(0, 6).map(b"%d".__mod__), odd_numbers)
+idle_ms = st.one_of(st.sampled_from([b"-1", b"0", b"3600000"]), odd_numbers)  # none passes during a test
 names = st.sampled_from([b"a", b"b", b"c", b""])
 groups = st.sampled_from([b"g", b"g", b"g", b"h", b""])
 pairs = st.lists(names, min_size=2, max_size=4)
@@ -56,7 +57,7 @@ commands = st.one_of(
     call(words(b"XREADGROUP"), words(b"GROUP"), st.just([b"g", b"a"]), count, st.just([b"STREAMS", b"s", b">"])),
     call(words(b"XACK"), keys, groups, st.lists(ids, min_size=1, max_size=3)),
     call(words(b"XPENDING"), keys, groups),
-    call(words(b"XPENDING"), keys, groups, spliced(st.tuples(words(b"IDLE"), numbers), max_size=1), ids, ids, numbers,
+    call(words(b"XPENDING"), keys, groups, spliced(st.tuples(words(b"IDLE"), idle_ms), max_size=1), ids, ids, numbers,
          st.lists(names, max_size=1)),
     call(words(b"XPENDING"), keys, groups, st.just([b"-", b"+", b"10"])),
     call(words(b"XCLAIM"), keys, groups, names, st.sampled_from([b"0", b"0", b"x", b"-1"]),

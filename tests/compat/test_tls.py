@@ -18,6 +18,7 @@ import trustme
 
 from respkv.admin.client import Address, Client, ClientError
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.running import stable_cluster
 
 HOST = "127.0.0.1"
 
@@ -57,10 +58,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> I
     certificate, key = authority.issue("node")
     files = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_CA_CERT_FILE": str(authority.file)}
     directory = tmp_path_factory.mktemp("tls")
-    with running_cluster(directory, start=False, TLS_CLUSTER="yes", **files) as cluster:
+    with stable_cluster(directory, start=False, TLS_CLUSTER="yes", **files) as cluster:
         for node in cluster.nodes:
             node.options |= {"TLS_PORT": str(node.port + 500), "TLS_CLUSTER_PORT": str(node.cluster_port + 500)}
-        cluster.start(timeout_s=60)
+        cluster.start()
+        cluster.wait_preferred_leaders()
         yield cluster
 
 

@@ -113,5 +113,5 @@ def test_key_and_bit_commands_work_through_redis_py(cluster: TestCluster, name: 
         assert client.object("IDLETIME", "b") >= 0
         assert client.memory_usage("b") > 0
         assert client.memory_stats()["keys.count"] >= 1
-        assert client.wait(1, 1000) >= 1
+        assert client.wait(1, 20_000) >= 1
         assert client.sort("none") == []

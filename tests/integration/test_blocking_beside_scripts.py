@@ -12,8 +12,8 @@ import pytest
 from respkv import errors
 from respkv.reply import RespError
 from respkv.shard.protocol.blocking import WAITING
-from tests.support.cluster import TestCluster, running_cluster, wait_until
-from tests.support.running import Wire
+from tests.support.cluster import TestCluster, wait_until
+from tests.support.running import Wire, stable_cluster
 from tests.unit.shard.test_forwarded_blocking import BRPOP, Follower
 
 BLOCKING = [
@@ -33,7 +33,7 @@ BUSY = RespError("BUSY Redis is busy running a script.")
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("busy"), shards=1, BUSY_REPLY_THRESHOLD="100") as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("busy"), shards=1, BUSY_REPLY_THRESHOLD="100") as cluster:
         yield cluster
 
 

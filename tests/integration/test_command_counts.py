@@ -14,6 +14,7 @@ import uvloop
 from respkv.config.load import load
 from respkv.node.node import Node
 from tests.support.cluster import free_ports
+from tests.support.running import TEST_OPTIONS
 
 Client = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 KEYS = [f"key:{number}" for number in range(64)]
@@ -44,7 +45,7 @@ class CountingNode:
 
     def __init__(self, directory: Path) -> None:
         self._port = free_ports(1)
-        self._settings = {
+        self._settings = TEST_OPTIONS | {
             "dir": str(directory), "port": str(self._port), "cluster-shards": "3",
             "cluster-follow-clients": "no",  # keeps leader placement from resetting the counts
         }  # fmt: skip

@@ -17,8 +17,9 @@ from respkv.admin.transfer import backup, files
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
 from respkv.shard.cross_shard.cuts import UNCLAIMED_MAX
-from tests.support.cluster import STABLE_LEADERS, TestCluster, running_cluster, wait_until
+from tests.support.cluster import TestCluster, wait_until
 from tests.support.nodes import running_nodes, single_node_config
+from tests.support.running import stable_cluster
 
 KEYS = [b"key %d" % number for number in range(30)]  # on all shards
 
@@ -26,7 +27,7 @@ KEYS = [b"key %d" % number for number in range(30)]  # on all shards
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """Two nodes, each of which lacks some shards."""
-    with running_cluster(tmp_path_factory.mktemp("cut"), nodes=2, shards=3, replicas=1, **STABLE_LEADERS) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("cut"), nodes=2, shards=3, replicas=1) as cluster:
         yield cluster
 
 

@@ -10,14 +10,14 @@ import pytest
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import backup
-from tests.support.cluster import TestCluster, running_cluster
+from tests.support.cluster import TestCluster
+from tests.support.running import stable_cluster
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     directory = tmp_path_factory.mktemp("export")
-    with running_cluster(directory, nodes=2, shards=1, replicas=2, ELECTION_TIMEOUT_MS="2000") as cluster:
-        cluster.wait_preferred_leaders()
+    with stable_cluster(directory, nodes=2, shards=1, replicas=2) as cluster:
         cluster.leader(0).call("SET", "key", "exported value")
         yield cluster
 

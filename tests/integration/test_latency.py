@@ -145,11 +145,11 @@ def events(wire: Wire) -> dict[bytes, list[int]]:
 
 
 def test_a_slow_command_is_not_also_reported_as_a_loop_stall(wire: Wire) -> None:
-    wire("CONFIG SET latency-monitor-threshold 150")
-    wire("DEBUG SLEEP 0.2")
+    wire("CONFIG SET latency-monitor-threshold 2000")
+    wire("DEBUG SLEEP 2.1")
     wait_until(lambda: b"command" in events(wire))
     _, latest_ms, max_ms = events(wire)[b"command"]
-    assert 200 <= latest_ms <= max_ms
+    assert 2100 <= latest_ms <= max_ms
     history = wire("LATENCY HISTORY command")
     assert isinstance(history, list)
     assert history[0][1] == latest_ms

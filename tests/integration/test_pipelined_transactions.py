@@ -7,8 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv import Server
-from tests.support.running import Wire
+from tests.support.running import Wire, embedded_server
 
 TRANSACTIONS = [
     "MULTI | SET k 1 | incr k | GeT k | PING | OBJECT ENCODING k | BLPOP list 0 | GET k | EXEC | GET k",
@@ -21,7 +20,7 @@ TRANSACTIONS = [
 
 @pytest.fixture(scope="module")
 def port() -> Iterator[int]:
-    with Server() as server:
+    with embedded_server() as server:
         yield server.port
 
 

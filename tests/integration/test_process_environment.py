@@ -37,16 +37,13 @@ def node(directory: Path, *options: str, redirections: str = "", before: str = "
     command = ("-m", "respkv", "server", "--dir", data, "--port", str(port), *options)
     process = subprocess.Popen(in_shell(redirections, *command, before=before), env=ENVIRONMENT)
 
-    def answers() -> bool:
+    def is_upgraded() -> bool:
         assert process.poll() is None, "the node exited during startup"
-        try:
-            Wire(port).socket.close()
-        except OSError:
-            return False
-        return True
+        with Wire(port) as wire:  # until then, the node still replaces files
+            return b"cluster_version:2" in wire.raw("INFO membership")
 
     try:
-        wait_until(answers)
+        wait_until(is_upgraded)
         yield process.pid, port
     finally:
         process.send_signal(signal.SIGTERM)

@@ -26,13 +26,15 @@ from respkv.shard.protocol.entry import Entry, decode_entry, encode_entry
 from respkv.shard.state import executor
 from tests.support.cluster import free_ports
 from tests.support.nodes import Waiter, running_nodes, single_node_config
+from tests.support.running import TEST_OPTIONS
 from tests.unit.cluster.test_peers import until
 
 
 def cluster(tmp_path: Path) -> list[Config]:
     flags = ClusterFlags(nodes=3, shards=1, replicas=3, port=free_ports(3), hosts=None)
     assert write_cluster(tmp_path, flags, init_only=True) == 0
-    return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}) for i in (1, 2, 3)]
+    options = TEST_OPTIONS | {"election-timeout-ms": "2000", "cluster-follow-clients": "no"}
+    return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}, flags=options) for i in (1, 2, 3)]
 
 
 def incr(node: NodeCore, key: bytes) -> Waiter:
@@ -259,6 +261,7 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
         async with running_nodes(*cluster(tmp_path)) as nodes:
             (leader,) = [node for node in nodes if node.handles[0].leads]
             follower = nodes[nodes.index(leader) - 1]
+            follower.journal_sync.syncer._update_is_fast = lambda seconds: None  # keeps the disk classified as fast
             follower.journal_sync.syncer._is_fast = True
             follow(follower, leader.config.node)
             part = incr(leader, b"k" * (64 << 10))

@@ -16,8 +16,7 @@ from respkv.reply import RespError
 from respkv.scripting import Ended
 from respkv.scripting.bytecode import can_pass_many_arguments
 from respkv.scripting.engine import Engine
-from tests.support.cluster import running_cluster
-from tests.support.running import Wire
+from tests.support.running import Wire, stable_cluster
 
 LIMIT_BYTES = 4 << 20
 NO_MEMORY = "ERR not enough memory"
@@ -324,7 +323,7 @@ PACK = b"redis.call('INCR', 'n') local s = string.rep('x', 5e7) return #struct.p
 
 @pytest.mark.parametrize("nodes", [1, 3], ids=["one node", "through a follower"])
 def test_a_node_keeps_serving_after_scripts_run_out_of_memory(tmp_path: Path, nodes: int) -> None:
-    with running_cluster(tmp_path, nodes=nodes, shards=1) as cluster:
+    with stable_cluster(tmp_path, nodes=nodes, shards=1) as cluster:
         leader = cluster.leader(0)
         with Wire((cluster.followers(0) or [leader])[0].port) as wire:
             assert wire([b"FUNCTION", b"LOAD", LIBRARY]) == b"lib"

@@ -22,18 +22,14 @@ from respkv.shard.state.executor import CommandAborted, Result
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.scripts import Running
 from respkv.storage.bitcask.bitcask import Bitcask
-from tests.support.cluster import ROOT, NodeProcess, TestCluster, running_cluster, wait_until
-from tests.support.running import Wire, respkv
+from tests.support.cluster import ROOT, NodeProcess, wait_until
+from tests.support.running import Wire, respkv, stable_cluster
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    cluster = TestCluster(tmp_path_factory.mktemp("scripts") / "cluster", 1, 1)
-    try:
-        cluster.start()
+    with stable_cluster(tmp_path_factory.mktemp("scripts"), nodes=1, shards=1) as cluster:
         yield cluster.nodes[0]
-    finally:
-        cluster.kill_all()
 
 
 @pytest.fixture(scope="module")
@@ -206,7 +202,7 @@ def test_a_script_publishes_only_if_its_writes_commit(client: redis.Redis) -> No
 
 def test_a_script_wakes_blocked_clients(client: redis.Redis) -> None:
     with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(client.blpop, ["line"], 10)
+        waiting = pool.submit(client.blpop, ["line"], 0)
         wait_until(lambda: int(client.info("clients")["blocked_clients"]) == 1, "a blocked client")
         client.eval("redis.call('RPUSH', 'line', 'x') redis.call('RPUSH', 'line', 'y')", 0)
         assert waiting.result(60) == (b"line", b"x")
@@ -237,15 +233,15 @@ def refuses(client: redis.Redis, *args: Any) -> bool:
 
 
 class Shard:
-    """A shard's state machine that applies writes immediately and kills a script after half a second."""
+    """A shard's state machine that applies writes immediately."""
 
     def __init__(self, path: Path) -> None:
         self.machine = Machine(Bitcask(path, **LAYOUT))
 
-    def __call__(self, *args: bytes) -> Any:
+    def __call__(self, *args: bytes, kill_after_s: float = 120) -> Any:
         machine, now_ms = self.machine, self.machine.next_timestamp_ms()
         results: list[Result] = []
-        suspender, scripts, until = machine.suspender, machine.scripts, time.monotonic() + 0.5
+        suspender, scripts, until = machine.suspender, machine.scripts, time.monotonic() + kill_after_s
         is_over = suspender.begin(lambda: results.append(machine.run(now_ms, [Ops([list(args)])])))
         while not is_over:
             if time.monotonic() > until and scripts.running is not None:
@@ -347,7 +343,7 @@ HOSTILE_SCRIPTS = {
 def test_a_misbehaving_script_leaves_the_shard_working(shard: Shard, title: str) -> None:
     shard(b"SET", b"kept", b"1")
     with contextlib.suppress(CommandAborted):
-        shard(b"EVAL", HOSTILE_SCRIPTS[title].encode(), b"0")
+        shard(b"EVAL", HOSTILE_SCRIPTS[title].encode(), b"0", kill_after_s=0.5)
     after = b"redis.call('INCR', 'kept') return {redis.call('GET', 'kept'), type(cjson)}"
     assert shard(b"EVAL", after, b"0") == [b"2", b"table"]
 
@@ -366,7 +362,7 @@ engine.run(slow, b"slow", (), (), SimpleNamespace(check=lambda: None))
 
 
 def test_a_node_shuts_down_cleanly_while_a_script_runs(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=1, shards=1) as cluster, ThreadPoolExecutor() as pool:
+    with stable_cluster(tmp_path, nodes=1, shards=1) as cluster, ThreadPoolExecutor() as pool:
         node = cluster.nodes[0]
         node.client().script_load("return 1")  # after the restart, the script cache is read from disk
         node.stop()
@@ -406,7 +402,7 @@ def test_acl_can_deny_all_scripts_or_only_new_ones(client: redis.Redis) -> None:
 
 
 def test_scripts_and_functions_survive_a_failover(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=3, shards=1) as cluster:
+    with stable_cluster(tmp_path, nodes=3, shards=1) as cluster:
         first = cluster.leader(0)
         other = next(node for node in cluster.nodes if node is not first)
         client = other.client()
@@ -428,7 +424,7 @@ def test_scripts_and_functions_survive_a_failover(tmp_path: Path) -> None:
 
 
 def test_a_script_can_access_other_shards_but_no_internal_keys(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=1, shards=3) as cluster:
+    with stable_cluster(tmp_path, nodes=1, shards=3) as cluster:
         client = cluster.nodes[0].client()
         script = "return redis.call('SET', ARGV[1], 'x')"
         for key, why in ((system_key(USERS), "key exceeds"), (script_key(b"a"), "are reserved")):
@@ -442,7 +438,7 @@ def test_a_script_can_access_other_shards_but_no_internal_keys(tmp_path: Path) -
 
 
 def test_a_script_cached_on_one_shard_becomes_available_on_all_shards(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=1, shards=3) as cluster:
+    with stable_cluster(tmp_path, nodes=1, shards=3) as cluster:
         client = cluster.nodes[0].client()
         keys = [cluster.keys_of_shard(shard, 1)[0] for shard in range(3)]
         sha = sha1(b"return KEYS[1]").hexdigest()
@@ -454,7 +450,7 @@ def test_a_script_cached_on_one_shard_becomes_available_on_all_shards(tmp_path: 
 
 
 def test_every_node_accepts_script_management_commands_on_the_cluster_port(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=3, shards=1) as cluster:
+    with stable_cluster(tmp_path, nodes=3, shards=1) as cluster:
         for node in cluster.nodes:  # the leader and both followers
             client = redis.Redis(node.host, node.cluster_port)
             sha = client.script_load("return 1")

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster import TestCluster, running_cluster
-from tests.support.running import Wire
+from tests.support.cluster import TestCluster
+from tests.support.running import Wire, stable_cluster
 
 RENAMES = ['FLUSHALL ""', 'PUBLISH ""', "GET read", "DEL remove", "OBJECT inspect", "TIME clock"]
 LIBRARY = b"""#!lua name=lib
@@ -27,7 +27,7 @@ UNKNOWN = "ERR Unknown Redis command called from script"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("renamed"), shards=1, RENAME_COMMAND="\n".join(RENAMES)) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("renamed"), shards=1, RENAME_COMMAND="\n".join(RENAMES)) as cluster:
         cluster.nodes[0].client().function_load(LIBRARY)
         yield cluster
 

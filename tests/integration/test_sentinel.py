@@ -15,7 +15,7 @@ import respkv
 from respkv.config import ConfigError, load
 from respkv.server.sentinel.commands import SUBSCRIPTIONS_MAX
 from tests.support.cluster import ROOT, START_S, environment, wait_until
-from tests.support.running import HOST, Wire
+from tests.support.running import HOST, Wire, embedded_server
 
 LOGIN = "AUTH watcher sentinel-secret"
 MASTER = "SENTINEL GET-MASTER-ADDR-BY-NAME jobs"
@@ -24,7 +24,7 @@ MASTER = "SENTINEL GET-MASTER-ADDR-BY-NAME jobs"
 @pytest.fixture(scope="module")
 def server() -> Iterator[respkv.Server]:
     credentials = {"sentinel_username": "watcher", "sentinel_password": "sentinel-secret", "requirepass": "data-secret"}
-    with respkv.Server(sentinel_port=True, sentinel_master_name="jobs", **credentials) as server:
+    with embedded_server(sentinel_port=True, sentinel_master_name="jobs", **credentials) as server:
         with Wire(server.sentinel_port) as wire:
             wire(LOGIN)
             wait_until(lambda: wire(MASTER), "the node names a master")

@@ -48,7 +48,7 @@ def info(wire: Wire, *sections: str) -> dict[str, str]:
 
 def test_config_get_matches_case_insensitively_and_lists_each_option_once(wire: Wire) -> None:
     found = pairs(wire("CONFIG GET MAXC* maxclients cluster-timeout-* nothing save"))
-    assert found == {b"maxclients": b"10000", b"cluster-timeout-ms": b"4000", b"save": b""}
+    assert found == {b"maxclients": b"10000", b"cluster-timeout-ms": b"20000", b"save": b""}
     assert pairs(wire("CONFIG GET MaxClients")) == {b"MaxClients": b"10000"}
     assert len(pairs(wire("CONFIG GET *"))) > 20
 
@@ -59,7 +59,7 @@ def test_config_set_is_immediate_and_atomic(wire: Wire, port: int) -> None:
     for rest in ("nonsense 1", "port 1", "maxclients none", "timeout 6"):
         assert error(wire(f"CONFIG SET timeout 5 {rest}")).startswith("ERR ")
         assert pairs(wire("CONFIG GET timeout")) == {b"timeout": b"100"}
-    wire("CONFIG SET timeout 0 cluster-timeout-ms 4000")
+    wire("CONFIG SET timeout 0 cluster-timeout-ms 20000")
     before = info(wire, "clients")["connected_clients"]
     assert wire(f"CONFIG SET maxclients {before}") == b"OK"
     with Wire(port) as other:

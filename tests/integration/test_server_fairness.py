@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Iterator
 from typing import Any, cast
 
@@ -27,13 +29,19 @@ def test_a_client_is_served_while_another_pipelines_thousands_of_expensive_comma
     name = "cmdstat_" + command.lower().partition(" ")[0]
     with Wire(port) as one, Wire(port) as other:
         other("CONFIG RESETSTAT")
-        one.send(*[command] * MANY)
+        pid = int(parse_info(cast("bytes", one("INFO server")).decode())["process_id"])
+        os.kill(pid, signal.SIGSTOP)  # so that the node finds both requests at once, however slow this process is
+        try:
+            one.send(*[command] * MANY)
+            other.send("INFO commandstats")
+        finally:
+            os.kill(pid, signal.SIGCONT)
         first = one.reply()
-        stats = parse_info(bytes(cast("bytes", other("INFO commandstats"))).decode())
+        stats = parse_info(cast("bytes", other.reply()).decode())
         done = sum(
             int(value.partition("calls=")[2].partition(",")[0]) for key, value in stats.items() if key.startswith(name)
         )
-        assert done < MANY
+        assert done < MANY // 2
         assert cast("bytes", other("PING")) == b"PONG"
         assert [type(one.reply()) for _ in range(20)] == [type(first)] * 20
 

@@ -11,25 +11,29 @@ from typing import Any
 import pytest
 import redis
 
-from tests.support.cluster import TestCluster, running_cluster, wait_until
+from tests.support.cluster import SHORT_TRANSFER_BACKOFF, TestCluster, wait_until
+from tests.support.running import stable_cluster
 
 LOOP = "redis.call('SET', KEYS[1], 'script') while true do end"
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("long"), nodes=3, shards=1) as cluster:
+    with stable_cluster(
+        tmp_path_factory.mktemp("long"), nodes=3, shards=1, constants=SHORT_TRANSFER_BACKOFF
+    ) as cluster:
         yield cluster
 
 
 @pytest.fixture(params=["the leader", "another node"])
 def client(cluster: TestCluster, request: pytest.FixtureRequest) -> Iterator[redis.Redis]:
+    cluster.wait_preferred_leaders()  # the previous test may have transferred leadership
     leader = cluster.leader(0)
     node = leader if request.param == "the leader" else next(node for node in cluster.nodes if node is not leader)
     client = node.client()
     client.flushall()
     for each in cluster.nodes:
-        each.client().config_set("busy-reply-threshold", 5000)
+        each.client().config_set("busy-reply-threshold", 60_000)
     yield client
     with contextlib.suppress(redis.ResponseError):  # kills any script left by a failed test
         client.script_kill()
@@ -133,7 +137,7 @@ def test_a_script_of_several_seconds_completes_without_a_leader_change(
     term = cluster.leader(0)
     script = """
         local began = redis.call('TIME')[1]
-        repeat for _ = 1, 3e7 do end until redis.call('TIME')[1] - began > 3
+        repeat for _ = 1, 3e7 do end until redis.call('TIME')[1] - began > 4
         return redis.call('INCR', KEYS[1])"""
     assert client.eval(script, 1, "a") == 1
     assert client.get("a") == b"1"
@@ -147,7 +151,8 @@ def test_a_script_interrupted_by_failover_runs_once_on_the_new_leader(
     leader = cluster.leader(0)
     transferee = next(node for node in cluster.nodes if node is not leader and node.port != port_of(client))
     script = "local n = 0 for i = 1, 1e8 do n = n + 1 end return redis.call('INCR', KEYS[1])"
+    elections = transferee.log().count("leader_elected")
     reply = start_script(client, pool, lambda: client.eval(script, 1, "a"))
     assert leader.client().execute_command("FAILOVER", "TO", "127.0.0.1", transferee.port)
     assert reply.result(30) == 1
-    assert cluster.leader(0) is transferee
+    wait_until(lambda: transferee.log().count("leader_elected") > elections, "the transfer")  # it leads only briefly

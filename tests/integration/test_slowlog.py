@@ -143,15 +143,15 @@ def test_a_fast_read_only_transaction_is_not_logged(wire: Wire) -> None:
 
 def test_only_commands_above_the_threshold_are_logged_with_their_client(wire: Wire) -> None:
     wire("CLIENT SETNAME somebody")
-    wire("CONFIG SET slowlog-log-slower-than 50000")
+    wire("CONFIG SET slowlog-log-slower-than 2000000")
     wire("PING")
-    wire("DEBUG SLEEP 0.1")
+    wire("DEBUG SLEEP 2.1")
     reply = wire("SLOWLOG GET")
     assert isinstance(reply, list)
     assert len(reply) == 1
     _, _, micros, args, address, name = reply[0]
-    assert (args, name) == ([b"DEBUG", b"SLEEP", b"0.1"], b"somebody")
-    assert micros >= 100_000
+    assert (args, name) == ([b"DEBUG", b"SLEEP", b"2.1"], b"somebody")
+    assert micros >= 2_100_000
     assert address.decode() == "{}:{}".format(*wire.socket.getsockname())
 
 

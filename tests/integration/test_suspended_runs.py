@@ -18,9 +18,9 @@ from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
-from tests.support.cluster import NodeProcess, running_cluster, wait_until
+from tests.support.cluster import NodeProcess, wait_until
 from tests.support.one_leader import leading
-from tests.support.running import Wire
+from tests.support.running import Wire, stable_cluster
 
 ENDLESS = "while true do end"
 SLOW = "for i = 1, 3e7 do end"
@@ -112,7 +112,7 @@ def test_a_failure_while_a_collection_is_encoded_fails_only_its_command(
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    with running_cluster(tmp_path_factory.mktemp("suspended"), nodes=1, shards=1) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("suspended"), nodes=1, shards=1) as cluster:
         yield cluster.nodes[0]
 
 

@@ -13,6 +13,7 @@ from respkv.node.core import NodeCore
 from respkv.node.node import Node
 from respkv.shard.pipeline.batcher import Caller
 from tests.support.cluster import free_ports
+from tests.support.running import TEST_OPTIONS
 from tests.unit.cluster.test_peers import until
 
 
@@ -37,7 +38,7 @@ class Waiter(Caller):
 def single_node_config(directory: Path, **flags: str) -> Config:
     """Returns the configuration of a single-node cluster with three shards."""
     own = {"dir": str(directory), "port": str(free_ports(1)), "cluster-shards": "3"}
-    return load(environ={}, flags=own | flags)
+    return load(environ={}, flags=TEST_OPTIONS | own | flags)
 
 
 def _has_applied_its_log(node: Node) -> bool:

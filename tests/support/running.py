@@ -1,23 +1,40 @@
-"""Starts server processes and provides a minimal client that exposes replies as they appear on the wire."""
+"""Starts servers for tests that inject no faults, and provides a minimal client that exposes replies as sent.
+
+The servers have long timeouts, so that a process that stalls on a loaded machine does not change a reply, and small
+journal segments, because a node fills its first segment with zeros at startup.
+"""
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import hiredis
 
-from tests.support.cluster import ROOT, STABLE_LEADERS, START_S, free_ports, wait_until
+from respkv import Server
+from tests.support.cluster import ROOT, STABLE_LEADERS, START_S, TestCluster, free_ports, running_cluster, wait_until
 
 HOST = "127.0.0.1"
 _MARK = b"<the end>"
+
+TEST_OPTIONS = {"cluster-timeout-ms": "20000", "journal-segment-bytes": "4mb"}
+# The timeouts that have no option. After each of them a node continues without a slow peer or shard.
+LONG_TIMEOUTS = {
+    "respkv.server.events.peer_messages.RESPONSE_TIMEOUT_S": 20.0,  # PUBLISH and PUBSUB omit the peer's subscribers
+    "respkv.server.events.changes.READY_S": 20.0,  # CLIENT TRACKING replies early, and a full invalidation follows
+    "respkv.server.events.changes.SILENT_S": 20.0,  # tracking clients get a full invalidation
+    "respkv.server.host.acks.REQUEST_TIMEOUT_S": 20.0,  # WAIT counts no followers
+    "respkv.shard.cross_shard.participant.SETTLE_OVERDUE_S": 20.0,  # INFO misses the last cross-shard write
+}
+_SERVER = [sys.executable, "-m", "tests.support.with_constants", json.dumps(LONG_TIMEOUTS), "server"]
 
 
 class Wire:
@@ -123,35 +140,55 @@ def running_processes(
 def respkv(directory: Path, *options: str) -> Iterator[int]:
     """Runs one node with `options` and yields its standalone port. Its cluster port is 1000 higher."""
     port = free_ports(1)
-    command = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), "--port", str(port)]
-    if "--enable-debug-command" not in options:
-        command += ["--enable-debug-command", "yes"]
+    command = [*_SERVER, "--dir", str(directory / "data"), "--port", str(port)]
+    defaults = TEST_OPTIONS | {"enable-debug-command": "yes"}
+    command += [f"--{name}={value}" for name, value in defaults.items() if f"--{name}" not in options]
     with running_processes([([*command, *options], port)], directory) as processes:
         wait_until(lambda: accepts_connections(processes[0], port + 1000))
+        wait_until(lambda: _is_ready(port, leaders=1), "the node is ready")
         yield port
+
+
+def embedded_server(directory: Path | None = None, **options: Any) -> Server:
+    """Starts a `respkv.Server` with `TEST_OPTIONS` and `options`."""
+    return Server(directory, **{name.replace("-", "_"): value for name, value in TEST_OPTIONS.items()} | options)
+
+
+def stable_cluster(
+    directory: Path, nodes: int = 3, shards: int = 3, *, constants: Mapping[str, float] | None = None, **options: Any
+) -> AbstractContextManager[TestCluster]:
+    """Works like `running_cluster`, with the options `STABLE_LEADERS` and the constants `LONG_TIMEOUTS`."""
+    constants = {**LONG_TIMEOUTS, **(constants or {})}
+    return running_cluster(directory, nodes, shards, constants=constants, **STABLE_LEADERS | options)
 
 
 @contextmanager
 def respkv_cluster(directory: Path, count: int, *, shards: int, replicas: int) -> Iterator[list[int]]:
-    """Runs a cluster of `count` nodes and yields their ports once every shard has its preferred leader."""
+    """Runs a cluster of `count` nodes and yields their ports once the cluster is ready."""
     first = free_ports(count)
     ports = [first + i for i in range(count)]
     nodes = ",".join(f"n{i + 1}={HOST}:{port}" for i, port in enumerate(ports))
     shared = ["--cluster-nodes", nodes, "--cluster-secret", "s", "--cluster-id", "tests"]
     shared += ["--cluster-shards", str(shards), "--cluster-replicas", str(replicas)]
-    shared += [f"--{name.lower().replace('_', '-')}={value}" for name, value in STABLE_LEADERS.items()]
-    server = [sys.executable, "-m", "respkv", "server", "--enable-debug-command", "yes", *shared]
+    options = TEST_OPTIONS | {name.lower().replace("_", "-"): value for name, value in STABLE_LEADERS.items()}
+    shared += [f"--{name}={value}" for name, value in options.items()]
+    server = [*_SERVER, "--enable-debug-command", "yes", *shared]
     commands = [
         ([*server, "--node", f"n{i + 1}", "--dir", str(directory / str(i))], port) for i, port in enumerate(ports)
     ]
     with running_processes(commands, directory):
-        wait_until(lambda: all(_leaders_settled(port, min(count, shards)) for port in ports))
+        wait_until(lambda: all(_is_ready(port, min(count, shards)) for port in ports), "the cluster is ready")
         yield ports
 
 
-def _leaders_settled(port: int, leaders: int) -> bool:
-    """Returns whether exactly the first `leaders` nodes lead shards. Shard i prefers node i modulo the node count."""
+def _is_ready(port: int, leaders: int) -> bool:
+    """Returns whether the node has cluster version 2, and sees exactly the first `leaders` nodes lead shards.
+
+    A new cluster raises its version by itself. Shard i prefers node i modulo the node count.
+    """
     with Wire(port) as wire:
+        if b"cluster_version:2\r\n" not in wire.raw("INFO membership"):
+            return False
         info = bytes(wire("CLUSTER INFO"))  # type: ignore[call-overload]
         lines = bytes(wire("CLUSTER NODES")).splitlines()  # type: ignore[call-overload]
     leading = [len(line.split(b" ")) > 8 for line in lines]
