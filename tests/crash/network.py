@@ -17,14 +17,15 @@ import re
 import subprocess
 import threading
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
 import uvloop
 
-from tests.support.cluster import NodeProcess
+from tests.support.cluster import PEER_PORT_OFFSET, TLS_PORT_OFFSET, NodeProcess
 
-REAL_PORT_OFFSET = 2_000
+REAL_PORT_OFFSET = PEER_PORT_OFFSET + TLS_PORT_OFFSET  # `free_ports` reserves this port, and no listener uses it
 READ_BYTES = 1 << 16
 QUEUED_MAX = 128
 BRIDGE_NET = "10.77.0"
@@ -204,10 +205,12 @@ class Mesh:
 
 
 def _holds(pid: int, socket: str) -> bool:
-    try:
-        return any(str(link.readlink()) == socket for link in Path(f"/proc/{pid}/fd").iterdir())
-    except OSError:
-        return False
+    with suppress(OSError):  # the process has exited
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # the descriptor was closed
+                if str(link.readlink()) == socket:
+                    return True
+    return False
 
 
 class Namespaces:
