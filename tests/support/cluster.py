@@ -29,6 +29,7 @@ from respkv.admin.client import Address, Client, ClientError, parse_info, parse_
 from respkv.cli import cluster as cluster_command
 
 POLL_S = 0.02
+POLL_MAX_S = 0.2
 START_S = 120.0  # generous, for a heavily loaded machine
 STOP_S = 40.0
 REPLY_S = 30.0
@@ -44,26 +45,36 @@ _port_counter = itertools.count(random.SystemRandom().randrange(TLS_PORT_OFFSET)
 
 # Segments are small so that even a short test seals, trims and merges them.
 SMALL_FILES = {"JOURNAL_SEGMENT_BYTES": "4mb", "SEGMENT_BYTES": "16mb"}
+# On a loaded machine, a stall followed by an election can exceed the default cluster-timeout-ms of 4 s. A test that
+# expects a command to time out sets its own value.
+DEFAULT_OPTIONS = SMALL_FILES | {"CLUSTER_TIMEOUT_MS": "15000"}
 # For tests that expect each leader to stay where it is. By default, leadership follows busy clients and takes 10 s to
 # return, and a stall of half a second on a loaded machine causes an election.
 STABLE_LEADERS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "2000", "CLUSTER_TIMEOUT_MS": "20000"}
 # `constants` for tests that restart nodes and then wait for leadership to return to them.
-SHORT_TRANSFER_BACKOFF = {"respkv.shard.replica.placement.BACKOFF_S": 1.0}
+SHORT_TRANSFER_BACKOFF = {f"respkv.shard.replica.placement.{name}": 1.0 for name in ("BACKOFF_S", "QUIET_S")}
+# `constants` for tests in which no link may break. By default, a stall of 4 s closes a node's links.
+STABLE_LINKS = {"respkv.cluster.link.DEAD_AFTER_S": 12.0}
 
 
 def wait_until(condition: Callable[[], Any], what: str = "the condition holds", timeout_s: float = START_S) -> Any:
-    """Polls until `condition()` is truthy and returns its value. Connection and server errors are retried."""
-    deadline = time.monotonic() + timeout_s
+    """Polls until `condition()` is truthy and returns its value. Connection and server errors are retried.
+
+    An expensive condition is polled less often as the wait goes on, so that polling leaves CPU time for the nodes.
+    """
+    began = time.monotonic()
     last: Exception | None = None
     while True:
+        polled_at = time.monotonic()
         try:
             value = condition()
             if value:
                 return value
         except (redis.RedisError, ClientError, OSError) as error:
             last = error
-        assert time.monotonic() < deadline, f"timed out after {timeout_s} s: {what}" + (f" ({last})" if last else "")
-        time.sleep(POLL_S)
+        now = time.monotonic()
+        assert now - began < timeout_s, f"timed out after {timeout_s} s: {what}" + (f" ({last})" if last else "")
+        time.sleep(max(POLL_S, min(20 * (now - polled_at), (now - began) / 5, POLL_MAX_S)))
 
 
 def environment(options: Mapping[str, str]) -> dict[str, str]:
@@ -168,8 +179,10 @@ class NodeProcess:
         return self.process.wait(timeout_s)
 
     def freeze(self) -> None:
-        """Sends SIGSTOP, so the node's sockets stay open but it does not respond."""
+        """Sends SIGSTOP and waits until all threads have stopped. The node's sockets stay open."""
         self.signal(signal.SIGSTOP)
+        if self.running:
+            os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def thaw(self) -> None:
         self.signal(signal.SIGCONT)
@@ -214,9 +227,22 @@ class NodeProcess:
     def answers(self) -> bool:
         return self.call("PING") == b"PONG"
 
+    def is_connected_to(self, name: str) -> bool:
+        """Whether this node considers member `name` alive. It refuses to assign replicas to any other."""
+        nodes = json.loads(self.call("CLUSTER", "CHANGE", "STATUS"))["nodes"]
+        return any(node["id"] == name and node["is_alive"] for node in nodes)
+
+    def is_log_trimmed(self, shard: int) -> bool:
+        """Whether the shard's Raft log has lost its first entries, so that a new replica needs a snapshot."""
+        fields = self.shards()[shard]
+        return int(fields["last"]) - int(fields["log_entries"]) > 1
+
 
 class TestCluster:
-    """A cluster of nodes n1, n2, ... with their data in `node-1`, `node-2`, ... under one directory."""
+    """A cluster of nodes n1, n2, ... with their data in `node-1`, `node-2`, ... under one directory.
+
+    `constants` applies to every node, including those that join later; see `NodeProcess`.
+    """
 
     __test__ = False  # stops pytest from collecting this class
 
@@ -228,11 +254,13 @@ class TestCluster:
         replicas: int = 3,
         hosts: Sequence[str] = (),
         port: int = 0,
+        constants: Mapping[str, float] | None = None,
         **options: str,
     ) -> None:
         self.directory = directory
         self.shard_count = shards
-        self.options = SMALL_FILES | options
+        self.options = DEFAULT_OPTIONS | options
+        self.constants = constants or {}
         self.port = port or free_ports(nodes)
         addresses = ",".join(hosts or ["127.0.0.1"])
         flags = cluster_command.ClusterFlags(nodes, shards, min(replicas, nodes), self.port, addresses)
@@ -243,6 +271,8 @@ class TestCluster:
             NodeProcess(directory / f"node-{i + 1}", f"n{i + 1}", self.port + i, self.options, *hosts[i : i + 1])
             for i in range(nodes)
         ]
+        for node in self.nodes:
+            node.constants = self.constants
 
     def __getitem__(self, name: str) -> NodeProcess:
         return next(node for node in self.nodes if node.name == name)
@@ -254,13 +284,13 @@ class TestCluster:
     # -- lifecycle
 
     def start(self, timeout_s: float = START_S) -> None:
-        """Starts every stopped node and waits until the cluster is ready, also for cross-shard commands."""
+        """Starts every stopped node and waits until the cluster is ready and, if it is new, has raised its version."""
         is_new = not any((node.directory / "journal").exists() for node in self.nodes)
         for node in self.nodes:
             if not node.running:
                 node.start()
         self.wait_ready(timeout_s)
-        if is_new and self.shard_count > 1:
+        if is_new:
             wait_until(self._has_final_version, "the new cluster has raised its version", timeout_s)
 
     def _has_final_version(self) -> bool:
@@ -273,6 +303,7 @@ class TestCluster:
         """Configures a node that joins through a member when it is started, and adds it to `nodes`."""
         member = through or self.running[0]
         node = NodeProcess(self.directory / f"joined-{name}", name, free_ports(1), self.options | options)
+        node.constants = self.constants
         node.directory.mkdir()
         settings = f'node = "{name}"\ndir = "."\nport = {node.port}\njoin = "{member.host}:{member.port}"\n'
         (node.directory / "respkv.toml").write_text(f'{settings}[cluster]\nsecret = "{self.secret}"\n')
@@ -280,10 +311,12 @@ class TestCluster:
         return node
 
     def join(self, name: str, through: NodeProcess | None = None, **options: str) -> NodeProcess:
-        """Starts a new node that joins through a member, and waits until it responds."""
-        node = self.add_node(name, through, **options)
+        """Starts a new node that joins through a member, and waits until it responds and that member sees it."""
+        member = through or self.running[0]
+        node = self.add_node(name, member, **options)
         node.start()
         wait_until(node.answers, f"{name} has joined")
+        wait_until(lambda: member.is_connected_to(name), f"{member.name} is connected to {name}")
         return node
 
     def operate(self, *words: str, through: NodeProcess | None = None) -> subprocess.CompletedProcess[str]:
@@ -333,23 +366,24 @@ class TestCluster:
             lambda: self.leaders() == preferred and self._has_leaders(), "the preferred replicas lead", timeout_s
         )
 
-    def wait_settled(self, timeout_s: float = 0.75 * START_S) -> None:
-        """Waits until every running replica has applied the whole log."""
+    def wait_settled(self, timeout_s: float = 0.75 * START_S) -> list[int]:
+        """Waits until every running replica has applied the whole log. Returns the last index of each shard."""
         try:
-            wait_until(self._is_settled, "all replicas have applied the same", timeout_s)
+            return wait_until(self._settled_indexes, "all replicas have applied the whole log", timeout_s)
         except AssertionError as error:
             for node in self.running:
                 error.add_note(f"{node.name}: {node.shards()}\n{node.log()[-3000:]}")
             raise
 
-    def _is_settled(self) -> bool:
+    def _settled_indexes(self) -> list[int] | None:
         if not self._has_leaders():
-            return False
+            return None
         seen = [node.shards() for node in self.running]
-        return all(
-            len({shards[shard][field] for shards in seen if shard in shards for field in ("applied", "last")}) == 1
+        found = [
+            {int(shards[shard][field]) for shards in seen if shard in shards for field in ("applied", "last")}
             for shard in range(self.shard_count)
-        )
+        ]
+        return [min(indexes) for indexes in found] if all(len(indexes) == 1 for indexes in found) else None
 
     def stop(self) -> None:
         """Sends SIGTERM to every node and asserts that each exits with status 0."""
@@ -399,9 +433,13 @@ class TestCluster:
 
     def assert_replicas_equal(self) -> None:
         """Waits for replication to finish and asserts that all replicas of each shard hold the same data."""
-        self.wait_settled()
-        for shard, digests in self.digests().items():
-            assert len(set(digests.values())) == 1, (shard, digests)
+        while True:
+            indexes = self.wait_settled()
+            differing = {shard: each for shard, each in self.digests().items() if len(set(each.values())) != 1}
+            if not differing:
+                return
+            # Digests are comparable only at one index. An expiry or a timed-out write can add an entry between them.
+            assert self.wait_settled() != indexes, differing
 
     def shard_of(self, key: bytes | str) -> int:
         """Returns the shard that owns `key` according to CLUSTER SHARDS."""
@@ -444,9 +482,7 @@ def running_cluster(
     `options` are environment settings without the RESPKV_ prefix, such as `CLUSTER_TIMEOUT_MS="1000"`. For
     `constants`, see `NodeProcess`.
     """
-    cluster = TestCluster(directory, nodes, shards, replicas, port=port, **options)
-    for node in cluster.nodes:
-        node.constants = constants or {}
+    cluster = TestCluster(directory, nodes, shards, replicas, port=port, constants=constants, **options)
     try:
         if start:
             cluster.start()

@@ -19,7 +19,7 @@ import pytest
 from respkv.admin.client import Address, Client
 from tests.crash.isolated import isolated, unavailable_reason
 from tests.crash.network import ip
-from tests.support.cluster import ROOT, environment, wait_until
+from tests.support.cluster import DEFAULT_OPTIONS, REPLY_S, ROOT, environment, wait_until
 
 SCENARIO_S = 500
 NET = "10.0.0"
@@ -95,12 +95,12 @@ class Machine:
         return ["ip", "netns", "exec", self.name, *map(self.localize, words)]
 
     def environment(self) -> dict[str, str]:
-        inherited = environment({})
-        kept = {name: value for name, value in inherited.items() if name.startswith("PYTHON")}
+        inherited = environment(DEFAULT_OPTIONS)
+        kept = {name: value for name, value in inherited.items() if name.startswith(("PYTHON", "RESPKV_"))}
         return kept | {"PATH": f"{self.bin}:{inherited['PATH']}", "COLUMNS": "160"}
 
     def connect(self) -> Client:
-        return Client(Address(self.host, 6379, PASSWORD), 20)
+        return Client(Address(self.host, 6379, PASSWORD), REPLY_S)
 
     def call(self, *args: str | bytes) -> object:
         with self.connect() as client:
