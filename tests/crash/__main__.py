@@ -30,6 +30,7 @@ from tests.support.cluster import running_cluster
 SIZES = ((3, 3), (5, 5), (3, 3), (5, 3))  # nodes, replicas
 MEMBERSHIP_EVERY = 3  # a trial whose seed is a multiple of this changes the members under faults
 BANK_EVERY = 2  # of the other trials, one whose seed is a multiple of this is a `BankTrial`
+THINK_S = 0.01  # a client's mean pause; the test suite uses a longer one to save CPU time
 TRIAL_S = 45.0  # then the trial is verified, and the next one starts with a new cluster
 FAILOVER_GOAL_MS = 1500
 ROLLING_GOAL_MS = 500
@@ -201,7 +202,9 @@ def _trial(seed: int, nodes: int, replicas: int, network: Net, kinds: list[str],
     kind = Trial if seed % BANK_EVERY else BankTrial
     with (
         _scratch() as directory,
-        kind(directory / "cluster", seed=seed, nodes=nodes, replicas=replicas, network=network) as trial,
+        kind(
+            directory / "cluster", seed=seed, nodes=nodes, replicas=replicas, network=network, think_s=THINK_S
+        ) as trial,
     ):
         while time.monotonic() < until and trial.cycles < count:
             if not deck:
@@ -219,7 +222,7 @@ def _membership_trial(
     with (
         _scratch() as directory,
         MembershipTrial(
-            directory / "cluster", seed=seed, nodes=1 if grow else 3, shards=shards, network="mesh"
+            directory / "cluster", seed=seed, nodes=1 if grow else 3, shards=shards, network="mesh", think_s=2 * THINK_S
         ) as trial,
     ):
         for words in change_faults.path(trial) if grow else change_faults.moves(trial):

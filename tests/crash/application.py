@@ -28,7 +28,7 @@ SCRIPT_SHA = hashlib.sha1(SCRIPT).hexdigest().encode()
 LIBRARY = "#!lua name=app\nredis.register_function('push', function(k, a) return redis.call('RPUSH', k[1], a[1]) end)"
 CHANNEL = b"app:news"
 BLOCK_S = b"0.5"
-THINK_S = 0.02
+THINK_S = 0.1
 
 
 def install(node: NodeProcess) -> None:

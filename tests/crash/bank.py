@@ -230,7 +230,7 @@ class BankTrial(Trial):
         pauses_s: for how long there was no such acknowledgement after each `kill_coordinator`.
     """
 
-    def __init__(self, directory: Path, **options: Any) -> None:
+    def __init__(self, directory: Path, *, tellers: int = TELLERS, **options: Any) -> None:
         super().__init__(directory, clients_per_node=0, watchers=False, **options)
         self.transfers: dict[bytes, Transfer] = {}
         self.successes: list[str] = []
@@ -238,6 +238,7 @@ class BankTrial(Trial):
         self.pauses_s: list[float] = []
         self.shards: dict[bytes, int] = {}
         self.actors: list[Actor] = []
+        self._tellers = tellers
 
     @property
     def connections(self) -> list[Any]:
@@ -256,7 +257,7 @@ class BankTrial(Trial):
         cluster, nodes = self.cluster, self.cluster.nodes
         cluster.nodes[0].call("MSET", *(word for account in ACCOUNTS for word in (account, b"0")))
         self.shards = {account: cluster.shard_of(account) for account in ACCOUNTS}
-        counts = {Teller: TELLERS, Auditor: len(nodes), Producer: len(nodes), Worker: len(nodes), Exporter: 1}
+        counts = {Teller: self._tellers, Auditor: len(nodes), Producer: len(nodes), Worker: len(nodes), Exporter: 1}
         for kind, count in counts.items():
             self.actors += [kind(self, nodes[i % len(nodes)], f"{kind.__name__}{i}") for i in range(count)]
         queue_shard = cluster.shard_of(QUEUE)

@@ -138,10 +138,15 @@ def run_change(trial: MembershipTrial, words: Words, strike: Strike | None) -> N
         except subprocess.TimeoutExpired:
             raise AssertionError(f"the change is stuck:\n{output.read_text()}") from None
     remaining = _remaining(trial, words)
-    wait_until(lambda: all(status(node)["change"] is None for node in remaining), "the change completes")
-    ended = status(remaining[0])["last_change"]
-    assert (ended["title"], ended["is_cancelled"]) == (" ".join(words), False)
+    wait_until(lambda: all(_has_ended(node, words) for node in remaining), "the change completes")
+    assert not status(remaining[0])["last_change"]["is_cancelled"]
     trial.finish_change(*words)
+
+
+def _has_ended(node: NodeProcess, words: Words) -> bool:
+    """Whether the node has learned of the end of the change. A map from before its start shows no change either."""
+    found = status(node)
+    return found["change"] is None and (found["last_change"] or {}).get("title") == " ".join(words)
 
 
 def _remaining(trial: MembershipTrial, words: Words) -> list[NodeProcess]:

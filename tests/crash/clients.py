@@ -22,11 +22,11 @@ import hiredis
 
 from tests.sim.linearizable import History, Operation
 from tests.sim.model import Failure
-from tests.support.cluster import NodeProcess
+from tests.support.cluster import REPLY_S, NodeProcess
 
 GENERATION_S = 2.0
-REPLY_S = 20.0
 RETRY_S = 0.05
+BURST_REPLIES = 10  # how far a burst continues after a wait for progress
 BIG_BYTES = 100_000
 FAR_EXPIRY_S = 10_000_000  # an expiry that no test reaches, even with clock jumps
 SIMPLE = frozenset((b"SET", b"SETEX", b"PSETEX", b"MSET", b"FLUSHALL", b"FLUSHDB"))
@@ -51,6 +51,7 @@ class Connection(threading.Thread):
         self.pause_s = 0.0
         self.fault: str | None = None
         self.think_s = 0.0
+        self._burst_until = 0
         self._last_reply_at = time.monotonic()
         self._stopping = threading.Event()
         self._socket: socket.socket | None = None
@@ -65,7 +66,8 @@ class Connection(threading.Thread):
                 if self._socket is not None:
                     self.step()
                     self._follow()
-                    self._stopping.wait(self.think_s * self.random.random() * 2)
+                    if self.replies >= self._burst_until:
+                        self._stopping.wait(self.think_s * self.random.random() * 2)
                 elif not self._connect():
                     self._stopping.wait(RETRY_S)
         except Exception as error:  # noqa: BLE001 - reported by the trial
@@ -76,6 +78,10 @@ class Connection(threading.Thread):
 
     def stop(self) -> None:
         self._stopping.set()
+
+    def burst(self, replies: int) -> None:
+        """Omits the think time for `replies` replies and a few more, so that a fault finds commands in flight."""
+        self._burst_until = self.replies + replies + BURST_REPLIES
 
     def restart_clock(self) -> None:
         """Resets `pause_s`, the longest time without a reply."""
@@ -281,7 +287,7 @@ class KeyspaceChecker(Connection):
     def __init__(self, node: NodeProcess, name: str, *, has_replica: bool = True) -> None:
         super().__init__(node, name)
         self._has_replica = has_replica
-        self.think_s = 0.1
+        self.think_s = 0.5  # SCAN and KEYS visit every slot, which costs as much as hundreds of other commands
         self._added = self._unknown = 0
 
     def step(self) -> None:

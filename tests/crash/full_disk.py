@@ -21,7 +21,6 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import redis
@@ -89,8 +88,10 @@ def fill_up(node: NodeProcess, value: bytes = VALUE) -> int:
 def check_reads(cluster: TestCluster, count: int) -> None:
     for node in cluster.nodes:
         with node.client() as client:
+            pipe = client.pipeline(transaction=False)
             for number in range(count):
-                assert client.get(f"k{number}") == VALUE, number
+                pipe.get(f"k{number}")
+            assert [number for number, value in enumerate(pipe.execute()) if value != VALUE] == []
             assert client.get(f"k{count}") is None, "a write that was rejected as not applied is present"
 
 
@@ -103,10 +104,19 @@ def accepts_writes(node: NodeProcess) -> bool:
         return bool(client.set("again", "x"))
 
 
+def wait_reclaimed(cluster: TestCluster) -> None:
+    wait_until(
+        lambda: all(map(has_capacity, cluster.nodes)) and all(map(accepts_writes, cluster.nodes)),
+        "the space of deleted data is reclaimed",
+    )
+
+
 def refuses(client: redis.Redis, command: str) -> bool:
     try:
         client.execute_command(*command.split())
     except redis.ResponseError as error:
+        if not str(error).startswith(("MISCONF", "no such key")):
+            raise
         return str(error).startswith("MISCONF")
     return False
 
@@ -128,8 +138,7 @@ def check_deletes_free_space(cluster: TestCluster, disks: list[Disk]) -> None:
             assert pipe.execute() == [1, 0]
         keys = [f"k{number}" for number in range(1, count, 2)]
         assert client.delete(*keys[::2]) == len(keys[::2])
-    wait_until(lambda: all(map(has_capacity, cluster.nodes)), "the space of deleted data is reclaimed")
-    assert all(map(accepts_writes, cluster.nodes))
+    wait_reclaimed(cluster)
     with cluster.nodes[2].client() as client:
         assert client.mget(keys[1::2]) == [VALUE] * len(keys[1::2])
         assert client.flushall()
@@ -143,17 +152,12 @@ def check_deleting_a_large_collection(cluster: TestCluster) -> None:
     """Removing the parts of a large collection takes writes, which must succeed while clients cannot add data."""
     count = 0
     with cluster.nodes[0].client() as client, cluster.nodes[1].client() as other:
-        with suppress(redis.ResponseError):
-            while client.hset("large", mapping={f"field:{count + n}": VALUE[:1000] for n in range(50)}):
-                count += 50
-        assert refuses(client, "HSET large more more")
+        while not refuses(client, "HSET large " + " ".join(f"field:{count + n} {'v' * 1000}" for n in range(50))):
+            count += 50
         assert other.hlen("large") == count
         assert other.hget("large", f"field:{count - 1}") == VALUE[:1000]
         assert other.delete("large") == 1
-    for node in cluster.nodes:
-        wait_until(
-            lambda node=node: has_capacity(node) and accepts_writes(node), "the space of deleted data is reclaimed"
-        )
+    wait_reclaimed(cluster)
     cluster.assert_replicas_equal()
     print(f"clients: made room by deleting a hash of {count} fields")
 
@@ -187,7 +191,7 @@ def check_one_disk_full(cluster: TestCluster, disk: Disk) -> None:
             if not victim.running:
                 break
         assert refusals <= {("MISCONF", True)}
-        assert not victim.running, "the node keeps running with a full disk"
+        wait_until(lambda: not victim.running, "the node with the full disk stops")
         assert client.set("without", "it")
     assert "No space left on device" in victim.log()
     disk.empty()

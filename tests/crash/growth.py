@@ -22,7 +22,7 @@ from tests.crash.clients import Connection, KeyspaceChecker
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh
 from tests.crash.trial import Trial
-from tests.support.cluster import START_S, STOP_S, NodeProcess, wait_until
+from tests.support.cluster import STABLE_LINKS, START_S, STOP_S, NodeProcess, wait_until
 
 BULK_KEYS = 60
 BULK_VALUE = bytes(range(256)) * 400
@@ -31,6 +31,9 @@ OPTIONS = {
     "JOURNAL_KEEP_BYTES": "3mb",
     "SNAPSHOT_BYTES_PER_SECOND": "8mb",
 }
+# For `assert_undisturbed`. An election fails the scripts in flight, and a broken link loses Pub/Sub messages, so a
+# stall of a loaded machine must cause neither.
+UNDISTURBED: dict[str, Any] = {"ELECTION_TIMEOUT_MS": "4000", "constants": STABLE_LINKS}
 _BUG_IN_LOG = re.compile(r"command_failed|connection_failed|a bad message|replica_damaged|node_failed(?!.*No space)")
 
 
@@ -46,10 +49,9 @@ class MembershipTrial(Trial):
     """
 
     def __init__(
-        self, directory: Path, *, seed: int = 1, nodes: int = 1, shards: int = 3, network: str = "plain", **options: str
+        self, directory: Path, *, seed: int = 1, nodes: int = 1, shards: int = 3, network: str = "plain", **options: Any
     ) -> None:
-        settings: dict[str, Any] = OPTIONS | options
-        settings |= {"network": network, "think_s": 0.02, "watchers": False}
+        settings: dict[str, Any] = {"think_s": 0.15} | OPTIONS | options | {"network": network, "watchers": False}
         super().__init__(directory, seed=seed, nodes=nodes, shards=shards, **settings)
         self.removed: list[NodeProcess] = []
         self.applications: list[Connection] = []
@@ -70,7 +72,7 @@ class MembershipTrial(Trial):
                 first.call("SET", f"bulk:{number}", BULK_VALUE, timeout_s=START_S)
             for node in cluster.nodes:
                 self._start_application(node)
-            self.wait_for_progress()
+            self.wait_for_progress(replies=2)
         except BaseException:
             self.close()
             raise
@@ -83,7 +85,9 @@ class MembershipTrial(Trial):
 
     def _start_application(self, node: NodeProcess) -> None:
         added: list[Connection] = [kind(node, self.ledger) for kind in (Subscriber, Producer, Consumer)]
-        added.append(KeyspaceChecker(node, f"w.{node.name}", has_replica=False))
+        checker = KeyspaceChecker(node, f"w.{node.name}", has_replica=False)
+        checker.think_s *= 2  # there are up to six of them
+        added.append(checker)
         self.applications += added
         for connection in added:
             connection.start()

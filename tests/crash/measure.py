@@ -19,8 +19,8 @@ import hiredis
 from tests.crash.clients import Connection
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
-# Respkv's defaults, not the small sizes of short tests.
-DEFAULTS = {"JOURNAL_SEGMENT_BYTES": "64mb", "SEGMENT_BYTES": "128mb"}
+# Respkv's defaults, not the small files and the long timeout of tests.
+DEFAULTS = {"JOURNAL_SEGMENT_BYTES": "64mb", "SEGMENT_BYTES": "128mb", "CLUSTER_TIMEOUT_MS": "4000"}
 AFTER_KILL_S = 2.5
 VALUE_BYTES = 64 << 10
 PIPELINE = 32

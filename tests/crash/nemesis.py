@@ -315,7 +315,7 @@ def low_disk_space(trial: Trial) -> Iterator[Nodes]:
         yield []
     finally:
         victim.call("CONFIG", "SET", "disk-headroom-bytes", before)
-        time.sleep(1.0)  # until the next disk space check
+        wait_until(lambda: victim.info()["writes_refused"] == "0", f"{victim.name} accepts writes again")
 
 
 # -- clocks

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 import respkv
-from tests.support.cluster import ROOT, running_cluster, wait_until
+from tests.support.cluster import ROOT, START_S, running_cluster, wait_until
 
 ACCOUNTS = [f"account {number}" for number in range(50)]
 FILLING = 20_000
@@ -23,7 +23,7 @@ def move_money(port: int, is_over: threading.Event, seed: int) -> None:
     """Transfers amounts between accounts in transactions, so that the sum stays 0."""
     rng = random.Random(seed)
     client = redis.Redis(port=port, socket_timeout=10)
-    while not is_over.is_set():
+    while not is_over.wait(0.005):
         source, target = rng.sample(ACCOUNTS, 2)
         try:
             client.pipeline().decrby(source, amount := rng.randrange(100)).incrby(target, amount).execute()
@@ -50,9 +50,11 @@ def test_a_backup_under_load_is_a_point_in_time_snapshot(tmp_path: Path, asks_le
             command = [sys.executable, "-m", "respkv", "export", tmp_path / "backup.rdb"]
             temporary = os.environ | {"TMPDIR": str(tmp_path)}
             export = subprocess.Popen([*command, "--url", f"localhost:{asked.port}"], cwd=ROOT, env=temporary)
-            wait_until(lambda: list(tmp_path.glob("respkv-backup-*/0/*")), "a backup that has begun")
+            wait_until(  # the files are gone again if this process stalls for the whole export
+                lambda: any(tmp_path.glob("respkv-backup-*/0/*")) or export.poll() is not None, "the backup has begun"
+            )
             leader.kill()
-            assert export.wait(60) == 0
+            assert export.wait(START_S) == 0
         finally:
             is_over.set()
             for writer in writers:

@@ -6,25 +6,29 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
 import pytest
 import redis
 
-from tests.support.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.cluster import (
+    SHORT_TRANSFER_BACKOFF,
+    STABLE_LEADERS,
+    NodeProcess,
+    TestCluster,
+    running_cluster,
+    wait_until,
+)
 
 QUEUES = ["q1", "q2"]
 WAIT_S = 1
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[TestCluster]:
-    cluster = TestCluster(tmp_path / "cluster", 3, 1)
-    try:
-        cluster.start()
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
+    # Arrival order is restored once all nodes have registered their clients, so a second election must not intervene.
+    directory = tmp_path_factory.mktemp("blocked")
+    with running_cluster(directory, shards=1, constants=SHORT_TRANSFER_BACKOFF, **STABLE_LEADERS) as cluster:
         yield cluster
-    finally:
-        cluster.kill_all()
 
 
 class Traffic:
@@ -56,7 +60,7 @@ class Traffic:
             except redis.RedisError as error:
                 self.unknown.append(value)
                 self.errors.append(str(error))
-            time.sleep(0.002)
+            time.sleep(0.005)
 
     def _pop(self, node: NodeProcess) -> None:
         client = node.client()
@@ -102,19 +106,20 @@ class Traffic:
 def test_each_element_is_delivered_once_while_leaders_are_killed(cluster: TestCluster) -> None:
     moved: list[bytes] = []
     for label in ("first", "second"):
-        cluster.wait_preferred_leaders()
-        leader, *followers = cluster.nodes
+        cluster.start()
+        leader = cluster.leader(0)
+        followers = [node for node in cluster.nodes if node is not leader]
         traffic = Traffic(followers, label)
-        traffic.wait_for_pushes(200)
+        traffic.wait_for_pushes(100)
         leader.kill()
-        traffic.wait_for_pushes(300)
+        traffic.wait_for_pushes(150)
         traffic.stop()
         taken = traffic.popped + traffic.moved
         moved += traffic.moved
         assert len(taken) == len(set(taken)), "an element was delivered twice"
         assert set(traffic.pushed) <= set(taken), f"an element was lost: {set(traffic.errors)}"
         assert set(taken) <= {*traffic.pushed, *traffic.unknown}
-        cluster.start()
+    cluster.start()
     client = cluster.nodes[0].client()
     assert client.exists(*QUEUES) == 0
     assert sorted(client.lrange("moved", 0, -1)) == sorted(moved)
@@ -122,6 +127,7 @@ def test_each_element_is_delivered_once_while_leaders_are_killed(cluster: TestCl
 
 
 def test_the_next_leader_serves_blocked_clients_in_arrival_order(cluster: TestCluster) -> None:
+    cluster.start()
     cluster.wait_preferred_leaders()
     leader, first, second = cluster.nodes
     served: list[tuple[int, bytes]] = []

@@ -74,15 +74,16 @@ def test_the_coordinator_is_removed_through_its_own_port_and_a_dead_node_is_repl
         assert "already been removed" in cluster.change("node", "replace", "n2", "n5", through=kept)
         kept.kill()
         assert_has_the_keys(cluster["n5"])
-        assert status(cluster["n5"])["removed"] == ["n1", "n2"]
+        wait_until(lambda: status(cluster["n5"])["removed"] == ["n1", "n2"], "n5 has the last map")
 
 
 def test_a_stuck_change_outlives_the_command_line_and_the_coordinator_and_is_cancelled(tmp_path: Path) -> None:
     with four_nodes(tmp_path / "cluster", shards=1) as cluster:
         first, second, output = cluster["n1"], cluster["n2"], tmp_path / "output"
         words = ("shard", "move", "0", "n3", "n4")
-        cluster["n4"].freeze()  # it still counts as alive for a few seconds
-        first.call("CLUSTER", "CHANGE", "MOVE", "0", "n3", "n4", timeout_s=30)
+        cluster["n4"].call("CONFIG", "SET", "disk-headroom-bytes", str(1 << 50))  # it cannot create the replica
+        first.call("CLUSTER", "CHANGE", "MOVE", "0", "n3", "n4")
+        cluster["n4"].kill()
         with command_line(first, output, *words) as process:
             wait_until(lambda: "n4 is down" in output.read_text(), "the cause is named")
             process.send_signal(signal.SIGINT)
@@ -113,4 +114,4 @@ def test_a_node_returns_at_a_new_address(tmp_path: Path) -> None:
         node.start()
         cluster["n2"].kill()
         wait_until(lambda: node.call("SET", "written", "with n4's vote"), "n4 completes the quorum")
-        assert status(node)["nodes"][3]["peer_port"] == port + 10_000
+        wait_until(lambda: status(node)["nodes"][3]["peer_port"] == port + 10_000, "n4 has the last map")

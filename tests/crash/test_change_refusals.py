@@ -8,10 +8,10 @@ from pathlib import Path
 
 from respkv.admin.client import ClientError
 from tests.crash.change_faults import lose_disk
-from tests.crash.growth import MembershipTrial, status
+from tests.crash.growth import UNDISTURBED, MembershipTrial, status
 from tests.crash.test_operator_mistakes import startup_error
-from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, wait_for_progress, writing
-from tests.support.cluster import START_S, NodeProcess, running_cluster, wait_until
+from tests.crash.writers import check, wait_for_progress, writing
+from tests.support.cluster import STABLE_LINKS, START_S, NodeProcess, running_cluster, wait_until
 
 
 def set_snapshot_rate(trial: MembershipTrial, rate: str) -> None:
@@ -25,8 +25,9 @@ def membership(node: NodeProcess) -> object:
 
 
 def test_one_of_two_simultaneous_changes_is_refused_and_removed_nodes_cannot_return(tmp_path: Path) -> None:
-    with MembershipTrial(tmp_path / "cluster", nodes=3, shards=1) as trial:
+    with MembershipTrial(tmp_path / "cluster", nodes=3, shards=1, **UNDISTURBED) as trial:
         new = trial.join()
+        wait_until(lambda: all(node.is_log_trimmed(0) for node in trial.cluster.nodes[:3]), "n4 needs a snapshot")
         leaving = replace_two_nodes_at_once(trial, new)
         trial.finish_change("node", "replace", leaving.name, new.name)
         trial.assert_undisturbed()
@@ -77,7 +78,7 @@ def replace_two_nodes_at_once(trial: MembershipTrial, new: NodeProcess) -> NodeP
 
 
 def test_the_secret_rotates_under_load_without_a_lost_link_or_a_failed_command(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, start=False, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as cluster:
+    with running_cluster(tmp_path, start=False, constants=STABLE_LINKS) as cluster:
         old, new = cluster.secret, "the new secret"
         for node in cluster.nodes:
             config = node.directory / "respkv.toml"

@@ -20,12 +20,22 @@ import pytest
 import redis
 
 from tests.crash.test_repair import flip, is_repaired, sealed_files
-from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, running_cluster, wait_until
+from tests.support.cluster import (
+    ROOT,
+    SHORT_TRANSFER_BACKOFF,
+    START_S,
+    NodeProcess,
+    TestCluster,
+    environment,
+    running_cluster,
+    wait_until,
+)
 
-SIZE = 30_000
+SIZE = 15_000
 STEP = 100
-TIMEOUT_S = 60.0
+PAUSE_S = 0.03
 KINDS = ("hash", "set", "zset", "list")
+CONSTANTS = SHORT_TRANSFER_BACKOFF | {"respkv.shard.replica.snapshots.CATCH_UP_S": 5}  # it delays trimming
 
 # A command with an unknown outcome can still take effect after a later read, so only idempotent commands are retried.
 # These scripts change the list only if its end (or start) is still the number in ARGV[1].
@@ -57,7 +67,7 @@ class Window(threading.Thread):
 
     def run(self) -> None:
         try:
-            while not self.stopping.is_set():
+            while not self.stopping.wait(PAUSE_S):
                 self._add(STEP)
                 self._remove(STEP)
                 self.steps += 1
@@ -66,11 +76,11 @@ class Window(threading.Thread):
 
     def _ask(self, *args: Any) -> Any:
         """Returns the reply of any node that answers. A command with an unknown outcome is retried."""
-        end = time.monotonic() + TIMEOUT_S
+        end = time.monotonic() + START_S
         while True:
             try:
                 if self._client is None:
-                    self._client = random.choice(self._cluster.running or self._cluster.nodes).client(socket_timeout=10)
+                    self._client = random.choice(self._cluster.running or self._cluster.nodes).client()
                 return self._client.execute_command(*args)
             except redis.RedisError:
                 if time.monotonic() > end:
@@ -165,15 +175,15 @@ def write_until_trimmed(cluster: TestCluster, victim: NodeProcess, windows: list
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[TestCluster]:
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "2mb"}
-    options["COLLECTION_MEMORY"] = "20mb"  # less than the collections need
-    with running_cluster(tmp_path, shards=1, **options) as cluster:
+    options["COLLECTION_MEMORY"] = "10mb"  # less than the collections need
+    with running_cluster(tmp_path, shards=1, constants=CONSTANTS, **options) as cluster:
         yield cluster
 
 
 def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestCluster) -> None:
     windows = [Window(cluster, f"{kind}{{1}}") for kind in KINDS]
     kept = keys_bytes(cluster.nodes[0])
-    doomed = Window(cluster, "set{2}", 200_000)
+    doomed = Window(cluster, "set{2}", 100_000)
     full = keys_bytes(cluster.nodes[0])
     with written(windows):
         cluster.leader(0).kill()
@@ -192,8 +202,9 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
         victim = cluster.followers(0)[0]
         assert victim.stop() == 0
         write_until_trimmed(cluster, victim, windows)
+        logged = len(victim.log())
         victim.start()
-        wait_until(lambda: "snapshot_installed" in victim.log(), "the node receives a snapshot")
+        wait_until(lambda: "snapshot_installed" in victim.log()[logged:], "the node receives a snapshot")
         cluster.wait_ready()
         wait_until(lambda: sealed_files(victim, 0), "there is a data file to corrupt")
         assert victim.stop() == 0

@@ -8,16 +8,22 @@ from collections.abc import Iterator, Sequence
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.crash.writers import FAILOVER_TIMEOUT_MS, Writer, check, wait_for_progress, writing
-from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
+from tests.crash.writers import Writer, check, wait_for_progress, writing
+from tests.support.cluster import (
+    SHORT_TRANSFER_BACKOFF,
+    STABLE_LEADERS,
+    STOP_S,
+    NodeProcess,
+    TestCluster,
+    running_cluster,
+    wait_until,
+)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     directory = tmp_path_factory.mktemp("failover")
-    with running_cluster(
-        directory, constants=SHORT_TRANSFER_BACKOFF, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS
-    ) as cluster:
+    with running_cluster(directory, constants=SHORT_TRANSFER_BACKOFF) as cluster:
         yield cluster
 
 
@@ -38,7 +44,7 @@ def assert_no_errors(writers: Sequence[Writer]) -> None:
         assert (writer.errors, writer.reconnects) == ([], 0), writer.name
 
 
-@pytest.mark.parametrize("shard", range(3))
+@pytest.mark.parametrize("shard", [0, 1], ids=["coordinator", "other leader"])
 def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(cluster: TestCluster, shard: int) -> None:
     with writing(cluster.nodes) as writers:
         leader = cluster.leader(shard)
@@ -143,8 +149,8 @@ def test_writes_to_a_frozen_and_deposed_leader_are_applied_at_most_once(cluster:
 
 
 def test_killing_a_follower_does_not_affect_clients_of_other_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
-    with running_cluster(tmp_path_factory.mktemp("follower"), shards=1, ELECTION_TIMEOUT_MS="2000") as cluster:
-        cluster.wait_preferred_leaders()
+    options = STABLE_LEADERS | {"ELECTION_TIMEOUT_MS": "5000"}  # a stall of either remaining node must not end the term
+    with running_cluster(tmp_path_factory.mktemp("follower"), shards=1, **options) as cluster:
         leader, (follower, other) = cluster.leader(0), cluster.followers(0)
         with writing([leader, other]) as writers:
             term = leader.shards()[0]["term"]

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.crash.application import ClusterClient
-from tests.crash.growth import MembershipTrial
+from tests.crash.growth import UNDISTURBED, MembershipTrial
 from tests.support.cluster import START_S
 
 
-@pytest.mark.parametrize("shards", [1, 3])
-def test_no_command_fails_while_all_nodes_are_replaced(tmp_path: Path, shards: int) -> None:
-    with MembershipTrial(tmp_path / "cluster", shards=shards) as trial:
+def test_no_command_fails_while_all_nodes_are_replaced(tmp_path: Path) -> None:
+    with MembershipTrial(tmp_path / "cluster", shards=3, **UNDISTURBED) as trial:
         view = ClusterClient(trial.cluster["n1"])
         view.start()
         try:

@@ -22,14 +22,14 @@ def write(port: int, is_over: threading.Event) -> None:
     """Sends non-idempotent writes to a few keys in two databases. Some of them involve two keys."""
     first, second = redis.Redis(port=port), redis.Redis(port=port, db=3)
     number = 0
-    while not is_over.wait(0.005):
+    while not is_over.wait(0.02):
         number += 1
         pipeline = first.pipeline()
         pipeline.incr(f"counter {number % 100}").lpush("list", number).xadd("stream", {"number": number})
         pipeline.append("text", "x").rpush("{tag}waiting", number).lmove("{tag}waiting", "{tag}done")
         pipeline.execute()
         second.incr("counter 1")
-        if number % 50 == 0:
+        if number % 20 == 0:
             first.delete(f"counter {number % 100}")
             first.rename("{tag}done", "{tag}old")
 

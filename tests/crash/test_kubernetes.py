@@ -67,9 +67,9 @@ class Pod(Machine):
         with (self.root / "respkv.log").open("ab") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.mounts["data"], env=variables)
 
-    def execute(self, *words: str) -> None:
-        """Does what `kubectl exec` does."""
-        subprocess.run(self.command(words), env=self.environment(), check=True, timeout=START_S)
+    def execute(self, *words: str, check: bool = True) -> bool:
+        """Runs a command like `kubectl exec`, and returns whether it succeeded."""
+        return not subprocess.run(self.command(words), env=self.environment(), check=check, timeout=START_S).returncode
 
     def exit_status(self) -> int:
         assert self.process is not None
@@ -148,6 +148,11 @@ class StatefulSet:
     def members(self) -> list[str]:
         return [node["id"] for node in self.status()["nodes"]]
 
+    def wait_connected(self, *members: str) -> None:
+        """Waits until the first pod is connected to exactly these members."""
+        expected = [(member, True) for member in members]
+        wait_until(lambda: [(node["id"], node["is_alive"]) for node in self.status()["nodes"]] == expected, "links")
+
 
 def found(cluster: StatefulSet) -> None:
     first, *others = founders = cluster.pods[: cluster.spec["replicas"]]
@@ -186,7 +191,9 @@ def rotate_secret_and_update(cluster: StatefulSet) -> None:
 
 def scale(cluster: StatefulSet) -> None:
     first, second, _, fourth = cluster.pods
+    founders = ["respkv-0", "respkv-1", "respkv-2"]
     cluster.roll_out(fourth)
+    cluster.wait_connected(*founders, "respkv-3")
     first.execute("/opt/respkv/bin/respkv", "shard", "move", "0", "respkv-1", "respkv-3", "--yes")
     assert "respkv-3" in cluster.status()["shards"][0]["voters"]
     first.execute("/opt/respkv/bin/respkv", "node", "remove", "respkv-3", "--yes")
@@ -196,11 +203,11 @@ def scale(cluster: StatefulSet) -> None:
         assert fourth.exit_status() == 1
         assert "removed" in fourth.log().splitlines()[-1]
         fourth.replace_volume()
-    assert cluster.members() == ["respkv-0", "respkv-1", "respkv-2"]
+    assert cluster.members() == founders
 
     (fourth.mounts["node-ids"] / "respkv-3").write_text("respkv-3b")
     cluster.roll_out(fourth)
-    assert cluster.members()[3] == "respkv-3b"
+    cluster.wait_connected(*founders, "respkv-3b")
 
     second.kill()
     second.replace_volume()
@@ -209,7 +216,7 @@ def scale(cluster: StatefulSet) -> None:
     assert re.search(rb"role=(follower|leader)", second.call("INFO", "raft")), "ready before the refill"
     for pod in cluster.pods:
         pod.wait_for("readinessProbe")
-    first.execute("/opt/respkv/bin/respkv", "status")
+    wait_until(lambda: first.execute("/opt/respkv/bin/respkv", "status", check=False), "the cluster is healthy")
 
 
 def lifecycle(directory: Path) -> None:

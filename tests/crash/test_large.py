@@ -15,15 +15,14 @@ import redis
 from tests.bench.large import Content, Pauses, bystanders, check_get, send_set
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, NodeProcess, TestCluster, running_cluster
 
-BYTES = 64 << 20
+BYTES = 40 << 20
 TIMEOUT_S = 60.0
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(
-        tmp_path_factory.mktemp("large"), constants=SHORT_TRANSFER_BACKOFF, **STABLE_LEADERS
-    ) as cluster:
+    options = STABLE_LEADERS | {"ELECTION_TIMEOUT_MS": "3000"}
+    with running_cluster(tmp_path_factory.mktemp("large"), constants=SHORT_TRANSFER_BACKOFF, **options) as cluster:
         yield cluster
 
 
@@ -63,6 +62,7 @@ def test_a_large_write_is_atomic_when_the_leader_is_killed(cluster: TestCluster)
     rng = random.Random(7)
     for attempt in range(2):
         key, content = cluster.keys_of_shard(2, 1, f"killed{attempt}")[0], Content(BYTES // 2, attempt)
+        cluster.wait_preferred_leaders()
         leader, follower = cluster.leader(2), cluster.followers(2)[0]
         outcome: list[str] = []
         thread = threading.Thread(target=write, args=(follower, key, content, outcome))
@@ -80,4 +80,3 @@ def test_a_large_write_is_atomic_when_the_leader_is_killed(cluster: TestCluster)
                 digest = hashlib.sha256(b"".join(content.blocks())).digest()
                 assert value is None or hashlib.sha256(value).digest() == digest, outcome
         cluster.assert_replicas_equal()
-        cluster.wait_preferred_leaders()

@@ -66,7 +66,7 @@ def test_a_second_process_with_a_live_id_exits_and_displaces_no_link(tmp_path: P
         finally:
             if second.running:
                 second.kill()
-        assert "a second process uses the node id n1" in cluster["n2"].log() + cluster["n3"].log()
+        wait_until(lambda: "a second process uses the node id n1" in cluster["n2"].log() + cluster["n3"].log())
         assert "peer_history_differs" not in cluster["n2"].log()
         write(cluster["n1"], "second")
 

@@ -16,6 +16,7 @@ def test_lowering_the_headroom_lets_a_waiting_replica_be_created_and_filled(tmp_
             first.call("SET", f"key{number}", "v" * 500_000, timeout_s=60)
         assert first.stop() == 0  # the restart leaves the early entries only in the data files
         cluster.start()
+        wait_until(lambda: first.is_log_trimmed(0), "a new replica needs a snapshot")
         second = cluster.join("n2", DISK_HEADROOM_BYTES=MORE_THAN_ANY_DISK)
         cluster.change("shard", "replicas", "2", "--no-wait")
         wait_until(lambda: "invitation_postponed" in second.log(), "n2 postpones the new replica")

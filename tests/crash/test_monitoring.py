@@ -22,7 +22,16 @@ from respkv.admin.client import Address, Client
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
 from respkv.cli import main
-from tests.support.cluster import ROOT, STOP_S, TestCluster, environment, free_ports, running_cluster, wait_until
+from tests.support.cluster import (
+    DEFAULT_OPTIONS,
+    ROOT,
+    STOP_S,
+    TestCluster,
+    environment,
+    free_ports,
+    running_cluster,
+    wait_until,
+)
 
 RESPKV = [sys.executable, "-m", "respkv"]
 
@@ -53,7 +62,7 @@ def test_monitoring_follows_a_replacement_and_reports_a_lost_majority(
         wait_until(lambda: not cluster["n1"].running, "the removed node exits")
         wait_until(lambda: states() == {"n2": "up", "n3": "up"}, "the watcher continues through another node")
         assert 'respkv_shard_term{shard="0"}' in metrics()
-        assert 'member="n1"' not in metrics()
+        wait_until(lambda: 'member="n1"' not in metrics(), "the removed node's metrics disappear")
 
         cluster.join("n4")
         cluster.change("shard", "move", "0", "n3", "n4")
@@ -73,7 +82,7 @@ def test_monitoring_follows_a_replacement_and_reports_a_lost_majority(
 def supervising(directory: Path, output: Path) -> Iterator[subprocess.Popen[bytes]]:
     with output.open("w") as out:
         command = [*RESPKV, "cluster", str(directory)]
-        process = subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment({}))
+        process = subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment(DEFAULT_OPTIONS))
     try:
         yield process
     finally:
@@ -94,14 +103,15 @@ def test_the_supervisor_runs_joined_nodes_and_leaves_removed_nodes_stopped(tmp_p
     def change(*words: str) -> None:
         cluster.change(*words, through=second)
 
-    def has_upgraded() -> bool:
+    def is_connected(name: str) -> bool:
         with Client(Address(second.host, second.port)) as client:
-            return "cluster_version:2" in client.text("INFO", "membership")
+            nodes = json.loads(client.call("CLUSTER", "CHANGE", "STATUS"))["nodes"]
+        return any(node["id"] == name and node["is_alive"] for node in nodes)
 
     try:
         with supervising(cluster.directory, output):
             wait_for("n3 up at")
-            wait_until(has_upgraded)
+            wait_until(lambda: is_connected("n3"), "n3 has joined")
             change("node", "replace", "n1", "n3")
             wait_for("n1 was removed from the cluster")
             assert "n1 down" not in output.read_text()
@@ -112,7 +122,7 @@ def test_the_supervisor_runs_joined_nodes_and_leaves_removed_nodes_stopped(tmp_p
             assert "n1 was removed from the cluster" in output.read_text()
             assert first.log() == log
             outsider.start()
-            wait_until(outsider.answers)
+            wait_until(lambda: is_connected("n4"), "n4 has joined")
             change("shard", "replicas", "1")
             change("node", "replace", "n3", "n4")
 

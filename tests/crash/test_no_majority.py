@@ -11,7 +11,16 @@ import pytest
 import redis
 
 from respkv.admin.client import Address, Client, ClientError
-from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import (
+    SHORT_TRANSFER_BACKOFF,
+    STABLE_LEADERS,
+    STABLE_LINKS,
+    START_S,
+    NodeProcess,
+    TestCluster,
+    running_cluster,
+    wait_until,
+)
 
 TIMEOUT_MS = 1000  # for the commands that are expected to time out
 LONG_TIMEOUT_MS = 60_000  # for all others
@@ -20,7 +29,16 @@ LONG_TIMEOUT_MS = 60_000  # for all others
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     options = {"CLUSTER_TIMEOUT_MS": str(LONG_TIMEOUT_MS), "ELECTION_TIMEOUT_MS": "1000"}
-    with running_cluster(tmp_path_factory.mktemp("majority"), shards=1, **options) as cluster:
+    directory = tmp_path_factory.mktemp("majority")
+    with running_cluster(directory, shards=1, constants=SHORT_TRANSFER_BACKOFF, **options) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def stable(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
+    """A cluster whose nodes notice frozen peers late, so that a write is still proposed or forwarded after a stall."""
+    options = STABLE_LEADERS | {"CLUSTER_TIMEOUT_MS": str(LONG_TIMEOUT_MS), "ELECTION_TIMEOUT_MS": "6000"}
+    with running_cluster(tmp_path_factory.mktemp("stable"), shards=1, constants=STABLE_LINKS, **options) as cluster:
         yield cluster
 
 
@@ -95,8 +113,8 @@ def test_a_command_waiting_for_a_leader_runs_once_one_is_elected(cluster: TestCl
     cluster.wait_ready()
 
 
-def test_a_write_with_unknown_outcome_resolves_the_same_way_on_all_nodes(cluster: TestCluster) -> None:
-    leader, followers = cluster.leader(0), cluster.followers(0)
+def test_a_write_with_unknown_outcome_resolves_the_same_way_on_all_nodes(stable: TestCluster) -> None:
+    leader, followers = stable.leader(0), stable.followers(0)
     with leader.client() as client:
         assert client.set("unknown", "before")
         with short_timeout(leader):
@@ -105,17 +123,17 @@ def test_a_write_with_unknown_outcome_resolves_the_same_way_on_all_nodes(cluster
             waited_s(leader.port, "SET", "unknown", "after", match=UNKNOWN)
         for node in followers:
             node.thaw()
-    cluster.wait_ready()
-    cluster.assert_replicas_equal()
+    stable.wait_ready()
+    stable.assert_replicas_equal()
     found = set()
-    for node in cluster.nodes:
+    for node in stable.nodes:
         with node.client() as client:
             found.add(client.get("unknown"))
     assert found in ({b"before"}, {b"after"})
 
 
-def test_a_forwarded_write_with_unknown_outcome_is_reported_as_possibly_applied(cluster: TestCluster) -> None:
-    leader, (follower, other) = cluster.leader(0), cluster.followers(0)
+def test_a_forwarded_write_with_unknown_outcome_is_reported_as_possibly_applied(stable: TestCluster) -> None:
+    leader, (follower, other) = stable.leader(0), stable.followers(0)
     with follower.client() as client:
         assert client.set("forwarded", "before")
     with short_timeout(follower):
@@ -124,8 +142,8 @@ def test_a_forwarded_write_with_unknown_outcome_is_reported_as_possibly_applied(
         waited_s(follower.port, "SET", "forwarded", "after", match=UNKNOWN)
     other.thaw()
     leader.thaw()
-    cluster.wait_ready()
-    cluster.assert_replicas_equal()
+    stable.wait_ready()
+    stable.assert_replicas_equal()
 
 
 def test_a_leader_without_a_majority_serves_no_stale_reads(cluster: TestCluster) -> None:

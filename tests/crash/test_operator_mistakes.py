@@ -79,7 +79,6 @@ def cluster_with(directory: Path, key: str) -> Iterator[TestCluster]:
         write(cluster["n1"], key)
         cluster.wait_settled()
         wait_identified(cluster)
-        wait_until(lambda: all("cluster_version_raised" in node.log() for node in cluster.nodes), "the version is 2")
         yield cluster
 
 

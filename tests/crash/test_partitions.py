@@ -5,12 +5,16 @@ The links are proxies (`tests.crash.network.Mesh`), which work everywhere. The l
 
 from __future__ import annotations
 
+import os
+import select
+import socket
 import subprocess
 import sys
 import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,8 +23,8 @@ import redis
 from tests.crash.isolated import unavailable_reason
 from tests.crash.network import Mesh, separate
 from tests.crash.test_failover import assert_no_errors, on_other_nodes
-from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, wait_for_progress, writing
-from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
+from tests.crash.writers import check, wait_for_progress, writing
+from tests.support.cluster import ROOT, START_S, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 KERNEL_S = 400
 # Disables leader placement, so that only a partition starts a new term.
@@ -31,9 +35,7 @@ class Cut:
     """A running cluster and its links."""
 
     def __init__(self, directory: Path) -> None:
-        self.cluster = TestCluster(directory, 3, 3, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS)
-        for node in self.cluster.nodes:
-            node.constants = NO_TRANSFERS
+        self.cluster = TestCluster(directory, 3, 3, constants=NO_TRANSFERS)
         self.mesh = Mesh(self.cluster.nodes)
 
     def isolate(self, node: NodeProcess) -> list[NodeProcess]:
@@ -65,25 +67,29 @@ def cut(shared: Cut) -> Cut:
     return shared
 
 
-def test_a_cut_is_one_way_and_delivers_buffered_data_after_healing(cut: Cut) -> None:
+class ThisProcess(NodeProcess):
+    """Makes a `Mesh` attribute the test's own connections to a node."""
+
+    running = True
+    pid = os.getpid()
+
+
+def test_a_cut_is_one_way_and_delivers_buffered_data_after_healing(tmp_path: Path) -> None:
     """The other tests rely on this: cutting one direction of a link leaves the other direction working."""
-    leader = cut.cluster.leader(0)
-    follower = cut.cluster.followers(0)[0]
-    keys = cut.cluster.keys_of_shard(0, 20, "one-way")
-    with leader.client() as client:
-        cut.mesh.cut(follower, leader)
-        assert client.set(keys[0], "x")  # the other follower makes the majority
-        applied = leader.shards()[0]["applied"]
-        wait_until(lambda: int(follower.shards()[0]["last"]) >= int(applied), "the follower still hears its leader")
-        cut.mesh.heal()
-        cut.mesh.cut(leader, follower)
-        before = leader.shards()[0]["last"]  # entries up to here may still be in flight to the follower
-        for key in keys:
-            assert client.set(key, "x")
-        assert int(follower.shards()[0]["last"]) <= int(before)
-        assert int(leader.shards()[0]["last"]) > int(before)
-    cut.heal()
-    cut.cluster.assert_replicas_equal()
+    source, target = ThisProcess(tmp_path, "n1", free_ports(1), {}), NodeProcess(tmp_path, "n2", free_ports(1), {})
+    with (
+        closing(Mesh([source, target])) as mesh,
+        socket.create_server((target.host, int(target.options["PEER_PORT"]))) as listener,
+        socket.create_connection((target.host, target.peer_port), START_S) as at_source,
+        listener.accept()[0] as at_target,
+    ):
+        mesh.cut(source, target)
+        at_source.sendall(b"buffered")
+        at_target.sendall(b"delivered")
+        assert at_source.recv(100) == b"delivered"
+        assert select.select([at_target], [], [], 0.1)[0] == []
+        mesh.heal()
+        assert at_target.recv(100) == b"buffered"
 
 
 def test_a_partitioned_leader_serves_no_stale_reads(cut: Cut) -> None:
@@ -98,7 +104,7 @@ def test_a_partitioned_leader_serves_no_stale_reads(cut: Cut) -> None:
 
     def read() -> None:
         with leader.client(socket_timeout=30) as client:
-            while not stop.is_set():
+            while not stop.wait(0.002):
                 asked = time.monotonic()
                 try:
                     answers.append((asked, client.get(key)))
@@ -156,7 +162,7 @@ def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_conv
     leader.call("CONFIG", "SET", "cluster-timeout-ms", "2000")
     with leader.client(socket_timeout=30) as client, pytest.raises(redis.ResponseError, match=r"applied$"):
         client.set(key, "lonely")
-    leader.call("CONFIG", "SET", "cluster-timeout-ms", FAILOVER_TIMEOUT_MS)
+    leader.call("CONFIG", "SET", "cluster-timeout-ms", leader.options["CLUSTER_TIMEOUT_MS"])
     with others[0].client() as client:
         assert client.set(key, "majority")
     cut.heal()
@@ -166,18 +172,20 @@ def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_conv
     cut.cluster.assert_replicas_equal()
 
 
-def test_a_node_that_returns_from_a_partition_does_not_depose_the_leaders(cut: Cut) -> None:
-    """The node campaigned throughout the partition. Without PreVote its term would be far ahead."""
-    others = cut.isolate(cut.cluster.leader(0))
+def test_a_partitioned_node_does_not_raise_its_term_and_so_cannot_depose_the_leaders(cut: Cut) -> None:
+    """The node campaigns throughout the partition. Without PreVote its term would be far ahead when it returns."""
+    isolated = cut.cluster.leader(0)
+    others = cut.isolate(isolated)
     names = {node.name for node in others}
     wait_until(
         lambda: all(each["leader"] in names for node in others for each in node.shards().values()), "new leaders"
     )
-    time.sleep(2)
-    terms = {shard: fields["term"] for shard, fields in others[0].shards().items()}
-    cut.mesh.heal()
-    cut.cluster.wait_ready()
-    assert {shard: fields["term"] for shard, fields in others[0].shards().items()} == terms
+    wait_until(lambda: all(each["role"] != "leader" for each in isolated.shards().values()), "it has stepped down")
+    terms = {shard: fields["term"] for shard, fields in isolated.shards().items()}
+    time.sleep(2)  # two to four election timeouts
+    assert {shard: fields["term"] for shard, fields in isolated.shards().items()} == terms
+    cut.heal()
+    cut.cluster.assert_replicas_equal()
 
 
 def test_kernel_level_partitions_lose_nothing() -> None:

@@ -12,4 +12,4 @@ SECONDS = 10.0
 
 def test_no_job_is_lost_or_redelivered_after_it_is_acknowledged(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", shards=1) as cluster:
-        queues.run(cluster, SECONDS)
+        queues.run(cluster, SECONDS, pause_s=0.05)

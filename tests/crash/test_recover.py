@@ -24,7 +24,6 @@ def voters(node: NodeProcess) -> list[set[str]]:
 def fill(cluster: TestCluster) -> None:
     """Writes `KEYS` and the ACL user alice, and waits until every replica has them."""
     first = cluster.nodes[0]
-    wait_until(lambda: all(status(node)["version"] == 2 for node in cluster.running), "the version is raised")
     write_keys(first, KEYS)
     first.call("ACL", "SETUSER", "alice", "on", ">secret", "+@read", "~*", timeout_s=30)
     cluster.wait_settled()
@@ -104,12 +103,13 @@ def test_survivors_on_several_machines_keep_the_most_recent_log_of_each_shard(tm
 
 
 def test_a_lost_shard_is_recreated_only_on_request(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, replicas=1) as cluster:
+    with running_cluster(tmp_path, replicas=1, constants={"respkv.node.majority_log.FIRST_S": 1.0}) as cluster:
         n1, n2, n3 = cluster.nodes
         fill(cluster)
         expected = {key for key in KEYS if cluster.shard_of(key) != 0}
+        logged = len(n2.log())
         n1.kill()
-        wait_until(lambda: "no_majority" in n2.log(), "the log points to the command")
+        wait_until(lambda: "no_majority" in n2.log()[logged:], "the log points to the command")
         assert "respkv recover" in n2.log()
         cluster.stop()
         assert "--recreate-lost-shards" in recover(n2.directory, n3.directory, "--yes", status=1)
@@ -121,13 +121,18 @@ def test_a_lost_shard_is_recreated_only_on_request(tmp_path: Path) -> None:
 
 
 def test_a_loss_in_the_middle_of_a_change(tmp_path: Path) -> None:
-    with running_cluster(tmp_path) as cluster:
+    with running_cluster(tmp_path, JOURNAL_KEEP_BYTES="1mb", JOURNAL_SEGMENT_BYTES="1mb") as cluster:
         n1, n2, n3 = cluster.nodes
         fill(cluster)
+        for key in sorted(key for key in KEYS if cluster.shard_of(key) == 2)[:6]:
+            n1.call("SET", key, "v" * 500_000)
         n4 = cluster.join("n4")
         n3.kill()
+        for node in (n1, n2):  # the change cannot complete, because the snapshot of shard 2 never arrives
+            node.call("CONFIG", "SET", "snapshot-bytes-per-second", "1")
+            wait_until(lambda node=node: int(node.shards()[2]["log_bytes"]) < 1 << 20, "the log is trimmed")
         cluster.change("node", "replace", "n3", "n4", "--no-wait")
-        wait_until(n4.shards, "n4 has a replica")
+        wait_until(lambda: n4.shards() and status(n2)["change"], "n4 has a replica, and n2 knows the change")
         cluster.kill_all()
         assert "abandon the change `node replace n3 n4`" in recover(n2.directory, n4.directory, "--yes")
         start(n2, n4)
@@ -140,7 +145,7 @@ def test_a_loss_in_the_middle_of_a_change(tmp_path: Path) -> None:
         cluster.join("n5")
         cluster.change("shard", "replicas", "3")
         cluster.assert_replicas_equal()
-        assert voters(n4) == [{"n2", "n4", "n5"}] * 3
+        wait_until(lambda: voters(n4) == [{"n2", "n4", "n5"}] * 3, "n4 has the last reports")
 
 
 def test_backups_can_be_inspected_and_restored_after_a_membership_change(tmp_path: Path) -> None:
@@ -150,6 +155,8 @@ def test_backups_can_be_inspected_and_restored_after_a_membership_change(tmp_pat
         cluster.change("node", "replace", "n3", "n4", through=n1)
         wait_until(lambda: not cluster["n3"].running, "n3 exits")
         members = (n1, n2, n4)
+        wait_until(lambda: all(status(node)["removed"] == ["n3"] for node in members), "all have the last map")
+        cluster.wait_settled()
         cluster.stop()
         backups = {node.name: save(node.directory, tmp_path / node.name) for node in members}
 

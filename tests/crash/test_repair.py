@@ -48,8 +48,7 @@ def _healthy(cluster: TestCluster) -> None:
 
 
 def _is_trimmed(node: NodeProcess) -> bool:
-    shards = node.shards().values()
-    return all(int(shard["last"]) - int(shard["log_entries"]) > 1 for shard in shards)
+    return all(map(node.is_log_trimmed, node.shards()))
 
 
 def _is_sealed(node: NodeProcess) -> bool:
@@ -81,7 +80,8 @@ def lose_a_data_file(node: NodeProcess) -> None:
 
 
 def flip_in_journal(node: NodeProcess) -> None:
-    flip(max((node.directory / "journal").glob("*.journal"), key=lambda file: file.stat().st_size), 90)
+    """Flips a bit in the oldest segment. In the last frame of the newest one, it would count as a torn write."""
+    flip(min((node.directory / "journal").glob("*.journal")), 90)
 
 
 def lose_journal(node: NodeProcess) -> None:

@@ -20,9 +20,9 @@ from respkv.storage import record
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
 from respkv.storage.opening import open_engine
-from tests.support.cluster import NodeProcess, TestCluster, free_ports, running_cluster, wait_until
+from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
-STABLE = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "1000", "CLUSTER_TIMEOUT_MS": "15000"}
+STABLE = STABLE_LEADERS | {"ELECTION_TIMEOUT_MS": "1000"}
 LARGE = bytes(range(256)) * 4096
 
 Edit = Callable[[int, bytes, bytes], tuple[int, bytes, bytes]]
@@ -100,6 +100,16 @@ def compare(node: NodeProcess) -> Any:
     return report(node)
 
 
+def compare_all(node: NodeProcess) -> Any:
+    """Returns the report of the first comparison that has skipped no replica, as one may that is still catching up."""
+
+    def complete_report() -> Any:
+        found = compare(node)
+        return found if found["last"] and not found["last"]["skipped"] else None
+
+    return wait_until(complete_report, "all replicas are compared")
+
+
 def mismatches(nodes: TestCluster) -> list[str]:
     return [node.info()["replica_mismatches"] for node in nodes.running]
 
@@ -115,14 +125,14 @@ def test_every_kind_of_difference_is_attributed_to_its_replica(tmp_path: Path) -
             shutil.copytree(directory, tmp_path / "intact")
             alter(victim, *how)
             nodes.start()
-            mismatch = compare(first)["last"]["mismatch"]
+            mismatch = compare_all(first)["last"]["mismatch"]
             assert mismatch, alteration
             assert (mismatch["suspects"], mismatch["has_majority"]) == (["n3"], True), alteration
             assert victim.stop() == 0
             shutil.rmtree(directory)
             shutil.move(tmp_path / "intact", directory)
         nodes.start()
-        assert compare(first)["mismatch"] is None
+        assert compare_all(first)["mismatch"] is None
         assert "replica_damaged" not in victim.log()
 
 
@@ -133,6 +143,7 @@ def test_a_mismatch_is_reported_everywhere_until_the_replica_is_refilled(tmp_pat
         second.options["METRICS_PORT"] = str(port)
         nodes.start()
         fill(first)
+        nodes.wait_settled()
         done = nodes.operate("verify")
         assert (done.returncode, done.stdout.partition(" (")[0]) == (0, "shard 0: n1, n2, n3 match")
 
@@ -179,8 +190,6 @@ def test_comparisons_of_an_idle_cluster_write_nothing(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, VERIFY_INTERVAL_S="1", **STABLE) as nodes:
         node = nodes["n1"]
         fill(node)
-        # A new cluster writes one entry of its own, to raise its version.
-        wait_until(lambda: b"cluster_version:2" in node.call("INFO", "membership"))
         nodes.wait_settled()
         before, compared_ms = node.shards()[0], report(node)["compared_ms"]
         wait_until(lambda: report(node)["compared_ms"] > compared_ms)
@@ -211,7 +220,7 @@ def write_round(client: redis.Redis, rng: random.Random) -> None:
     pipeline.lpush("list", rng.randbytes(200)).ltrim("list", 0, 600).xadd("stream", {"n": n}, maxlen=600)
     pipeline.zadd("scores", {f"member{rng.randrange(900)}": n}).set(f"churn{n}", rng.randbytes(5000))
     pipeline.eval("redis.call('select', 2); redis.call('set', KEYS[1], 1)", 1, f"other{n}")
-    if n == 0:
+    if n < 2:
         pipeline.set("chunked", LARGE * 2).eval("redis.call('select', 2); redis.call('flushdb')", 0)
     pipeline.execute(raise_on_error=False)
 
@@ -223,7 +232,7 @@ def writing(node: NodeProcess) -> Iterator[None]:
     def write() -> None:
         rng = random.Random(1)
         with node.client() as client:
-            while not stop.wait(0.005):
+            while not stop.wait(0.04):
                 with suppress(redis.ConnectionError, redis.TimeoutError):
                     write_round(client, rng)
 
@@ -243,9 +252,10 @@ def test_equal_replicas_never_differ_under_writes_failovers_snapshots_and_member
         with first.client() as client:
             client.mset({f"filler{n}": n for n in range(25_000)})  # more than one range
 
-        def assert_all_match() -> None:
-            wait_until(lambda: (last := compare(first)["last"]) and not last["skipped"], "all replicas are compared")
+        def assert_all_match() -> list[str]:
+            compared: list[str] = compare_all(first)["last"]["replicas"]
             assert not any("replicas_differ" in node.log() for node in nodes.nodes)
+            return compared
 
         with writing(first):
             assert_all_match()
@@ -260,6 +270,5 @@ def test_equal_replicas_never_differ_under_writes_failovers_snapshots_and_member
             assert_all_match()
             nodes.join("n4")
             nodes.change("shard", "move", "0", "n2", "n4")
-            assert_all_match()
-        assert report(first)["last"]["replicas"] == ["n1", "n3", "n4"]
+            wait_until(lambda: assert_all_match() == ["n1", "n3", "n4"], "the new replicas are compared")
         assert "snapshot_installed" in nodes["n4"].log()

@@ -12,14 +12,23 @@ import pytest
 import redis
 
 from tests.crash.writers import check, wait_for_progress, writing
-from tests.support.cluster import ROOT, START_S, TestCluster, environment, free_ports, running_cluster, wait_until
+from tests.support.cluster import (
+    DEFAULT_OPTIONS,
+    ROOT,
+    START_S,
+    TestCluster,
+    environment,
+    free_ports,
+    running_cluster,
+    wait_until,
+)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """A cluster with so small a journal that a node that missed a few MB needs a snapshot."""
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "4mb"}
-    constants = {"respkv.shard.replica.snapshots.CATCH_UP_S": 10}  # the journal is not trimmed until this has passed
+    constants = {"respkv.shard.replica.snapshots.CATCH_UP_S": 5}  # the journal is not trimmed until this has passed
     with running_cluster(tmp_path_factory.mktemp("restart"), constants=constants, **options) as cluster:
         yield cluster
 
@@ -47,8 +56,8 @@ def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(c
             lambda: all(int(shard["log_bytes"]) < 2 << 20 for shard in cluster.nodes[0].shards().values()),
             "the journal is trimmed",
         )
-    with writing([cluster.nodes[0], cluster.nodes[2]], 1) as writers:
-        missing.start()
+    missing.start()
+    with writing(cluster.nodes, 1) as writers:  # the snapshot hides the outcome of the writes that `missing` forwards
         cluster.wait_ready()
         wait_until(lambda: "snapshot_installed" in missing.log(), "the node installs a snapshot")
         wait_for_progress(writers)
@@ -98,9 +107,11 @@ def respkv_cluster(directory: Path) -> Iterator[subprocess.Popen[str]]:
     """Runs `respkv cluster`. SIGTERM at the end must stop it and its nodes with status 0."""
     command = [sys.executable, "-m", "respkv", "cluster", str(directory)]
     process = subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT, env=environment({})
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT, env=environment(DEFAULT_OPTIONS)
     )
     try:
+        assert process.stdout is not None
+        assert any("ready:" in line for line in process.stdout)
         yield process
         process.terminate()
         output, _ = process.communicate(timeout=START_S)

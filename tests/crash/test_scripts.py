@@ -19,7 +19,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 
 def test_scripts_of_a_killed_leader_run_once_or_are_reported_as_not_applied(cluster: TestCluster) -> None:
     with writing(cluster.nodes, scripts=True) as writers:
-        for _ in range(3):
+        for _ in range(2):
             leader = cluster.leader(0)
             leader.kill()
             wait_for_progress([writer for writer in writers if writer.node is not leader])

@@ -75,6 +75,7 @@ class TransactionClient(threading.Thread):
             assert reply[0] == b"OK", reply
             self.done[tag].add(mark)
             self.acks += 1
+            self._stop_asked.wait(random.random() * 0.05)
         elif reply is None:
             self.not_done[tag].add(mark)
             self.aborted += 1
@@ -103,7 +104,6 @@ def wait_for_progress(writers: Sequence[TransactionClient], acks: int = 5) -> No
     wait_until(
         lambda: all(writer.acks >= count or writer.fault for writer, count in zip(writers, targets, strict=True)),
         "the clients make progress",
-        40.0,
     )
 
 

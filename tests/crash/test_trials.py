@@ -42,7 +42,7 @@ def test_no_fault_causes_data_loss_or_inconsistency(tmp_path: Path, kinds: tuple
 
 
 def test_a_trial_detects_a_lost_acknowledged_write(tmp_path: Path) -> None:
-    with Trial(tmp_path / "cluster") as trial:
+    with Trial(tmp_path / "cluster", nodes=1, shards=1, network="plain") as trial:
         trial.wait_for_progress(replies=50)
         trial.stop_clients()
         write = trial.history.invoke("last", (b"SET", b"a{last}", b"v", b"EX", b"%d" % FAR_EXPIRY_S), time.monotonic())
@@ -55,7 +55,7 @@ def test_a_trial_detects_a_lost_acknowledged_write(tmp_path: Path) -> None:
 
 
 def test_a_trial_detects_an_error_on_a_client_that_the_fault_should_not_affect(tmp_path: Path) -> None:
-    with Trial(tmp_path / "cluster") as trial:
+    with Trial(tmp_path / "cluster", shards=1, network="plain") as trial:
         for node in trial.cluster.nodes:
             node.call("CONFIG", "SET", "cluster-timeout-ms", "100")  # less than an election takes
         with pytest.raises(AssertionError, match="which was spared, saw"):

@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
-
-# Runs `python -m respkv ...` with a startup wait that is long enough for a heavily loaded machine.
-LONG_WAIT = (
-    "import runpy, sys; from respkv.node import standalone;"
-    f"standalone.WAIT_S = {START_S}; sys.argv = sys.argv[3:]; runpy.run_module('respkv', run_name='__main__')"
-)
 
 
 @pytest.fixture
@@ -42,7 +35,7 @@ def exit_status(node: NodeProcess) -> int:
 
 def test_it_is_refilled_if_a_member_dials_it_at_startup(cluster: TestCluster) -> None:
     n1 = cluster["n1"]
-    n1.prefix = [sys.executable, "-c", LONG_WAIT]
+    n1.constants = {"respkv.node.standalone.WAIT_S": START_S}  # long enough for a loaded machine
     n1.start()
     assert wait_until(lambda: [n1.call("GET", "before")]) == [b"the loss"]
     wait_until(lambda: sum(int(shard["keys"]) for shard in n1.shards().values()) == 1, "n1 is refilled")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -34,7 +35,8 @@ def test_a_wiped_founder_does_not_found_its_shard_again(
         n2.start()
 
         assert wait_until(lambda: [n2.call("GET", key)]) == [b"value"]
-        assert "leader_elected" not in n2.log()[logged:].partition("replica_dropped")[0]
+        before_refill = re.split("replica_dropped|replica_repaired", n2.log()[logged:])[0]
+        assert "leader_elected" not in before_refill  # afterwards, leadership may return to it
         if nodes == 3:
             wait_until(lambda: n2.shards().get(1, {}).get("keys") == "1", "n2 is refilled")
         assert n1.call("GET", key, timeout_s=START_S) == b"value"
@@ -48,6 +50,7 @@ def test_a_backup_from_before_a_move_is_refused_despite_the_override(tmp_path: P
         n2.stop()
         backup = save(n2.directory, tmp_path / "backup")
         cluster.start()
+        wait_until(lambda: n1.is_connected_to("n2"), "n1 is connected to n2")
         cluster.change("shard", "move", "1", "n2", "n1")
         n1.call("SET", key, "new", timeout_s=START_S)
         n2.kill()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -24,19 +24,20 @@ from tests.crash import nemesis
 from tests.crash.clients import Client, Connection, Groups, KeyspaceChecker, constant_keys
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh, Namespaces, Network
-from tests.crash.writers import FAILOVER_TIMEOUT_MS
 from tests.sim.linearizable import History, check
-from tests.support.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until
 
 HEAL_S = 90.0
-PROGRESS_REPLIES = 5
+PIPELINE_MAX = 8
+PROGRESS_REPLIES = PIPELINE_MAX + 1  # so that no reply to a command from before the wait is outstanding
 READ_KEYS = 200
 
 
 class Trial:
     """A cluster with clients, under faults.
 
-    `network` is "mesh" (proxies), "namespaces" (only inside `tests.crash.isolated`) or "plain".
+    `network` is "mesh" (proxies), "namespaces" (only inside `tests.crash.isolated`) or "plain". `think_s` is a
+    client's mean pause between pipelines.
     """
 
     def __init__(
@@ -49,15 +50,15 @@ class Trial:
         replicas: int = 5,
         network: str = "mesh",
         clients_per_node: int = 2,
-        think_s: float = 0.01,
+        think_s: float = 0.05,
         watchers: bool = True,
+        constants: Mapping[str, float] | None = None,
         **options: str,
     ) -> None:
         self.seed = seed
         self.random = random.Random(seed)
         hosts = Namespaces.hosts(nodes) if network == "namespaces" else ()
-        options.setdefault("CLUSTER_TIMEOUT_MS", FAILOVER_TIMEOUT_MS)  # clients of spared nodes must see no error
-        self.cluster = TestCluster(directory, nodes, shards, replicas, hosts, **options)
+        self.cluster = TestCluster(directory, nodes, shards, replicas, hosts, constants=constants, **options)
         self.replicas = min(nodes, replicas)
         self.injectors = {node.name: Injector(node) for node in self.cluster.nodes}
         self.network: Network | None = None
@@ -79,7 +80,7 @@ class Trial:
             pipelined = place % 2 == 1
             name = f"{self.seed}.{node.name}.{place}"
             view = pipelined and number % 3 == 2
-            pipeline = 8 if pipelined else 1
+            pipeline = PIPELINE_MAX if pipelined else 1
             client = Client(node, name, self.history, self.groups, pipeline=pipeline, cluster_view=view)
             client.think_s = self._think_s
             made.append(client)
@@ -153,13 +154,24 @@ class Trial:
     def wait_for_progress(
         self, connections: Sequence[Connection] | None = None, replies: int = PROGRESS_REPLIES
     ) -> None:
-        """Waits until every client, or each of `connections`, has received `replies` more replies."""
-        targets = [(one, one.replies + replies) for one in connections or self.connections if one.is_alive()]
+        """Waits until every client, or each of `connections`, has received `replies` more replies.
+
+        One reply suffices for a `KeyspaceChecker`, whose commands are expensive.
+        """
+        targets = [
+            (one, one.replies + (1 if isinstance(one, KeyspaceChecker) else replies))
+            for one in connections or self.connections
+            if one.is_alive()
+        ]
+        for client in self.clients:
+            client.burst(replies)
         wait_until(
             lambda: all(one.replies >= count or one.fault for one, count in targets),
             "the clients make progress",
             HEAL_S,
         )
+        for client in self.clients:  # the faster ones have ended their burst
+            client.burst(0)
 
     def clients_of(self, nodes: Sequence[NodeProcess]) -> list[Client]:
         """Returns the clients that use the standalone view of one of these nodes."""
@@ -199,7 +211,7 @@ class Trial:
         for connection in self.connections:
             connection.stop()
         for connection in self.connections:
-            connection.join(30)
+            connection.join(STOP_S)
             assert not connection.is_alive(), f"{connection.name} hangs"
 
     def _read_all(self, node: NodeProcess) -> None:

@@ -5,6 +5,9 @@ increments, and keys that it sets once to a unique value. It pipelines a few com
 order; commands in flight when the connection breaks may have been applied. Occasionally it sends only pipelines of SETs
 for a while.
 
+A writer pauses between pipelines, to leave CPU time for starting nodes. It runs at full speed while a test waits for
+its progress and shortly afterwards, so that the next fault finds commands in flight.
+
 `check` verifies that every acknowledged SET is present, that a SET rejected as not applied is absent, and that each
 counter lies between its acknowledged increments and those plus the unknown ones.
 """
@@ -23,16 +26,15 @@ from typing import Any
 
 import hiredis
 
-from tests.support.cluster import POLL_S, NodeProcess, TestCluster, wait_until
+from tests.support.cluster import POLL_S, START_S, NodeProcess, TestCluster, wait_until
 
 COUNTERS = 6
 SETS_MIN = 8  # in a SET-only pipeline
 PIPELINE_MAX = 6
 PIPELINES_MAX = 100
 REPLY_S = 30.0
-# For tests in which no client may see an error. A leader that was slow extends the election timeout by 5 s, which is
-# more than the default cluster-timeout-ms, and on a busy machine any leader can be slow.
-FAILOVER_TIMEOUT_MS = "15000"
+THINK_S = 0.1  # the mean pause between pipelines
+BURST_ACKS = 60  # how far a burst continues after a wait for progress
 
 _numbers = itertools.count(1)  # gives each writer a unique name, and so unique keys
 
@@ -62,6 +64,7 @@ class Writer(threading.Thread):
         self._reader = hiredis.Reader()
         self._random = random.Random(name)
         self._number = 0
+        self._burst_until = BURST_ACKS
         self._pipelines = 0  # remaining SET-only pipelines
         self._last_reply_at = time.monotonic()
 
@@ -72,6 +75,8 @@ class Writer(threading.Thread):
                     self._connect()
                 else:
                     self._exchange(self._commands())
+                    if self.acks >= self._burst_until:
+                        self._stop_asked.wait(self._random.uniform(0, 2 * THINK_S))
         except Exception as error:  # noqa: BLE001 - reported by `check`
             self.fault = f"{type(error).__name__}: {error}"
         finally:
@@ -82,6 +87,12 @@ class Writer(threading.Thread):
         self._stop_asked.set()
         self.join(REPLY_S + 5)
         assert not self.is_alive(), f"{self.name} hangs"
+
+    def burst(self, acks: int) -> int:
+        """Writes without pauses for at least `acks` more acknowledgements. Returns the count after those."""
+        target = self.acks + acks
+        self._burst_until = target + BURST_ACKS
+        return target
 
     def restart_clock(self) -> None:
         """Resets `longest_pause_s`."""
@@ -188,6 +199,7 @@ def writing(nodes: Sequence[NodeProcess], per_node: int = 2, *, scripts: bool = 
         writer.start()
     try:
         wait_until(lambda: all(writer.acks for writer in writers), "every writer is acknowledged")
+        wait_for_progress(writers, 1)  # starts a burst
         for writer in writers:
             writer.restart_clock()
         yield writers
@@ -196,14 +208,16 @@ def writing(nodes: Sequence[NodeProcess], per_node: int = 2, *, scripts: bool = 
             writer.stop()
 
 
-def wait_for_progress(writers: Sequence[Writer], acks: int = 30, timeout_s: float = 60.0) -> None:
+def wait_for_progress(writers: Sequence[Writer], acks: int = 30, timeout_s: float = START_S) -> None:
     """Waits until each of `writers` has had `acks` more acknowledgements."""
-    targets = [writer.acks + acks for writer in writers]
+    targets = [writer.burst(acks) for writer in writers]
     wait_until(
         lambda: all(writer.acks >= count or writer.fault for writer, count in zip(writers, targets, strict=True)),
         "the writers make progress",
         timeout_s,
     )
+    for writer in writers:  # the faster ones have ended their burst
+        writer.burst(0)
 
 
 def check(cluster: TestCluster, writers: Sequence[Writer]) -> None:
@@ -222,8 +236,8 @@ def _check_sets(node: NodeProcess, writer: Writer, client: Any) -> None:
     acknowledged = list(writer.acknowledged.items())
     for start in range(0, len(acknowledged), 500):
         part = acknowledged[start : start + 500]
-        for (key, targets), found in zip(part, client.mget([key for key, _ in part]), strict=True):
-            assert found == targets, f"on {node.name}, {key!r} was acknowledged but is {found!r}"
+        for (key, value), found in zip(part, client.mget([key for key, _ in part]), strict=True):
+            assert found == value, f"on {node.name}, {key!r} was acknowledged but is {found!r}"
     for key in writer.refused:
         assert client.get(key) is None, f"on {node.name}, {key!r} was 'not applied' but exists"
 

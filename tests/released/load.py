@@ -18,7 +18,7 @@ import redis
 from tests.support.cluster import POLL_S, START_S, NodeProcess, wait_until
 
 LIBRARY = "#!lua name=load\nredis.register_function('push', function(k, a) return redis.call('RPUSH', k[1], a[1]) end)"
-PAUSE_S = 0.005  # between writes, to leave CPU time for starting nodes
+PAUSE_S = 0.05  # between writes, to leave CPU time for starting nodes; omitted during `wait_for_round`
 
 
 def _transaction(client: redis.Redis, key: str, element: int) -> None:
@@ -60,6 +60,7 @@ class CollectionWriter(threading.Thread):
         self.acknowledged: dict[str, set[int]] = defaultdict(set)
         self.unknown: dict[str, set[int]] = defaultdict(set)
         self.rounds = 0
+        self.awaited_rounds = 0
         self.unexpected: list[str] = []
         self.stopping = threading.Event()
 
@@ -82,7 +83,8 @@ class CollectionWriter(threading.Thread):
                 self.unknown[key].add(element)
         else:
             self.acknowledged[key].add(element)
-            self.stopping.wait(PAUSE_S)
+            if self.rounds >= self.awaited_rounds:
+                self.stopping.wait(PAUSE_S)
             return True
         self.stopping.wait(POLL_S)
         return False
@@ -116,6 +118,7 @@ def writing_collections(nodes: Sequence[NodeProcess], prefixes: Sequence[str]) -
 
 def wait_for_round(writers: Sequence[CollectionWriter]) -> None:
     """Waits until every writer has written to all of its keys, from now on, without an error."""
-    targets = {writer: writer.rounds + 2 for writer in writers}
-    wait_until(lambda: all(w.rounds >= count or w.unexpected for w, count in targets.items()), "all writers progress")
+    for writer in writers:
+        writer.awaited_rounds = writer.rounds + 2
+    wait_until(lambda: all(w.rounds >= w.awaited_rounds or w.unexpected for w in writers), "all writers progress")
     assert not [error for writer in writers for error in writer.unexpected]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.crash.test_operator_mistakes import startup_error
-from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, wait_for_progress, writing
+from tests.crash.writers import check, wait_for_progress, writing
 from tests.released.load import wait_for_round, writing_collections
 from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until
@@ -67,7 +67,7 @@ def test_the_version_is_raised_only_on_request_and_without_older_nodes(version: 
 def test_no_command_fails_during_an_upgrade_a_rollback_and_the_first_changes(version: Version, tmp_path: Path) -> None:
     released = version.program(tmp_path / "program")
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
-    with cluster(tmp_path / "data", released, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as nodes:
+    with cluster(tmp_path / "data", released) as nodes:
         first, second, third = founders = list(nodes.nodes)
         prefixes = [nodes.keys_of_shard(shard, 1)[0] for shard in range(nodes.shard_count)]
         with writing(founders, 1) as writers, writing_collections(founders, prefixes) as collection_writers:

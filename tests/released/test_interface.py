@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import tomllib
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,8 +15,13 @@ from tests.released.version import CURRENT, VERSIONS, Version
 pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
-def test_the_released_interface_is_still_available(version: Version, tmp_path: Path) -> None:
-    assert missing(version.json("interface"), interface(CURRENT, tmp_path)) == []
+@pytest.fixture(scope="module")
+def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return interface(CURRENT, tmp_path_factory.mktemp("interface"))
+
+
+def test_the_released_interface_is_still_available(version: Version, current: dict[str, Any]) -> None:
+    assert missing(version.json("interface"), current) == []
 
 
 def as_text(value: Any) -> str:

@@ -16,24 +16,14 @@ from tests.released import datatypes, workload
 from tests.released.load import wait_for_round, writing_collections
 from tests.released.test_data import assert_holds, change
 from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, single
-from tests.support.cluster import START_S, NodeProcess, TestCluster, wait_until
+from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, TestCluster, wait_until
 
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
 
-# Leaders stay on their preferred nodes, one on each, and a busy machine causes neither elections nor timeouts.
-STABLE = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "1000", "CLUSTER_TIMEOUT_MS": "15000"}
-
-
-@pytest.fixture(scope="module")
-def programs() -> dict[Version, Program]:
-    return {}
-
 
 @pytest.fixture
-def released(version: Version, programs: dict[Version, Program], tmp_path_factory: pytest.TempPathFactory) -> Program:
-    if version not in programs:
-        programs[version] = version.program(tmp_path_factory.mktemp("program"))
-    return programs[version]
+def released(version: Version, tmp_path: Path) -> Program:
+    return version.program(tmp_path / "program")
 
 
 def transfer_leadership(nodes: TestCluster, target: NodeProcess) -> None:
@@ -76,7 +66,7 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
     """Commands enter at every node, and every node leads a shard."""
     reference_data = version.unpack("stopped", tmp_path)
     data = version.unpack("cluster", tmp_path)
-    with cluster(data, released, start=False, **STABLE) as nodes, single(reference_data) as reference:
+    with cluster(data, released, start=False, **STABLE_LEADERS) as nodes, single(reference_data) as reference:
         current, old, _ = nodes.nodes
         CURRENT.run(current)
         nodes.start()
@@ -98,6 +88,7 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
         check_scan(nodes)
         for node in (current, old):
             check_no_cross_shard_transactions(nodes, node)
+        nodes.wait_preferred_leaders()  # the warning depends on the version of shard 0's leader
         check_export(current, "the cluster version is 1")
         transfer_leadership(nodes, old)
         check_export(current, "the server runs an earlier release")
@@ -219,7 +210,7 @@ def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
     version: Version, released: Program, receiver: str, tmp_path: Path
 ) -> None:
     sending, receiving = (CURRENT, released) if receiver == "released" else (released, CURRENT)
-    options = STABLE | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
+    options = STABLE_LEADERS | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
     with cluster(version.unpack("cluster", tmp_path), sending, start=False, **options) as nodes:
         first, second, lagging = nodes.nodes
         first.start()
@@ -254,10 +245,9 @@ def test_the_release_opens_a_single_node_that_the_current_version_modified(
 
 def test_the_release_refuses_a_new_cluster_and_leaves_its_data_intact(released: Program, tmp_path: Path) -> None:
     """A cluster that the current version founds starts at the newest cluster version."""
-    with cluster(tmp_path / "data", CURRENT, **STABLE) as nodes:
+    with cluster(tmp_path / "data", CURRENT, **STABLE_LEADERS) as nodes:
         datatypes.write(nodes.nodes[0])
         expected = datatypes.contents(nodes.nodes[0])
-        wait_until(lambda: all("cluster_version_raised" in node.log() for node in nodes.nodes), "version 2")
         nodes.stop()
         for node in nodes.nodes:
             released.run(node)

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.test_mixed import STABLE, transfer_leadership
+from tests.released.test_mixed import transfer_leadership
 from tests.released.version import CURRENT, VERSIONS, Version, cluster
-from tests.support.cluster import wait_until
+from tests.support.cluster import STABLE_LEADERS, wait_until
 
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS
 def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(version: Version, tmp_path: Path) -> None:
     released = version.program(tmp_path / "program")
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
-    with cluster(tmp_path / "data", released, **STABLE) as nodes:
+    with cluster(tmp_path / "data", released, **STABLE_LEADERS) as nodes:
         first, second, old = nodes.nodes
         first.call("SET", "key", "value")
         assert "older release" in nodes.operate("verify").stderr
@@ -25,7 +25,7 @@ def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(versio
             CURRENT.run(node)
             nodes.start()
         transfer_leadership(nodes, first)
-        wait_until(lambda: first.info()["peers_connected"] == second.info()["peers_connected"] == "2")
+        wait_until(lambda: all(node.info()["peers_connected"] == "2" for node in nodes.nodes), "all are linked")
         connections = old.log().count("peer_connected")
 
         done = nodes.operate("verify", through=second)
@@ -35,5 +35,5 @@ def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(versio
         assert first.info()["replicas_compared_time"] == "0"
 
         old.call("EVAL", "redis.call('flushall')", "0")
-        assert any("forwarded_by" in node.log() for node in (first, second))
+        wait_until(lambda: any("forwarded_by" in node.log() for node in (first, second)), "the flush is logged")
         assert old.log().count("peer_connected") == connections

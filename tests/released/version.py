@@ -12,20 +12,23 @@ The program itself is in git's history and runs with today's Python and packages
 
 from __future__ import annotations
 
+import atexit
 import compileall
 import json
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.cluster import ROOT, SMALL_FILES, NodeProcess, TestCluster, environment, free_ports, wait_until
+from tests.support.cluster import DEFAULT_OPTIONS, ROOT, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 HERE = Path(__file__).parent
 
@@ -64,18 +67,25 @@ class Version:
 
     def program(self, directory: Path) -> Program:
         """Unpacks the version's source from git history into `directory`. Skips the test if the history is missing."""
-        command = ["git", "-C", str(ROOT), "archive", self.commit, "respkv", "conf"]
-        try:
-            done = subprocess.run(command, capture_output=True)
-        except FileNotFoundError:
-            pytest.skip("git is not installed: the released program is taken from the history")
-        if done.returncode:
-            reason = done.stderr.decode(errors="replace").strip().partition("\n")[0]
-            pytest.skip(f"the history does not reach back to {self.commit} (git fetch --unshallow): {reason}")
-        directory.mkdir(parents=True, exist_ok=True)
-        subprocess.run(["tar", "-x", "-C", directory], input=done.stdout, check=True)
-        compileall.compile_dir(directory, quiet=1)  # or each node compiles it again under PYTHONDONTWRITEBYTECODE
+        shutil.copytree(_compiled_source(self.commit), directory, dirs_exist_ok=True)
         return Program(directory)
+
+
+@cache
+def _compiled_source(commit: str) -> Path:
+    """Unpacks and compiles a commit once per process. Under PYTHONDONTWRITEBYTECODE, each node would compile it."""
+    try:
+        done = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "respkv", "conf"], capture_output=True)
+    except FileNotFoundError:
+        pytest.skip("git is not installed: the released program is taken from the history")
+    if done.returncode:
+        reason = done.stderr.decode(errors="replace").strip().partition("\n")[0]
+        pytest.skip(f"the history does not reach back to {commit} (git fetch --unshallow): {reason}")
+    directory = Path(tempfile.mkdtemp(prefix=f"respkv-{commit}-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=done.stdout, check=True)
+    compileall.compile_dir(directory, quiet=1)
+    return directory
 
 
 VERSIONS = [Version(path.parent.name) for path in sorted(HERE.glob("*/contents.json"))]
@@ -117,7 +127,7 @@ def single(data: Path, program: Program = CURRENT, **options: str) -> Iterator[N
     """Runs one node with its data in `data` and its other files next to it. Kills it at the end if needed."""
     (data.parent / "respkv.toml").write_text(f'dir = "{data.name}"\n')
     port = free_ports(1)
-    node = NodeProcess(data.parent, "n1", port, SMALL_FILES | {"PORT": str(port)} | options)
+    node = NodeProcess(data.parent, "n1", port, DEFAULT_OPTIONS | {"PORT": str(port)} | options)
     program.run(node)
     try:
         node.start()
