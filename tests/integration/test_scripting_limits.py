@@ -323,7 +323,8 @@ PACK = b"redis.call('INCR', 'n') local s = string.rep('x', 5e7) return #struct.p
 
 @pytest.mark.parametrize("nodes", [1, 3], ids=["one node", "through a follower"])
 def test_a_node_keeps_serving_after_scripts_run_out_of_memory(tmp_path: Path, nodes: int) -> None:
-    with stable_cluster(tmp_path, nodes=nodes, shards=1) as cluster:
+    # Filling Lua's memory blocks the event loop, for seconds on a loaded machine.
+    with stable_cluster(tmp_path, nodes=nodes, shards=1, ELECTION_TIMEOUT_MS="8000") as cluster:
         leader = cluster.leader(0)
         with Wire((cluster.followers(0) or [leader])[0].port) as wire:
             assert wire([b"FUNCTION", b"LOAD", LIBRARY]) == b"lib"

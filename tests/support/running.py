@@ -20,7 +20,16 @@ from typing import Any, Self
 import hiredis
 
 from respkv import Server
-from tests.support.cluster import ROOT, STABLE_LEADERS, START_S, TestCluster, free_ports, running_cluster, wait_until
+from tests.support.cluster import (
+    ROOT,
+    STABLE_LEADERS,
+    STABLE_LINKS,
+    START_S,
+    TestCluster,
+    free_ports,
+    running_cluster,
+    wait_until,
+)
 
 HOST = "127.0.0.1"
 _MARK = b"<the end>"
@@ -157,8 +166,8 @@ def embedded_server(directory: Path | None = None, **options: Any) -> Server:
 def stable_cluster(
     directory: Path, nodes: int = 3, shards: int = 3, *, constants: Mapping[str, float] | None = None, **options: Any
 ) -> AbstractContextManager[TestCluster]:
-    """Works like `running_cluster`, with the options `STABLE_LEADERS` and the constants `LONG_TIMEOUTS`."""
-    constants = {**LONG_TIMEOUTS, **(constants or {})}
+    """Works like `running_cluster`, with the options `STABLE_LEADERS` and long timeouts in the constants."""
+    constants = {**LONG_TIMEOUTS, **STABLE_LINKS, **(constants or {})}
     return running_cluster(directory, nodes, shards, constants=constants, **STABLE_LEADERS | options)
 
 
