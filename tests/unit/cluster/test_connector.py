@@ -17,7 +17,10 @@ from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION
 from respkv.cluster.messages import HELLO, PING, Greeting
 from respkv.cluster.topology import Topology
 from respkv.config import ConfigError
+from tests.support.stalls import LONG_S
 from tests.unit.cluster.test_peers import End, RawPeer, frame, in_a_loop, peer_ports, started, topology, until
+
+pytestmark = pytest.mark.usefixtures("no_link_timers")
 
 
 def changed(nodes: Topology) -> ClusterMap:
@@ -93,7 +96,8 @@ async def test_the_higher_id_dials_a_node_that_cannot_reach_it() -> None:
 
 
 @in_a_loop
-async def test_of_two_links_the_one_dialed_by_the_lower_id_stays() -> None:
+async def test_of_two_links_the_one_dialed_by_the_lower_id_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("respkv.cluster.connector.HEAD_START_S", LONG_S)  # n2 does not redial
     nodes = topology(peer_ports(2))
     one, two = (end_with(nodes, name, changed(nodes)) for name in ("n1", "n2"))
     async with started(one, two):

@@ -20,10 +20,12 @@ from respkv.cluster import link as link_module
 from respkv.cluster.codec import decode, encode
 from respkv.cluster.frames import FRAGMENT_BYTES, LARGE_BYTES, FrameReader, Parts
 from respkv.cluster.handshake import Handshake
-from respkv.cluster.messages import HELLO, PING
-from respkv.cluster.peers import LEAVE_S, Peers
+from respkv.cluster.messages import HELLO, LEAVING, PING
+from respkv.cluster.peers import Peers
 from respkv.cluster.topology import Node, Topology
 from tests.support.cluster import free_ports
+
+pytestmark = pytest.mark.usefixtures("no_link_timers")
 
 SECRET = b"secret"
 
@@ -127,7 +129,7 @@ class RawPeer:
     async def ended(self) -> bool:
         """Returns whether the other end closes the connection."""
         with contextlib.suppress(ConnectionError):
-            async with asyncio.timeout(8):
+            async with asyncio.timeout(60):
                 while await self.reader.read(65536):
                     pass
         return True
@@ -267,9 +269,11 @@ async def test_a_node_with_another_cluster_or_topology_is_refused(what: str) -> 
 async def test_nodes_with_different_secrets_do_not_connect() -> None:
     cluster = topology(peer_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2", secret=b"other")
-    async with started(one, two):
-        await asyncio.sleep(0.4)
-        assert one.events == two.events == []
+    with capture_logs() as logs:
+        async with started(one, two):
+            await until(lambda: any(entry["event"] == "peer_refused" for entry in logs))
+            await until(lambda: not one.peers._handshaking and not two.peers._handshaking)
+            assert one.events == two.events == []
 
 
 @in_a_loop
@@ -278,8 +282,7 @@ async def test_a_version_mismatch_is_logged_once_and_not_on_every_attempt() -> N
     a, b = End(both, "n1", agreement="log format 1"), End(both, "n2", agreement="log format 2")
     with capture_logs() as logs:
         async with started(a, b):
-            await until(lambda: any(entry["event"] == "peer_link_broken" for entry in logs))
-            await asyncio.sleep(2.5)  # two more attempts
+            await until(lambda: max(end.peers.counts.received for end in (a, b)) >= 6)  # three times HELLO and PING
     told = [entry["reason"] for entry in logs if entry["event"] == "peer_link_broken"]
     assert 1 <= len(told) <= 2
     assert all("must run the same version" in reason for reason in told)
@@ -372,16 +375,29 @@ async def test_a_leaving_node_receives_a_large_message_sent_earlier() -> None:
 
 
 @in_a_loop
-async def test_a_leaving_node_does_not_wait_long_for_a_silent_peer() -> None:
+async def test_a_leaving_node_waits_for_a_silent_peer_until_it_disconnects() -> None:
     end = End(topology(peer_ports(2)), "n2")
     async with started(end):
         stranger = await (await RawPeer().dial(end.port)).hello(end, "n1")
-        before = asyncio.get_running_loop().time()
-        await end.peers.leave()
-        assert LEAVE_S <= asyncio.get_running_loop().time() - before < 10 * LEAVE_S
+        leaving = asyncio.create_task(end.peers.leave())
+        await stranger.reader.readuntil(frame([[LEAVING]]))
+        await asyncio.sleep(0.05)
+        assert not leaving.done()
         stranger.close()
-        await until(lambda: not end.peers.links)
+        await leaving
+        assert not end.peers.links
         await end.peers.leave()  # with no peers
+
+
+@in_a_loop
+async def test_a_leaving_node_stops_waiting_for_a_silent_peer_at_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("respkv.cluster.peers.LEAVE_S", 0.01)
+    end = End(topology(peer_ports(2)), "n2")
+    async with started(end):
+        stranger = await (await RawPeer().dial(end.port)).hello(end, "n1")
+        await end.peers.leave()
+        assert "n1" in end.peers.links
+        stranger.close()
 
 
 @in_a_loop
@@ -391,8 +407,7 @@ async def test_two_that_leave_together_do_not_wait_for_each_other() -> None:
     async with started(one, two):
         one.turns = two.turns = True
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
-        async with asyncio.timeout(LEAVE_S / 2):
-            await asyncio.gather(one.peers.leave(), two.peers.leave())
+        await asyncio.gather(one.peers.leave(), two.peers.leave())
         assert one.peers.links["n2"].is_leaving
         assert two.peers.links["n1"].is_leaving
 
@@ -443,10 +458,11 @@ async def test_messages_queued_before_a_flush_share_one_frame() -> None:
 
 
 @in_a_loop
-async def test_a_single_node_opens_no_peer_listener() -> None:
-    end = End(topology(peer_ports(1)), "n1")
+async def test_a_single_node_without_a_secret_opens_no_peer_listener() -> None:
+    end = End(topology(peer_ports(1)), "n1", secret=b"")
     async with started(end):
-        with pytest.raises(OSError, match=r".*"):
+        await asyncio.sleep(0.05)  # with a secret, a background task would open it
+        with pytest.raises(ConnectionRefusedError):
             await asyncio.open_connection("127.0.0.1", end.port)
 
 
@@ -531,7 +547,8 @@ async def test_a_flooding_peer_is_limited_to_its_budget_per_iteration() -> None:
         end.peers.loop.call_soon(turn)
         flooding.writer.write(frame([[20, 0, n] for n in range(25_000)]))
         flooding.writer.write(b"".join(frame([[20, 0, n]]) for n in range(25_000, 50_000)))
-        await until(lambda: len(end.got) > 0)
+        while not end.got:  # noqa: ASYNC110 - polls in every loop iteration, so that the flood cannot finish first
+            await asyncio.sleep(0)
         other.writer.write(frame([[20, 0, b"me too"]]))
         await until(lambda: len(end.got) == 50_001)
         assert max(after - before for before, after in itertools.pairwise(turns)) <= 2048

@@ -11,9 +11,15 @@ import pytest
 from respkv.net.schema import BadMessage
 from respkv.server.host import acks as acks_module
 from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
+from tests.support.stalls import LONG_S
 from tests.unit.shard.test_handle_without_replica import NonReplica
 
 REQUIRED = 2
+
+
+@pytest.fixture(autouse=True)
+def _long_request_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acks_module, "REQUEST_TIMEOUT_S", LONG_S)
 
 
 class Requester:
@@ -73,8 +79,12 @@ def test_concurrent_requests_skip_no_replica() -> None:
 
 
 def test_a_silent_or_disconnected_replica_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acks_module, "REQUEST_TIMEOUT_S", 0.01)
-    requester = Requester("c", None, silent="a")
+    class ShortTimeoutIfSilent(Requester):
+        def _send(self, peer: str, message: Any) -> bool:
+            monkeypatch.setattr(acks_module, "REQUEST_TIMEOUT_S", 0.01 if peer == self.silent else LONG_S)
+            return super()._send(peer, message)
+
+    requester = ShortTimeoutIfSilent("c", None, silent="a")
     requester.non_replica.links.discard("b")
     assert requester.followers() == REQUIRED
     assert requester.asked == ["a", "c"]

@@ -21,6 +21,7 @@ from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
 from respkv.shard.pipeline.admission import Restriction
+from tests.support.stalls import LONG_S
 
 ALICE = b"user alice on nopass resetchannels -@all\n"
 BOB = b"user bob off resetchannels -@all\n"
@@ -32,7 +33,7 @@ class Shard:
     def __init__(self) -> None:
         self.record = SystemRecord(0, b"")
         self.restriction: Restriction | None = None
-        self.timeout_s = 5.0
+        self.timeout_s = LONG_S
         self.competing: list[bytes] = []
         """The records that other nodes write just before each of the next proposals."""
 
