@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 
@@ -69,8 +71,10 @@ def test_set_options(client: redis.Redis) -> None:
 
 
 def test_the_cluster_timeout_is_shorter_than_the_redis_py_socket_timeout() -> None:
-    timeout_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]  # None (no timeout) before version 8
-    assert timeout_s is None or load(environ={}).cluster_timeout_ms / 1000 <= timeout_s - 0.5
+    """The default is read in a new process, because tests/conftest.py raises it in this one."""
+    program = "import redis; print(redis.Redis().connection_pool.connection_kwargs['socket_timeout'])"
+    timeout_s = float(subprocess.check_output([sys.executable, "-c", program]))
+    assert load(environ={}).cluster_timeout_ms / 1000 <= timeout_s - 0.5
 
 
 def test_multi_key_commands_span_shards(client: redis.Redis) -> None:

@@ -12,7 +12,8 @@ from respkv.config.events import events
 from respkv.keyspace.events import EVICTED, GENERIC, Observer
 from tests.support.cluster import running_redis, wait_until
 from tests.support.one_shard import OneShard
-from tests.support.running import Wire, respkv, respkv_cluster
+from tests.support.running import Wire, respkv, respkv_cluster, stable_cluster
+from tests.support.stalls import LONG_S
 
 COMMANDS = """
 SET a 1
@@ -232,14 +233,19 @@ def test_cluster_view_clients_get_events_for_the_keys_their_node_leads(nodes: li
 
 
 def test_events_continue_after_a_leader_change(tmp_path: Path) -> None:
-    with respkv_cluster(tmp_path, 2, shards=1, replicas=2) as ports, Wire(ports[0]) as first, Wire(ports[1]) as second:
-        first("CONFIG SET notify-keyspace-events E$")
-        listener = Listener(ports[0])
-        second("SET a 1")
-        assert listener.wire.reply()[3] == b"a"  # type: ignore[index]
-        second("SET b 1")
-        assert listener.wire.reply()[3] == b"b"  # type: ignore[index]
-        wait_until(lambda: b"role=leader" in bytes(first("INFO raft")))  # type: ignore[call-overload]
+    """The subscriber stays on the old leader, so the second event reaches it from another node."""
+    constants = {"respkv.shard.replica.placement.QUIET_S": LONG_S}  # leadership does not return to the preferred node
+    with stable_cluster(tmp_path, 2, 1, constants=constants, start=False) as cluster:
+        cluster.start()
+        old = cluster.leader(0)
+        (new,) = (node for node in cluster.nodes if node is not old)
+        old.call("CONFIG", "SET", "notify-keyspace-events", "E$")
+        with Listener(old.port).wire as subscriber:
+            new.call("SET", "before", "1")
+            assert subscriber.reply() == [b"pmessage", b"__key*", b"__keyevent@0__:set", b"before"]
+            wait_until(lambda: old.call("FAILOVER") and cluster.leader(0) is new, "leadership is transferred")
+            new.call("SET", "after", "1")
+            assert subscriber.reply() == [b"pmessage", b"__key*", b"__keyevent@0__:set", b"after"]
 
 
 @pytest.mark.parametrize(

@@ -22,9 +22,11 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from respkv.config import load
 from tests.libraries import jobs
 from tests.support.cluster import TestCluster, free_ports, running_cluster, wait_until
 
@@ -34,6 +36,8 @@ HERE = Path(__file__).parent
 AWAY_S = 1.0
 PROGRESS_S = 120.0  # some libraries first time out waiting for a result
 JOBS = 3
+# The product's default instead of the longer one of `TestCluster`: the libraries' own timeouts must work with it.
+DEFAULT_TIMEOUT: dict[str, Any] = {"CLUSTER_TIMEOUT_MS": str(load(environ={}).cluster_timeout_ms)}
 
 PROGRAMS = {
     "../../.venv-libraries/bin/python jobs.py": " ".join(jobs.JOBS),
@@ -143,7 +147,7 @@ def program(request: pytest.FixtureRequest) -> str:
 @pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
 def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: str, shards: int) -> None:
     """No library uses hash tags. The leader of shard 0 also coordinates the cross-shard commands."""
-    with running_cluster(tmp_path / "cluster", shards=shards) as cluster:
+    with running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster:
         leader, node = cluster.leader(0), cluster.followers(0)[0]
         with working(program, node.port, tmp_path) as libraries:
             wait_for_progress(libraries)
@@ -180,7 +184,7 @@ def balancer(cluster: TestCluster, directory: Path) -> Iterator[int]:
 @pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
 def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Path, program: str, shards: int) -> None:
     with (
-        running_cluster(tmp_path / "cluster", shards=shards) as cluster,
+        running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster,
         balancer(cluster, tmp_path) as port,
         working(program, port, tmp_path) as libraries,
     ):
@@ -196,7 +200,7 @@ def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Pa
 @pytest.mark.parametrize("program", [each for each in PROGRAMS if OF_CLUSTERS in PROGRAMS[each]], indirect=True)
 def test_cluster_view_clients_fail_over_to_other_nodes(tmp_path: Path, program: str) -> None:
     with (
-        running_cluster(tmp_path / "cluster") as cluster,
+        running_cluster(tmp_path / "cluster", **DEFAULT_TIMEOUT) as cluster,
         working(program, cluster.nodes[0].cluster_port, tmp_path, cluster_view=True) as libraries,
     ):
         cluster.wait_preferred_leaders()

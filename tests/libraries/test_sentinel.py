@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.crash.sentinel import FAULTS, failed_master, sentinel_cluster
-from tests.libraries.test_libraries import HERE, Library, wait_for_progress
+from tests.libraries.test_libraries import DEFAULT_TIMEOUT, HERE, Library, wait_for_progress
 from tests.support.sentinel import sentinel_port
 
 pytestmark = pytest.mark.timeout(600)
@@ -23,7 +23,7 @@ def test_a_job_queue_continues_on_the_new_master(tmp_path: Path, name: str, faul
     command = PROGRAMS[name].split()
     if not ((HERE / command[0]).exists() or shutil.which(command[0])):
         pytest.skip(f"{command[0]} is missing: run `make libraries` to install it")
-    with sentinel_cluster(tmp_path / "cluster") as (cluster, mesh):
+    with sentinel_cluster(tmp_path / "cluster", **DEFAULT_TIMEOUT) as (cluster, mesh):
         ports = [str(sentinel_port(node)) for node in cluster.nodes]
         libraries = {name: Library([*command, f"{name}_sentinel", *ports], tmp_path / name)}
         try:
