@@ -5,6 +5,8 @@ monotonic. A node therefore keeps time with `Clock` and uses wall clocks only to
 
 - Nodes send each other their wall clock times. A node follows its own wall clock while that is within `NEAR_S` of the
   median (the lower median for an even count), and the median otherwise. One wrong clock out of three has no effect.
+- The processes of one machine share a wall clock, so they count as one clock: the median of their readings. Nodes are
+  on one machine if they have the same host and the same explicit zone. A node without a zone counts separately.
 - Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `SLEW_RATE`.
 - A jump of more than `NEAR_S` is accepted only after it has persisted for `JUMP_ACCEPTED_AFTER_S`. A jump that
   persists, as after a machine was paused, is real; one that is soon undone was an error. At startup, and when a peer
@@ -16,10 +18,13 @@ The estimate can go backwards. Each shard derives from it a time that does not (
 from __future__ import annotations
 
 import time
+from collections import defaultdict
+from statistics import median_low
 from typing import Final
 
 import structlog
 
+from respkv.cluster.map import ClusterMap
 from respkv.raft.clock import Clock
 
 log = structlog.get_logger()
@@ -38,7 +43,9 @@ def wall_ms() -> int:
 class TimeOfDay:
     """One node's estimate of Unix time. All wall clocks are represented as their offset from this node's `Clock`."""
 
-    def __init__(self) -> None:
+    def __init__(self, node: str = "") -> None:
+        self._node = node
+        self._machines: dict[str, tuple[str, str]] = {}  # node id -> zone and host, for the nodes that have a zone
         now = self._updated_at = Clock.now()
         self._offset_s = time.time() - now
         self._peer_offsets_s: dict[str, float] = {}
@@ -59,6 +66,22 @@ class TimeOfDay:
         self._lacks_baseline = self._lacks_baseline or peer not in self._peer_offsets_s
         self._peer_offsets_s[peer] = unix_ms / 1000 - Clock.now()
 
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Learns from `cluster_map` which nodes share a machine, and forgets the clocks of removed nodes."""
+        zones = cluster_map.zones
+        self._machines = {
+            node.id: (zones[node.id], node.host) for node in cluster_map.topology.nodes if node.id in zones
+        }
+        for node in cluster_map.removed:
+            self._peer_offsets_s.pop(node, None)
+
+    def _clocks(self, own_s: float) -> list[float]:
+        """Returns the offset of each machine's wall clock. `own_s` is that of this node."""
+        readings: defaultdict[object, list[float]] = defaultdict(list)
+        for node, offset_s in ((self._node, own_s), *self._peer_offsets_s.items()):
+            readings[self._machines.get(node, node)].append(offset_s)
+        return [median_low(offsets_s) for offsets_s in readings.values()]
+
     def _update(self, now: float) -> None:
         slew_s, self._updated_at = (now - self._updated_at) * SLEW_RATE, now
         error_s = self._target_offset(now) - self._offset_s
@@ -75,8 +98,8 @@ class TimeOfDay:
     def _target_offset(self, now: float) -> float:
         """Returns the offset to follow: that of the local wall clock, or the median if the local one is an outlier."""
         own = time.time() - now
-        clocks = sorted((own, *self._peer_offsets_s.values()))
-        median = clocks[(len(clocks) - 1) // 2]
+        clocks = self._clocks(own)
+        median = median_low(clocks)
         differs = abs(own - median) > (NEAR_S / 2 if self._differs else NEAR_S)
         if differs is not self._differs:
             self._differs = differs

@@ -163,7 +163,8 @@ class NodeCore:
         self.journal.on_failure = environment.fatal
         self.pace = BatchPacer(Clock.now)
         self.scheduler = Scheduler(environment.call_soon, self.pace, environment.fatal)
-        self.time_of_day = TimeOfDay()
+        self.time_of_day = TimeOfDay(config.node)
+        self.maps.watch(self.time_of_day.follow)
         self._environment = environment
         self._shard_count = shard_count.ShardCountGuess(config, topology, environment.disk)
         self._is_restarting = False

@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 
 from respkv.cluster import timeofday
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.timeofday import JUMP_ACCEPTED_AFTER_S, TimeOfDay
+from respkv.cluster.topology import Node, Topology
 from respkv.keyspace import rdb
 from respkv.keyspace.values import STRING
 from respkv.raft.clock import Clock
@@ -115,6 +117,37 @@ def test_one_wrong_clock_of_three_is_ignored(clocks: Clocks, own_s: float) -> No
             day.on_peer_time(peer, int((clocks.running_s + UNIX_S - 5000) * 1000))
         clocks.passes(1)
         assert abs(error_s(day, clocks)) < 0.01
+
+
+@pytest.mark.parametrize(
+    ("hosts", "zones", "wrong"),
+    [
+        pytest.param("aaabc", "aaabc", 3, id="a machine with most of the processes has one vote"),
+        pytest.param("aaa", "", 1, id="nodes without a zone count separately on one host"),
+        pytest.param("abc", "xyy", 1, id="the hosts of one zone count separately"),
+    ],
+)
+@pytest.mark.parametrize("own", ["n0", "n2"])
+def test_clocks_are_counted_per_machine(clocks: Clocks, hosts: str, zones: str, wrong: int, own: str) -> None:
+    """The wall clocks of the first `wrong` nodes are an hour behind."""
+    nodes = [Node(f"n{index}", host, 1, 2, 3) for index, host in enumerate(hosts)]
+    errors_s = {node.id: -HOUR_S * (index < wrong) for index, node in enumerate(nodes)}
+    clocks.wall_ahead_s += errors_s.pop(own)
+    day = TimeOfDay(own)
+    named = {node.id: zone for node, zone in zip(nodes, zones, strict=False)}
+    day.follow(ClusterMap(founding="", topology=Topology.build(nodes, 1, 1), zones=named))
+    for peer, peer_error_s in errors_s.items():
+        day.on_peer_time(peer, int((UNIX_S + peer_error_s) * 1000))
+    clocks.passes(1)
+    assert abs(error_s(day, clocks)) < 0.01
+
+
+def test_the_clocks_of_removed_nodes_are_forgotten(clocks: Clocks, day: TimeOfDay) -> None:
+    for peer in "bc":
+        day.on_peer_time(peer, int((UNIX_S + HOUR_S) * 1000))
+    day.follow(ClusterMap(founding="", topology=Topology.build([Node("a", "a", 1, 2, 3)], 1, 1), removed=("b", "c")))
+    clocks.passes(1)
+    assert abs(error_s(day, clocks)) < 0.01
 
 
 def test_of_two_clocks_the_earlier_wins_unless_they_are_close(clocks: Clocks, day: TimeOfDay) -> None:
