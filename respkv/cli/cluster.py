@@ -2,7 +2,7 @@
 
 Each node's file, DIR/node-i/respkv.toml, is written once and never modified. It contains the cluster secret, so only
 its owner may read it. To add a node to the cluster, the operator creates another such file with the `join` option; that
-node is then run with the others.
+node is then run with the others. `respkv.cli.machine` handles `--processes`, and the directories that it has created.
 """
 
 from __future__ import annotations
@@ -11,33 +11,34 @@ import dataclasses
 import secrets
 import sys
 from collections.abc import Container, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from respkv.address import is_loopback
-from respkv.cli.supervisor import Supervisor, describe_cluster, newest_changed_map, node_environment
+from respkv.cli import machine
+from respkv.cli.cluster_files import (
+    HOST_DEFAULT,
+    PORT_DEFAULT,
+    REPLICAS_DEFAULT,
+    ClusterFlags,
+    checked_host,
+    node_files,
+    rejects_remote_clients,
+    within,
+    write,
+)
+from respkv.cli.supervisor import (
+    Supervisor,
+    describe_cluster,
+    ignored_variables,
+    newest_changed_map,
+    node_environment,
+    say,
+)
 from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
-from respkv.config.values import HOST
-from respkv.fileio.disk import make_directory, replace_file
+from respkv.config.machine import FILE as MACHINE_FILE
 
 NODES_DEFAULT: Final = 3
-REPLICAS_DEFAULT: Final = 3
-PORT_DEFAULT: Final = 7001
-HOST_DEFAULT: Final = "127.0.0.1"
-
-
-@dataclass(frozen=True)
-class ClusterFlags:
-    """The flags of `respkv cluster`; None means that a flag was not given."""
-
-    nodes: int | None = None
-    shards: int | None = None
-    replicas: int | None = None
-    port: int | None = None
-    hosts: str | None = None
-    sentinel_port: int | None = None
 
 
 def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int:
@@ -45,6 +46,11 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
 
     With `init_only`, it returns after creating the files.
     """
+    if flags.processes is not None or (directory / MACHINE_FILE).exists():
+        return machine.run(directory, flags, init_only=init_only)
+    for flag, value in (("--shared-port", flags.shared_port), ("--host", flags.host), ("--join", flags.join)):
+        if value is not None:
+            raise ConfigError(flag, "requires --processes")
     environ = node_environment()
     existing = _load(directory, environ)
     changed = newest_changed_map(existing.values())
@@ -67,7 +73,7 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
     configs = _load(directory, environ)
     for warning in dict.fromkeys(warning for config in configs.values() for warning in config.warnings):
         print(f"respkv: {warning}", file=sys.stderr)
-    if any(_rejects_remote_clients(config) for config in configs.values()):
+    if any(rejects_remote_clients(config) for config in configs.values()):
         print(
             "respkv: without a password only loopback clients are accepted: set requirepass or users, or "
             'protected-mode = "no", in each respkv.toml',
@@ -76,11 +82,13 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
     if init_only:
         print(f"{directory}: {describe_cluster(cluster)}")
         return 0
-    return Supervisor({directory / name: config for name, config in configs.items()}, cluster, removed).run()
+    if ignored := ignored_variables():
+        say(f"ignoring variables that each node's own file sets: {', '.join(ignored)}")
+    return Supervisor({directory / name: config for name, config in configs.items()}, cluster, removed, environ).run()
 
 
 def _load(directory: Path, environ: Mapping[str, str]) -> dict[str, Config]:
-    return {path.parent.name: load(path, environ) for path in _files(directory)}
+    return {path.parent.name: load(path, environ) for path in node_files(directory)}
 
 
 def _as_changed(founding: Cluster, cluster_map: ClusterMap) -> Cluster:
@@ -104,20 +112,9 @@ def _write_missing(
     for index, node in enumerate(founding.nodes):
         path = directory / f"node-{index + 1}" / "respkv.toml"
         if path.parent.name not in existing and node.id not in removed:
-            _write(path, _render(node, founding, sentinel_port + index if sentinel_port else 0))
+            write(path, _render(node, founding, sentinel_port + index if sentinel_port else 0))
             if existing:
                 print(f"{path} was missing: recreated from the other nodes' files")
-
-
-def _rejects_remote_clients(config: Config) -> bool:
-    """Whether protected mode rejects clients that connect to the node's configured address."""
-    has_users = bool(config.requirepass or config.user or config.aclfile)
-    return config.protected_mode and not has_users and not is_loopback(config.self_node.host)
-
-
-def _files(directory: Path) -> list[Path]:
-    found = [path for path in directory.glob("node-*/respkv.toml") if path.parent.name[5:].isdecimal()]
-    return sorted(found, key=lambda path: int(path.parent.name[5:]))
 
 
 def _first_sentinel_port(config: Config) -> int:
@@ -128,7 +125,7 @@ def _first_sentinel_port(config: Config) -> int:
 def _checked_sentinel_port(wanted: int | None, cluster: Cluster) -> int:
     """Returns the Sentinel port of node 1 of a new cluster, or 0 for none. Raises ConfigError."""
     count = len(cluster.nodes)
-    first = _within("--sentinel-port", wanted, 0, 0, 65535 - count + 1)
+    first = within("--sentinel-port", wanted, 0, 0, 65535 - count + 1)
     for node in cluster.nodes:
         for port in (node.port, node.cluster_port, node.peer_port):
             if first and first <= port < first + count:
@@ -161,10 +158,10 @@ def _listed(value: object) -> str:
 
 def _new_cluster(flags: ClusterFlags) -> Cluster:
     """Builds the cluster that the flags describe, with a random id and secret. Raises ConfigError."""
-    count = _within("--nodes", flags.nodes, NODES_DEFAULT, 1, 100)
-    shards = _within("--shards", flags.shards, Cluster.shards, 1, 100)
-    replicas = _within("--replicas", flags.replicas, min(REPLICAS_DEFAULT, count), 1, 15)
-    port = _within("--port", flags.port, PORT_DEFAULT, 1, 55535 - count + 1)
+    count = within("--nodes", flags.nodes, NODES_DEFAULT, 1, 100)
+    shards = within("--shards", flags.shards, Cluster.shards, 1, 100)
+    replicas = within("--replicas", flags.replicas, min(REPLICAS_DEFAULT, count), 1, 15)
+    port = within("--port", flags.port, PORT_DEFAULT, 1, 55535 - count + 1)
     if replicas > count:
         raise ConfigError("--replicas", f"{replicas} replicas need at least {replicas} nodes, not {count}")
     hosts = _hosts(HOST_DEFAULT if flags.hosts is None else flags.hosts, count)
@@ -174,25 +171,13 @@ def _new_cluster(flags: ClusterFlags) -> Cluster:
     return Cluster(id=secrets.token_hex(8), secret=secrets.token_hex(32), shards=shards, replicas=replicas, nodes=nodes)
 
 
-def _within(flag: str, value: int | None, default: int, low: int, high: int) -> int:
-    value = default if value is None else value
-    if not low <= value <= high:
-        raise ConfigError(flag, f"must be an integer from {low} to {high}, not {value}")
-    return value
-
-
 def _hosts(hosts: str, count: int) -> list[str]:
     found = [host.strip() for host in hosts.split(",") if host.strip()]
     if len(found) == 1:
         found *= count
     if len(found) != count:
         raise ConfigError("--hosts", f"must be one address or one for each of the {count} nodes, not {hosts!r}")
-    for host in found:
-        try:
-            HOST(host)
-        except ValueError as error:
-            raise ConfigError("--hosts", str(error)) from None
-    return found
+    return [checked_host("--hosts", host) for host in found]
 
 
 def _render(node: ClusterNode, cluster: Cluster, sentinel_port: int) -> str:
@@ -216,12 +201,3 @@ def _render(node: ClusterNode, cluster: Cluster, sentinel_port: int) -> str:
             if value != "":  # earlier versions reject keys that they do not know
                 lines.append(f'{key} = "{value}"' if isinstance(value, str) else f"{key} = {value}")
     return "\n".join(lines) + "\n"
-
-
-def _write(path: Path, content: str) -> None:
-    """Atomically writes a file that only its owner may read."""
-    try:
-        make_directory(path.parent)
-        replace_file(path, content.encode())
-    except OSError as error:
-        raise ConfigError(str(path), error.strerror or str(error)) from None

@@ -75,6 +75,19 @@ Each node logs to DIR/node-i/respkv.log. Ctrl-C stops the nodes that this
 command started. A node that is already running is left alone; a node that
 exits is reported and not restarted. A node that was removed from the cluster
 is not started.
+
+With --processes, it runs one node per core behind one client port, restarts
+nodes that exit, and divides the memory limits. Its settings are in
+DIR/machine.toml. docs/scaling.md has the details.
+
+    respkv cluster ./data --processes auto        then: redis-cli -p 6379
+
+To found a cluster of several machines, or to add a machine, set the same
+RESPKV_CLUSTER_SECRET and RESPKV_REQUIREPASS on each:
+
+    respkv cluster DIR --processes 4 --hosts 10.0.0.1,10.0.0.2,10.0.0.3 \\
+        --host 10.0.0.1
+    respkv cluster DIR --processes auto --join 10.0.0.1:6379 --host 10.0.0.4
 """
 
 STATUS = """Shows nodes, shards, leaders, replication lag and the running change.
@@ -264,22 +277,32 @@ _COLUMNS = (
 app.command(_server, name="server", help=SERVER, help_formatter=DefaultFormatter(column_specs=_COLUMNS))
 
 
+_HOSTS = "One address for all, or one per node; with --processes, one per founding machine. [default: 127.0.0.1]"
+
+
 @app.command(name="cluster", help=CLUSTER)
 def _cluster(
     directory: Annotated[str, Parameter(name="DIR", help="Directory for the nodes' configuration, data and logs.")],
     /,
     *,
     nodes: Annotated[int | None, Parameter(help="Number of nodes. [default: 3]")] = None,
-    shards: Annotated[int | None, Parameter(help="Number of shards. [default: 1]")] = None,
-    replicas: Annotated[int | None, Parameter(help="Replicas per shard. [default: 3]")] = None,
+    shards: Annotated[int | None, Parameter(help="Initial number of shards. [default: 1, or one per process]")] = None,
+    replicas: Annotated[
+        int | None, Parameter(help="Replicas per shard. [default: 3, or one per machine up to 3]")
+    ] = None,
     port: Annotated[int | None, Parameter(help="Port of node 1. [default: 7001]")] = None,
-    hosts: Annotated[str | None, Parameter(help="One address for all, or one per node. [default: 127.0.0.1]")] = None,
+    hosts: Annotated[str | None, Parameter(help=_HOSTS)] = None,
     sentinel_port: Annotated[int | None, Parameter(help="Sentinel port of node 1. [default: none]")] = None,
+    processes: Annotated[str | None, Parameter(help="Nodes behind the shared port: a number, or auto.")] = None,
+    shared_port: Annotated[int | None, Parameter(help="With --processes: the client port. [default: 6379]")] = None,
+    host: Annotated[str | None, Parameter(help="With --processes: this machine's address.")] = None,
+    join: Annotated[str | None, Parameter(help="With --processes: members of a cluster, HOST:PORT,...")] = None,
     init_only: Annotated[bool, Parameter(negative="", help="Write the configuration and exit.")] = False,
 ) -> int:
     from respkv.cli import cluster
+    from respkv.cli.cluster_files import ClusterFlags
 
-    wanted = cluster.ClusterFlags(nodes, shards, replicas, port, hosts, sentinel_port)
+    wanted = ClusterFlags(nodes, shards, replicas, port, hosts, sentinel_port, processes, shared_port, host, join)
     return cluster.run(resolve_path_argument("DIR", directory), wanted, init_only=init_only)
 
 

@@ -50,8 +50,10 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
 
     gc.disable()  # objects created by imports are permanent, so the collector need not scan them
     from respkv import log
+    from respkv.net import shared_port
     from respkv.node import node
     from respkv.server import preflight
+    from respkv.server.session.session import use_machine_wide_ids
 
     gc.freeze()
     gc.enable()
@@ -67,6 +69,9 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
             "the default, always, syncs each write before it is acknowledged"
         )
         log.get_logger().warning("reduced_durability", option="appendfsync", reason=reason)
+    if loaded.shared_port:
+        shared_port.check_supported(shared_port.OPTION)
+        use_machine_wide_ids()
     preflight.check(loaded)
     for option, reason in preflight.warnings(loaded).items():
         log.get_logger().warning("unsafe_configuration", option=option, reason=reason)

@@ -8,6 +8,8 @@ cluster is reported once, and is not started again. Cluster members that have no
 
 Each node runs in its own session, so a Ctrl-C reaches it only as a SIGTERM from the supervisor. If the supervisor is
 killed, the nodes keep running and the next `respkv cluster` leaves them alone.
+
+`respkv.cli.machine_supervisor` extends this supervisor with restarts, for `respkv cluster --processes`.
 """
 
 from __future__ import annotations
@@ -19,19 +21,20 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import Final, Protocol
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus, find_leaders
 from respkv.cli.output import console
 from respkv.cli.process import running_pid
 from respkv.cluster.map import ClusterMap
+from respkv.cluster.status import ClusterStatus
 from respkv.config import Cluster, Config, ConfigError, options
 from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX
@@ -46,7 +49,20 @@ POLL_S: Final = 0.5
 STOP_S: Final = 10.0
 READY_WARNING_S: Final = 15.0
 LOG_FILE: Final = "respkv.log"
+_LOG_TAIL_BYTES: Final = 64 << 10
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+
+class Child(Protocol):
+    """The part of `subprocess.Popen` with which the supervisor controls a node's process."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...
+
+    def send_signal(self, number: int, /) -> None: ...
+
+    def wait(self) -> int: ...
 
 
 @dataclass
@@ -56,7 +72,7 @@ class Process:
     directory: Path
     config: Config
     cluster_id: str
-    child: subprocess.Popen[bytes] | None = None
+    child: Child | None = None
     client: Client | None = None
     up: bool = False
     ever_up: bool = False
@@ -116,7 +132,8 @@ class Process:
         """Describes the server that sent `info`, or returns "" if it is this node."""
         if "node" not in info or "cluster_id" not in info:
             return "not a respkv node"
-        if info["cluster_id"] != self.cluster_id:
+        is_id_known = self.cluster_id or not self.config.join  # a joining node's configuration need not have it
+        if is_id_known and info["cluster_id"] != self.cluster_id:
             return f"node {info['node']} of another cluster"
         return f"node {info['node']} of this cluster" if info["node"] != self.name else ""
 
@@ -140,6 +157,11 @@ def node_environment() -> dict[str, str]:
     return {key: value for key, value in os.environ.items() if key not in _own_variables()}
 
 
+def ignored_variables() -> list[str]:
+    """Returns the names of the variables that are set, but that `node_environment` omits."""
+    return list(variables(os.environ, _own_variables())[0])
+
+
 @cache
 def _own_variables() -> frozenset[str]:
     own = [option.variable for name, option in options().items() if option.own or name.startswith("cluster.")]
@@ -147,9 +169,15 @@ def _own_variables() -> frozenset[str]:
 
 
 class Supervisor:
-    """Starts, monitors and stops the nodes in the given directories, except those whose ids are `removed`."""
+    """Starts, monitors and stops the nodes in the given directories, except those whose ids are `removed`.
 
-    def __init__(self, configs: dict[Path, Config], cluster: Cluster, removed: Iterable[str]) -> None:
+    `environ` is the nodes' environment.
+    """
+
+    def __init__(
+        self, configs: dict[Path, Config], cluster: Cluster, removed: Iterable[str], environ: Mapping[str, str]
+    ) -> None:
+        self._environ = environ
         self._processes = [Process(directory.resolve(), config, cluster.id) for directory, config in configs.items()]
         self._cluster = cluster
         self._removed = set(removed)
@@ -170,8 +198,6 @@ class Supervisor:
             del handlers[signal.SIGHUP]
         old = {number: signal.signal(number, handler) for number, handler in handlers.items()}
         try:
-            if left_out := variables(os.environ, _own_variables())[0]:
-                say(f"ignoring variables that each node's own file sets: {', '.join(left_out)}")
             self._forget_removed()
             for process in self._processes:
                 if process.name not in self._removed:
@@ -193,10 +219,14 @@ class Supervisor:
         """Polls the nodes until a signal arrives. Returns False if every node has exited."""
         while not self._stop.is_set():
             self._poll_nodes()
-            if not any(_alive(process) for process in self._processes):
+            if not self._has_nodes():
                 return False
             self._stop.wait(POLL_S)
         return True
+
+    def _has_nodes(self) -> bool:
+        """Whether any node is left to supervise."""
+        return any(_alive(process) for process in self._processes)
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
         self._signals += 1
@@ -207,9 +237,14 @@ class Supervisor:
         if pid:
             say(f"{process.name} is already running as process {pid}: left alone")
             return
-        if _is_port_in_use(process.address):
+        if is_port_in_use(process.address):
             say(f"{process.name}: port {process.address} is already in use: not started")
             return
+        if error := self._spawn(process):
+            raise error
+
+    def _spawn(self, process: Process) -> ConfigError | None:
+        """Starts the node's process. Returns the error if that fails."""
         try:
             process.log.touch(FILE_MODE)
             with process.log.open("ab") as log:
@@ -219,13 +254,14 @@ class Supervisor:
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     start_new_session=True,
-                    env=node_environment(),
+                    env=self._environ,
                 )
         except OSError as error:
             if error.errno == errno.EAGAIN:
                 reason = "cannot start another process: raise this limit or the container's pids limit"
-                raise ConfigError("ulimit -u", reason) from None
-            raise ConfigError(str(process.log), error.strerror or str(error)) from None
+                return ConfigError("ulimit -u", reason)
+            return ConfigError(str(process.log), error.strerror or str(error))
+        return None
 
     def _forget_removed(self) -> None:
         """Stops supervising the nodes that were removed from the cluster, once they have exited."""
@@ -240,18 +276,22 @@ class Supervisor:
         if (stored := newest_changed_map([process.config])) is not None:
             self._removed.update(stored.removed)
         if process.name not in self._removed:
-            say(f"{process.name} down: {_describe_exit(status)}; see {process.log}")
-            if not process.ever_up:
-                say(f"{process.name} last log line: {_last_line(process.log)}")
+            self._report_down(process, status)
         process.child = None
         process.up = False
         process.status = NodeStatus(str(process.address), process.name)
 
+    def _report_down(self, process: Process, status: int) -> None:
+        """Reports the exit of a node that is still a member."""
+        say(f"{process.name} down: {_describe_exit(status)}; see {process.log}")
+        if not process.ever_up:
+            say(f"{process.name} last log line: {last_line(process.log)}")
+
     def _poll_nodes(self) -> None:
         """Polls each node once and reports exits, removals, changes in availability and leader changes."""
         for process in self._processes:
-            if process.child is not None and process.child.poll() is not None:
-                self._report_exit(process, process.child.returncode)
+            if process.child is not None and (status := process.child.poll()) is not None:
+                self._report_exit(process, status)
                 continue
             before = process.other_server
             answers = process.poll()
@@ -268,18 +308,40 @@ class Supervisor:
         self._poll_leaders()
         if not self._ready and self._is_ready():
             self._ready = True
-            print_connections(self._processes, self._cluster)
+            self._report_ready()
         elif not self._ready and not self._warned and time.monotonic() > self._started + READY_WARNING_S:
             self._warned = True
-            self._report_not_ready()
+            say(f"not ready yet: waiting for {' and '.join(self._waiting_for())}")
 
-    def _report_not_ready(self) -> None:
+    def _waiting_for(self) -> list[str]:
+        """Describes what keeps the cluster from being ready."""
         unresponsive = [process.name for process in self._processes if not process.up]
-        shards = range(self._cluster.shards)
-        leaderless = [str(shard) for shard in shards if not self._leaders.get(shard)]
         missing = [f"{', '.join(unresponsive)} to respond"] if unresponsive else []
-        missing += [f"a leader of shard {', '.join(leaderless)}"] if leaderless else []
-        say(f"not ready yet: waiting for {' and '.join(missing)}")
+        if leaderless := self._leaderless_shards():
+            missing.append(f"a leader of shard {', '.join(map(str, leaderless))}")
+        return missing
+
+    def _membership(self) -> ClusterStatus | None:
+        """Returns the newest membership that a node reports. It outdates the files if nodes or shards have changed."""
+        views = filter(None, (process.status.membership for process in self._processes))
+        return max(views, key=lambda view: view.epoch, default=None)
+
+    def _shard_ids(self) -> list[int]:
+        view = self._membership()
+        return list(range(self._cluster.shards)) if view is None else [shard.id for shard in view.shards]
+
+    def _leaderless_shards(self) -> list[int]:
+        return [shard for shard in self._shard_ids() if not self._leaders.get(shard)]
+
+    def _describe_cluster(self) -> str:
+        view = self._membership()
+        if view is None:
+            return describe_cluster(self._cluster)
+        return _describe_counts(len(view.nodes), len(view.shards), min(len(shard.replicas) for shard in view.shards))
+
+    def _report_ready(self) -> None:
+        say(f"ready: {self._describe_cluster()}")
+        print_block(self._processes, _connection_hints(self._processes, len(self._shard_ids())))
 
     def _report_up(self, process: Process) -> None:
         if process.child is not None:
@@ -313,8 +375,7 @@ class Supervisor:
     def _is_ready(self) -> bool:
         """Whether every running node responds and every shard has a leader."""
         running = [process for process in self._processes if _alive(process)]
-        leaders = [leader for leader in self._leaders.values() if leader]
-        return bool(running) and all(process.up for process in running) and len(leaders) == self._cluster.shards
+        return bool(running) and all(process.up for process in running) and not self._leaderless_shards()
 
     def _shut_down(self) -> int:
         """Sends SIGTERM to the nodes started here, then SIGKILL after STOP_S seconds or on a second signal."""
@@ -325,7 +386,7 @@ class Supervisor:
         if children:
             say(f"stopping {', '.join(process.name for process in children)}")
         for process in children:
-            _child(process).terminate()
+            _child(process).send_signal(signal.SIGTERM)
         deadline = time.monotonic() + STOP_S
         before = self._signals
         while time.monotonic() < deadline and self._signals == before:
@@ -334,20 +395,20 @@ class Supervisor:
             time.sleep(0.05)
         killed = [process for process in children if _child(process).poll() is None]
         for process in killed:
-            _child(process).kill()
+            _child(process).send_signal(signal.SIGKILL)
             _child(process).wait()
             say(f"{process.name} did not stop in time: killed")
         for process in children:
             # A node that SIGTERM ended before it had installed its handler also counts as stopped cleanly.
-            if process not in killed and _child(process).returncode not in (0, -signal.SIGTERM):
-                say(f"{process.name} exited: {_describe_exit(_child(process).returncode)}; see {process.log}")
+            if process not in killed and (status := _child(process).wait()) not in (0, -signal.SIGTERM):
+                say(f"{process.name} exited: {_describe_exit(status)}; see {process.log}")
         if not killed:
             say("stopped")
         return 1 if killed else 0
 
 
-def print_connections(processes: list[Process], cluster: Cluster) -> None:
-    """Prints the nodes' addresses and connection examples once the cluster is ready."""
+def print_block(processes: list[Process], text: str) -> None:
+    """Prints a table of the nodes' addresses and process ids, followed by `text`."""
     from rich.table import Table
 
     table = Table("node", "standalone view", "cluster view", "process", box=None, pad_edge=False)
@@ -356,21 +417,23 @@ def print_connections(processes: list[Process], cluster: Cluster) -> None:
         pid = process.child.pid if process.child else running_pid(process.directory)
         state = str(pid or "?") if process.up else "down"
         table.add_row(process.name, f"{node.host}:{node.port}", f"{node.host}:{node.cluster_port}", state)
-    first = next(process for process in processes if process.up).config.self_node
-    say(f"ready: {describe_cluster(cluster)}")
-    host = "" if first.host in ("127.0.0.1", "localhost") else f" -h {first.host}"
     with _output():
         print()
         console().print(table)
-        print(f"""
+        print(f"\n{text}\n")
+
+
+def _connection_hints(processes: list[Process], shards: int) -> str:
+    first = next(process for process in processes if process.up).config.self_node
+    host = "" if first.host in ("127.0.0.1", "localhost") else f" -h {first.host}"
+    return f"""\
   redis-cli{host} -p {first.port}          acts as one Redis server; use any node
   redis-cli{host} -c -p {first.cluster_port}       acts as a Redis Cluster
   redis.Redis(host="{first.host}", port={first.port}, decode_responses=True)
   redis.RedisCluster(host="{first.host}", port={first.cluster_port}, decode_responses=True)
 {_sentinel_hint(processes)}
-{_shard_hint(cluster)}
-{_stop_hint(processes)}
-""")
+{_shard_hint(shards)}
+{_stop_hint(processes)}"""
 
 
 def _sentinel_hint(processes: list[Process]) -> str:
@@ -389,14 +452,18 @@ def _stop_hint(processes: list[Process]) -> str:
     return "Ctrl-C stops the nodes." if all(started) else "Ctrl-C stops the nodes that were started here."
 
 
-def _shard_hint(cluster: Cluster) -> str:
-    if cluster.shards > 1:
+def _shard_hint(shards: int) -> str:
+    if shards > 1:
         return "Commands are fastest within one shard. A hash tag keeps keys together: {user1}:name, {user1}:age."
     return "One leader executes all writes. To spread them over the nodes: respkv cluster NEW-DIR --shards 3"
 
 
 def describe_cluster(cluster: Cluster) -> str:
-    counts = (len(cluster.nodes), "node"), (cluster.shards, "shard"), (cluster.replicas, "replica")
+    return _describe_counts(len(cluster.nodes), cluster.shards, cluster.replicas)
+
+
+def _describe_counts(nodes: int, shards: int, replicas: int) -> str:
+    counts = (nodes, "node"), (shards, "shard"), (replicas, "replica")
     return ", ".join(counted(*count) for count in counts) + " of each"
 
 
@@ -419,13 +486,13 @@ def _alive(process: Process) -> bool:
     return process.up or process.runs
 
 
-def _child(process: Process) -> subprocess.Popen[bytes]:
+def _child(process: Process) -> Child:
     if process.child is None:
         raise AssertionError("only for nodes started here")
     return process.child
 
 
-def _is_port_in_use(address: Address) -> bool:
+def is_port_in_use(address: Address) -> bool:
     """Whether a server accepts connections at `address`."""
     try:
         Client(replace(address, password=""), timeout_s=1.0).close()
@@ -443,9 +510,12 @@ def _describe_exit(status: int) -> str:
         return f"killed by signal {-status}"
 
 
-def _last_line(log: Path) -> str:
+def last_line(log: Path) -> str:
+    """Returns the last line of a node's log that is not blank."""
     try:
-        lines: Iterable[str] = log.read_text(errors="replace").splitlines()
+        with log.open("rb") as file:
+            file.seek(max(0, log.stat().st_size - _LOG_TAIL_BYTES))
+            lines = file.read().decode(errors="replace").splitlines()
     except OSError:
         return "nothing"
-    return next((line for line in reversed(list(lines)) if line.strip()), "nothing")
+    return next((line for line in reversed(lines) if line.strip()), "nothing")

@@ -9,7 +9,7 @@ The file may also be a `redis.conf`: the module `redis_conf` reads its syntax an
 settings.
 
 `tree` declares the options, `values` parses their values, `load` merges the sources, and `live` holds the configuration
-of a running server, which CONFIG SET can change.
+of a running server, which CONFIG SET can change. `machine` derives the files of a machine's processes from one file.
 """
 
 from respkv.config.live import Live, Parameter, parameters

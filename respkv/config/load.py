@@ -389,7 +389,8 @@ def _check(config: Config) -> None:
             f"must be at most half of election-timeout-ms ({config.election_timeout_ms}), not {config.heartbeat_ms}",
         )
     ports: dict[int, str] = {}
-    for name in ("port", "cluster-port", "peer-port", "metrics-port", "sentinel-port", "tls-port", "tls-cluster-port"):
+    plain = ("port", "cluster-port", "peer-port", "shared-port", "metrics-port", "sentinel-port")
+    for name in (*plain, "tls-port", "tls-cluster-port"):
         port = getattr(config, name.replace("-", "_"))
         other = ports.setdefault(port, name)
         if port and other != name and name != f"tls-{other}":

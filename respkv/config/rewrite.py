@@ -7,6 +7,7 @@ from typing import Any
 
 import tomlkit
 
+from respkv.config import machine
 from respkv.config.load import ConfigError
 from respkv.config.redis import as_text
 from respkv.config.redis_conf import is_redis_conf, quoted
@@ -20,11 +21,14 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
     """Returns the path of the configuration file, and its content updated with the `changed` fields of `config`.
 
     The content is UTF-8 without a byte-order mark, whatever the original encoding. Raises OSError, and ConfigError if
-    there is no file, if it cannot be parsed, or if a value cannot be written as TOML.
+    there is no file, if it is generated or cannot be parsed, or if a value cannot be written as TOML.
     """
     if config.file is None:
         raise ConfigError("config", "The server is running without a config file")
     data = config.file.read_bytes()
+    if data.startswith(machine.GENERATED_HEADER.encode()):
+        source = config.file.parent.parent / machine.FILE
+        raise ConfigError("config", f"The config file is generated at every start; edit {source} instead")
     values = {
         name: getattr(config, option.field)
         for name, option in options().items()

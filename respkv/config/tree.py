@@ -132,6 +132,9 @@ class Config:
     peer_port: int = option(
         0, "peer-port", PORT_OR_ZERO, "Port for traffic between nodes; 0 means port + 10000.", own=True
     )
+    shared_port: int = option(
+        0, "shared-port", PORT_OR_ZERO, "Port of the standalone view that this machine's nodes share; 0 disables it."
+    )
     join: str = option("", "join", text(), "Members through which an empty node joins: HOST:PORT,...", own=True)
     host: str = option(
         "", "host", optional_host, "Address at which other nodes reach a node that cluster.nodes omits.", own=True

@@ -17,7 +17,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -57,7 +57,18 @@ async def listen(
     found = await open_each(addresses, port, option, open_at)
     if not any(server.sockets for server in found):  # addresses of an unsupported family are skipped
         raise _no_address_error(addresses)
-    return [*found, *await _share(loop, factory, found, ACCEPTS_PER_ITERATION - 1, backlog, context)]
+    return [*found, *await _share(loop, factory, _sockets_of(found), ACCEPTS_PER_ITERATION - 1, backlog, context)]
+
+
+async def serve(
+    loop: asyncio.AbstractEventLoop,
+    factory: Callable[[], asyncio.BaseProtocol],
+    sockets: Iterable[socket.socket],
+    backlog: int,
+    context: ssl.SSLContext | None,
+) -> list[asyncio.Server]:
+    """Accepts connections on duplicates of `sockets`. The caller must close both the servers and the sockets."""
+    return await _share(loop, factory, sockets, ACCEPTS_PER_ITERATION, backlog, context)
 
 
 async def open_each(
@@ -148,25 +159,30 @@ async def relisten(
 
     No connection is refused or closed. Raises OSError, in which case `servers` keep listening.
     """
-    renewed = await _share(loop, factory, servers, ACCEPTS_PER_ITERATION, backlog, context)
+    renewed = await _share(loop, factory, _sockets_of(servers), ACCEPTS_PER_ITERATION, backlog, context)
     for server in servers:
         server.close()
     return renewed
 
 
+def _sockets_of(servers: Sequence[asyncio.Server]) -> Iterable[socket.socket]:
+    """Returns one socket for each address on which `servers` listen."""
+    return {sock.getsockname(): sock for server in servers for sock in server.sockets}.values()
+
+
 async def _share(
     loop: asyncio.AbstractEventLoop,
     factory: Callable[[], asyncio.BaseProtocol],
-    servers: Sequence[asyncio.Server],
+    sockets: Iterable[socket.socket],
     count: int,
     backlog: int,
     context: ssl.SSLContext | None,
 ) -> list[asyncio.Server]:
-    """Creates `count` more asyncio servers for each socket of `servers`, each on a duplicate of its descriptor."""
+    """Creates `count` asyncio servers for each of `sockets`, each on a duplicate of its descriptor."""
     handshake_s = HANDSHAKE_S if context is not None else None
     found = []
     with contextlib.ExitStack() as on_error:
-        for own in {sock.getsockname(): sock for server in servers for sock in server.sockets}.values():
+        for own in sockets:
             for _ in range(count):
                 shared = on_error.enter_context(socket.fromfd(own.fileno(), own.family, own.type, own.proto))
                 created = await loop.create_server(

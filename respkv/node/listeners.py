@@ -1,4 +1,4 @@
-"""The client listeners: the standalone and cluster views, plain and TLS, the Unix socket, and the Sentinel port.
+"""The client listeners: both views, plain and TLS, the Unix socket, the shared port and the Sentinel port.
 
 The *standalone view* presents the whole cluster as one Redis server with all keys. The *cluster view* presents the node
 as a Redis Cluster node. Each view has its own ports.
@@ -12,12 +12,14 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from respkv.config import Config
 from respkv.config.live import Live
-from respkv.net import tls
-from respkv.net.listener import cannot_listen, listen, listen_unix, relisten
+from respkv.net import shared_port, tls
+from respkv.net.listener import cannot_listen, listen, listen_unix, relisten, serve
+
+READY_POLL_S: Final = 0.05
 
 Accept = Callable[[bool], asyncio.BaseProtocol]
 """Creates the protocol for a new connection. The argument says whether the client gets the cluster view."""
@@ -38,6 +40,8 @@ class ClientListeners:
         self._accept = accept
         self._plain: list[asyncio.Server] = []
         self._secure: list[_TlsListener] = []
+        self._shared = shared_port.SharedPort()
+        self._opening_shared: asyncio.Task[object] | None = None
 
     def _factory(self, cluster_view: bool) -> Callable[[], asyncio.BaseProtocol]:
         return lambda: self._accept(cluster_view)
@@ -82,6 +86,27 @@ class ClientListeners:
         elif config.sentinel_port:
             self._plain += await self._listen("sentinel-port", config.sentinel_port, factory)
 
+    async def open_shared(self, is_ready: Callable[[], bool], cluster_id: Callable[[], str]) -> None:
+        """Opens the shared port if it is configured, with TLS if the standalone view has it. Raises ConfigError.
+
+        It first waits until the node is ready and knows its cluster's random id, because the kernel sends connections
+        to every process that listens. Run it as a task, which `close` cancels.
+        """
+        if not self._live.config.shared_port:
+            return
+        self._opening_shared = asyncio.current_task()
+        while not (is_ready() and cluster_id()):  # noqa: ASYNC110 - readiness has no event
+            await asyncio.sleep(READY_POLL_S)
+        config, factory = self._live.config, self._factory(cluster_view=False)
+        context = tls.for_clients(config) if config.tls_port else None
+        sockets = await self._shared.open(config.bind_addresses, config.shared_port, config.tcp_backlog, cluster_id())
+        servers = await serve(self._loop, factory, sockets, config.tcp_backlog, context)
+        if context is None:
+            self._plain += servers
+        else:
+            self._secure.append(_TlsListener(shared_port.OPTION, factory, servers))
+        self._opening_shared = None
+
     async def renew(self, config: Config) -> None:
         """Uses the certificates of `config` for new TLS connections.
 
@@ -98,11 +123,14 @@ class ClientListeners:
                 raise cannot_listen(option, "cannot replace the listener", error) from None
 
     def close(self) -> None:
+        if self._opening_shared is not None:
+            self._opening_shared.cancel()
         for server in self._plain:
             server.close()
         for listener in self._secure:
             for server in listener.servers:
                 server.close()
+        self._shared.close()
         unixsocket = self._live.config.unixsocket
         if unixsocket is not None:
             unixsocket.unlink(missing_ok=True)

@@ -44,6 +44,7 @@ log = structlog.get_logger()
 
 FORMAT: Final = 1
 ACCEPT_DATA_LOSS: Final = "accept-data-loss"  # a file that the operator creates in the data directory
+WRONG_DIRECTORY: Final = "wrong_directory"  # the logged cause of `WrongDirectory`; the supervisor then does not restart
 REFILL_REPLICAS: Final = 3  # with fewer replicas, the remaining ones cannot elect a leader to refill an empty one
 
 

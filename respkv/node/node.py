@@ -131,6 +131,9 @@ class Node:
         await self._listeners.open()
         await self._listeners.open_sentinel(server.sentinel.connect)
         server.readiness.phase = None
+        self._keep_running(
+            self._listeners.open_shared(lambda: not server.readiness.problem(), lambda: core.vetting.manifest.cluster)
+        )
         if tls.is_used(config):
             self._watch_certificates()
         log.info(
@@ -289,8 +292,8 @@ class Node:
 
     def fatal(self, error: BaseException) -> None:
         """Exits immediately, so that nothing more is acknowledged."""
-        if isinstance(error, manifest.WrongDirectory):
-            log.critical("node_cannot_start", error=str(error))
+        if isinstance(error, (manifest.WrongDirectory, ConfigError)):
+            _log_cannot_start(error)
             self._remove_pid()
         else:
             log.critical("node_failed", error=f"{type(error).__name__}: {error}", exc_info=error)
@@ -395,9 +398,16 @@ def run(config: Config, on_listening: Callable[[], None] = lambda: None) -> int:
         while uvloop.run(_run_once(config, on_listening)):
             pass
     except (*_CANNOT_START, OSError) as error:
-        log.critical("node_cannot_start", error=str(error))
+        _log_cannot_start(error)
         return 1
     return 0
+
+
+def _log_cannot_start(error: BaseException) -> None:
+    has_other_shards = isinstance(error, ConfigError) and error.option == "cluster.shards"
+    is_refused = has_other_shards or isinstance(error, manifest.WrongDirectory)
+    cause = {"cause": manifest.WRONG_DIRECTORY} if is_refused else {}
+    log.critical("node_cannot_start", error=str(error), **cause)
 
 
 async def _run_once(config: Config, on_listening: Callable[[], None]) -> bool:

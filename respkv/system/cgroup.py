@@ -7,6 +7,7 @@ A container sees all cores and memory of its host; its limits are in the files o
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -26,6 +27,21 @@ def groups(controller: str, process: Path = PROCESS) -> Iterator[Path]:
             yield group
             if group == mount:
                 break
+
+
+def usable_cpus(process: Path = PROCESS) -> int:
+    """Returns the number of CPUs that the process can keep busy, given its affinity and its cgroups' CPU quotas.
+
+    A quota is rounded down, because a throttled process stalls, but the result is at least 1.
+    """
+    found = platform.allowed_cpus()
+    for group in groups("cpu", process):
+        for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):  # cgroup v2 and v1
+            with suppress(OSError, ValueError):  # a file is missing, or the quota is "max"
+                quota_us, period_us = (int(word) for name in names for word in (group / name).read_text().split())
+                if quota_us > 0:
+                    found = min(found, max(1, quota_us // period_us))
+    return found
 
 
 def _innermost(controller: str, process: Path) -> Iterator[tuple[Path, Path]]:

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache, partial
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -173,15 +174,40 @@ def tcp_bytes(sock: Any) -> tuple[int, int]:
 
 def has_listener(port: int) -> bool:
     """Whether any process listens on a TCP port. Without /proc it returns True."""
+    rows = _tcp_sockets()
+    return not rows or any(_listens_on(row, port) for row in rows)
+
+
+def tcp_listeners(port: int) -> list[tuple[IPv4Address | IPv6Address, int]]:
+    """The address and inode of each socket, of any process, that listens on a TCP port. Empty without /proc."""
+    found = []
+    for row in _tcp_sockets():
+        if _listens_on(row, port):
+            words = bytes.fromhex(row[1].partition(":")[0])  # 32-bit words in host byte order
+            count = len(words) // 4
+            found.append((ip_address(struct.pack(f"={count}I", *struct.unpack(f">{count}I", words))), int(row[9])))
+    return found
+
+
+def _tcp_sockets() -> list[list[str]]:
+    """The rows of /proc/net/tcp and tcp6, split into columns."""
     try:
         tables = [file.read_text() for file in (PROC / "self/net").glob("tcp*")]
     except OSError:
-        return True
-    rows = [row.split() for table in tables for row in table.splitlines()[1:]]
-    return not rows or any(int(row[1].rpartition(":")[2], 16) == port and row[3] == _TCP_LISTEN for row in rows)
+        return []
+    return [row.split() for table in tables for row in table.splitlines()[1:]]
+
+
+def _listens_on(row: list[str], port: int) -> bool:
+    return row[3] == _TCP_LISTEN and int(row[1].rpartition(":")[2], 16) == port
 
 
 # -- processes and memory
+
+
+def allowed_cpus() -> int:
+    """The number of CPUs in this process's affinity mask. The fallback is the number of CPUs of the machine."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def command_line(pid: int) -> list[str] | None:

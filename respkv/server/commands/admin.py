@@ -19,6 +19,7 @@ from respkv.commands.core.table import command
 from respkv.config.live import Live
 from respkv.raft.journal import Journal
 from respkv.reply import OK, Reply, Simple
+from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.host.process import NodeControl
 from respkv.server.host.replicas import LocalReplicas
@@ -122,7 +123,7 @@ def failover(call: Call, router: SlotRouter, replicas: LocalReplicas, peers: Pee
     syntax="[nosave_save: NOSAVE | SAVE] [NOW@7.0.0] [FORCE@7.0.0] [ABORT@7.0.0]",
     history=("7.0.0 Takes `ABORT`, `FORCE` and `NOW`",),
 )
-def shutdown(call: Call, control: NodeControl) -> Reply | Later:
+def shutdown(call: Call, live: Live, control: NodeControl) -> Reply | Later:
     """Stops the node gracefully. That always syncs the journal, so the options have no effect.
 
     There is never a shutdown to ABORT. As in Redis there is no reply: the connection closes when the node has
@@ -135,6 +136,7 @@ def shutdown(call: Call, control: NodeControl) -> Reply | Later:
         if len(options) > 1:
             raise errors.syntax()
         raise errors.generic("No shutdown in progress.")
+    require_own_port(call.session, live.config, "SHUTDOWN")
     control.stop()
     return LATER
 

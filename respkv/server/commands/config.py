@@ -20,6 +20,7 @@ from respkv.config.redis import HIDDEN
 from respkv.fileio.disk import replace_file
 from respkv.reply import OK, Reply, RespError
 from respkv.server.commands.containers import container, declare_help
+from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import Call
 from respkv.server.metrics.sources import MetricSources
 
@@ -72,6 +73,7 @@ def config_get(call: Call, live: Live) -> Reply:
     history=("7.0.0 Takes several parameters",),
 )
 def config_set(call: Call, live: Live) -> Reply:
+    require_own_port(call.session, live.config, "CONFIG SET")
     args = call.args
     if len(args) % 2:
         raise errors.syntax()

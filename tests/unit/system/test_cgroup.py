@@ -1,4 +1,4 @@
-"""How much memory a process may use under the cgroup layouts of common container runtimes."""
+"""How much memory and how many CPUs a process may use under the cgroup layouts of common container runtimes."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from respkv.server.host.memory import usable_bytes
+from respkv.system.cgroup import usable_cpus
 
 V2 = "31 23 0:27 {root} {tmp}/cg rw,nosuid - cgroup2 cgroup rw,nsdelegate\n"
 
@@ -41,3 +42,25 @@ def test_the_smallest_cgroup_limit_applies(
 ) -> None:
     lay_out(tmp_path, cgroup, mountinfo, files)
     assert usable_bytes(tmp_path) == expected
+
+
+V1_CPU = "35 32 0:32 / {tmp}/cg rw,relatime - cgroup cgroup rw,cpu,cpuacct\n"
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "mountinfo", "files", "expected"),
+    [
+        ("0::/pod/box\n", V2, {"pod/cpu.max": "250000 100000", "pod/box/cpu.max": "max 100000"}, 2),
+        ("0::/\n", V2, {"cpu.max": "50000 100000"}, 1),
+        ("0::/\n", V2, {"cpu.max": "6400000 100000"}, 8),
+        ("0::/\n", V2, {}, 8),
+        ("4:cpu,cpuacct:/\n", V1_CPU, {"cpu.cfs_quota_us": "300000", "cpu.cfs_period_us": "100000"}, 3),
+        ("4:cpu,cpuacct:/\n", V1_CPU, {"cpu.cfs_quota_us": "-1", "cpu.cfs_period_us": "100000"}, 8),
+    ],
+)
+def test_the_cpu_count_respects_affinity_and_quotas(
+    cgroup: str, mountinfo: str, files: dict[str, str], expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _pid: set(range(8)))
+    lay_out(tmp_path, cgroup, mountinfo, files)
+    assert usable_cpus(tmp_path) == expected

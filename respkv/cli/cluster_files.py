@@ -1,0 +1,70 @@
+"""The flags of `respkv cluster`, and access to the nodes' configuration files, DIR/node-i/respkv.toml."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from respkv.address import is_loopback
+from respkv.config import Config, ConfigError
+from respkv.config.values import HOST
+from respkv.fileio.disk import make_directory, replace_file
+
+REPLICAS_DEFAULT: Final = 3
+PORT_DEFAULT: Final = 7001
+HOST_DEFAULT: Final = "127.0.0.1"
+
+
+@dataclass(frozen=True)
+class ClusterFlags:
+    """The flags of `respkv cluster`; None means that a flag was not given."""
+
+    nodes: int | None = None
+    shards: int | None = None
+    replicas: int | None = None
+    port: int | None = None
+    hosts: str | None = None
+    sentinel_port: int | None = None
+    processes: str | None = None
+    shared_port: int | None = None
+    host: str | None = None
+    join: str | None = None
+
+
+def within(flag: str, value: int | None, default: int, low: int, high: int) -> int:
+    """Returns the value of an integer flag, or its default. Raises ConfigError if it is out of range."""
+    value = default if value is None else value
+    if not low <= value <= high:
+        raise ConfigError(flag, f"must be an integer from {low} to {high}, not {value}")
+    return value
+
+
+def checked_host(flag: str, host: str) -> str:
+    """Returns `host`, or raises ConfigError if it is not a host name or address."""
+    try:
+        HOST(host)
+    except ValueError as error:
+        raise ConfigError(flag, str(error)) from None
+    return host
+
+
+def node_files(directory: Path) -> list[Path]:
+    """Returns the nodes' configuration files, ordered by number."""
+    found = [path for path in directory.glob("node-*/respkv.toml") if path.parent.name[5:].isdecimal()]
+    return sorted(found, key=lambda path: int(path.parent.name[5:]))
+
+
+def rejects_remote_clients(config: Config) -> bool:
+    """Whether protected mode rejects clients that connect to the node's configured address."""
+    has_users = bool(config.requirepass or config.user or config.aclfile)
+    return config.protected_mode and not has_users and not is_loopback(config.self_node.host)
+
+
+def write(path: Path, content: str) -> None:
+    """Atomically writes a file that only its owner may read."""
+    try:
+        make_directory(path.parent)
+        replace_file(path, content.encode())
+    except OSError as error:
+        raise ConfigError(str(path), error.strerror or str(error)) from None
