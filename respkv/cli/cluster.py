@@ -62,7 +62,7 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
         founding = _new_cluster(flags)
         sentinel_port = _checked_sentinel_port(flags.sentinel_port, founding)
     cluster = founding if changed is None else _as_changed(founding, changed)
-    for line in _ignored_flags(flags, cluster, sentinel_port):
+    for line in _ignored_flags(flags, dataclasses.replace(cluster, shards=founding.shards), sentinel_port):
         print(f"respkv: {line}", file=sys.stderr)
     for name, config in founders.items():
         if changed is None and config.cluster != founding:
@@ -94,11 +94,12 @@ def _load(directory: Path, environ: Mapping[str, str]) -> dict[str, Config]:
 def _as_changed(founding: Cluster, cluster_map: ClusterMap) -> Cluster:
     """Returns `founding`, the initial `[cluster]` settings, updated to the current members in `cluster_map`."""
     topology = cluster_map.topology
+    placement = [replicas for replicas in cluster_map.placement if replicas]  # a removed shard has none
     return dataclasses.replace(
         founding,
         id=topology.cluster_id,
-        shards=len(topology.shards),
-        replicas=min(map(len, cluster_map.placement)),
+        shards=len(placement),
+        replicas=min(map(len, placement)),
         nodes=tuple(
             ClusterNode(each.id, each.host, each.port, each.cluster_port, each.peer_port) for each in topology.nodes
         ),

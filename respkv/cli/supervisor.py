@@ -327,8 +327,9 @@ class Supervisor:
         return max(views, key=lambda view: view.epoch, default=None)
 
     def _shard_ids(self) -> list[int]:
+        """Returns the numbers of the cluster's shards. While no node reports them, the last known ones."""
         view = self._membership()
-        return list(range(self._cluster.shards)) if view is None else [shard.id for shard in view.shards]
+        return list(self._leaders or range(self._cluster.shards)) if view is None else [each.id for each in view.shards]
 
     def _leaderless_shards(self) -> list[int]:
         return [shard for shard in self._shard_ids() if not self._leaders.get(shard)]
@@ -359,6 +360,7 @@ class Supervisor:
             if leader != before and self._ready:
                 text = f"leader {before} -> {leader}" if before and leader else f"leader {leader}"
                 say(f"shard {shard}: {text if leader else 'no leader'}")
+        self._leaders = {shard: self._leaders.get(shard) for shard in self._shard_ids()}  # drops removed shards
         for shard, before in self._leaders.items():
             if shard not in leaders and before is not None and self._ready:
                 say(f"shard {shard}: no replica responds")
