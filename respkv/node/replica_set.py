@@ -111,6 +111,7 @@ class ReplicaSet:
         ]
         for handle in self.handles:
             handle.hooks.step_down_recipients = self._step_down_recipients
+            handle.hooks.peer_version = peers.version_of
         for number in journal.tombstones:
             delete_directory(self._path(number), disk)
         for number in journal.logs:

@@ -10,6 +10,8 @@ The handle creates these components and connects them. None of them calls the ha
 | `LeaderRole`      | on the leader: executes batches and proposes their writes         |
 | `ForwardClient`   | on other nodes: sends batches and reads to the leader             |
 | `ForwardServer`   | on the leader: accepts what other nodes forward                   |
+| `OutcomeClient`   | without a replica: asks for the outcomes of forwarded batches     |
+| `OutcomeServer`   | with a replica: answers those queries from the Raft log           |
 | `Applier`         | applies committed entries                                         |
 | `Reads`           | holds the reads that cannot be answered immediately               |
 | `BlockedClients`  | holds this node's clients that wait in BLPOP and similar commands |
@@ -33,7 +35,7 @@ from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
-from respkv.shard.pipeline.batcher import Batcher, Caller
+from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.forward_server import ForwardServer, Responder
@@ -41,6 +43,8 @@ from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.outcome_client import OutcomeClient
+from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.large_values import Offload, run_inline
@@ -49,6 +53,8 @@ from respkv.shard.protocol.messages import (
     Delayed,
     Forward,
     ForwardResponse,
+    OutcomeQuery,
+    OutcomeReport,
     ReadRequest,
     ReadResponse,
     Send,
@@ -134,9 +140,21 @@ class ShardHandle:
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send)
         self.reads = reads = Reads(batcher, inflight, leadership, state, hooks, send=send, wake=wake)
-        self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, send=send)
+        self._outcome_server = OutcomeServer(node, leadership, self._unanswered_batches)
+        self._outcome_client = OutcomeClient(
+            node,
+            inflight,
+            reads,
+            self.blocked,
+            leadership,
+            hooks,
+            send=send,
+            query_locally=lambda query: self._outcome_server.report(node, query, self.group),
+            now=now,
+        )
+        self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send)
         self.requests = ForwardServer(
-            batcher, inflight, reads, state, Responder(leadership, hooks, send), self.restrictions
+            batcher, inflight, reads, state, Responder(leadership, hooks, send), self.restrictions, self._outcome_server
         )
 
         # Bound directly, to keep a call layer off the per-command path.
@@ -232,6 +250,10 @@ class ShardHandle:
         for peer in self.hooks.step_down_recipients():
             self._send(peer, SteppedDown(self.shard, machine.applied, machine.wait_queues.numbers_of(peer)).wire())
 
+    def _unanswered_batches(self) -> list[ClientBatch]:
+        running = [] if self.leader_role is None else self.leader_role.running_batches
+        return running + self.inflight.queued_or_proposed()
+
     # -- commands
 
     def _bind_read_path(self) -> None:
@@ -300,8 +322,10 @@ class ShardHandle:
             self.reads.postpone(now + self.timeout_s)
         if self.batcher.is_overdue(now):
             self.inflight.close(self.batcher)
+        self._outcome_client.tick(now)
         self.inflight.fail_overdue(now, self._unavailable)
         self.reads.tick(now, self._unavailable)
+        self.blocked.fail_unresolved(now)
         self.blocked.retry_restores()
         if not self.leadership.follows_log:
             self.blocked.tick(now)
@@ -355,10 +379,16 @@ class ShardHandle:
             case Delayed():
                 self.reads.on_delayed(message)
                 self.forwarding.on_delayed(message)
+            case OutcomeQuery():
+                self._send(peer, self._outcome_server.report(peer, message, self.group).wire())
+            case OutcomeReport():
+                self._outcome_client.on_report(peer, message)
+                self.wake()
             case ClientServed():
                 self.blocked.served(message.number, message.reply)
             case SteppedDown():
                 self.leadership.stepped_down(peer)
+                self._outcome_client.forget_position(peer)
                 self.blocked.confirm_unserved(message.numbers, message.applied)
                 if not self.leadership.follows_log:
                     self.blocked.register_again()

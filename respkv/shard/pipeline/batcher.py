@@ -149,11 +149,13 @@ class ClientBatch:
     body: list[bytes] = field(default_factory=list)
     replies: list[Any] = field(default_factory=list)  # set when the leader has executed the commands
     sequence: int = 0  # its position among the batches of this node
+    commands_after: int = 0  # how many commands were cut off after it; orders the parts that share a `sequence`
     term: int = -1  # the term in which it was proposed, forwarded, or accepted from another node
     origin: str | None = None  # the node that forwarded it here, under the number `request`
     request: int = 0
-    origin_follows_log: bool = False  # `origin` finds the outcome in its own log
+    origin_follows_log: bool = False  # `origin` finds the outcome in its own log, or queries the replicas for it
     target: str = ""  # the node it was forwarded to
+    sent_after: int = -1  # a log index that precedes its entry, if it was forwarded with the leader's position
     link_lost: bool = False  # the link to `target` broke after it was forwarded
     is_delayed: bool = False  # `target` has reported a delay
     has_lost_leader: bool = False  # a leader's process ended while it held the batch
@@ -165,6 +167,11 @@ class ClientBatch:
     def is_plain(self) -> bool:
         """Whether the batch holds only plain SETs, which are already encoded as records."""
         return all(type(run) is Puts for run in self.runs)
+
+    @property
+    def is_queryable(self) -> bool:
+        """Whether the shard's replicas can be asked for the outcome of this forwarded batch."""
+        return self.sent_after >= 0
 
     @property
     def delays_later_writes(self) -> bool:
@@ -189,7 +196,8 @@ class ClientBatch:
         rest = ClientBatch(
             [Ops(commands[count:])], self.sinks[count:], list(self.callers), self.ok, deadline, self.size
         )
-        rest.sequence = self.sequence
+        rest.sequence, rest.commands_after = self.sequence, self.commands_after
+        self.commands_after += len(rest.sinks)
         for caller in self.callers:  # each caller now waits for both batches
             caller.pending += 1
         self.runs, self.sinks, self.size = [Ops(commands[:count])], self.sinks[:count], 0

@@ -12,6 +12,9 @@ A replica that was created from a snapshot cannot tell whom earlier entries have
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
 served (`SteppedDown`).
 
+If neither the leader nor this node remembers whether a client was served, the client is *unresolved* until a replica
+has searched its log (`respkv.shard.pipeline.outcome_client`). It gets `-TIMEOUT` if none has the entries.
+
 A client that times out is answered once the leader confirms that it was not served. A client that gets an error or
 disconnects is still withdrawn from the wait queues, and any element popped for it is pushed back.
 
@@ -38,6 +41,10 @@ from respkv.shard.state.executor import Result
 from respkv.shard.state.local import LocalState
 
 REGISTER_EVERY_S: Final = 5.0
+
+
+def _maybe_served() -> RespError:
+    return errors.timeout("an earlier leader may have served this client")
 
 
 class BlockedClient:
@@ -77,9 +84,14 @@ class BlockedClient:
 
 
 class BlockedClients:
-    """The clients of `node` that are blocked on keys of one shard."""
+    """The clients of `node` that are blocked on keys of one shard.
+
+    Attributes:
+        unresolved: by client number, the deadline of the log search that must show whether the client was served.
+    """
 
     def __init__(self, leadership: LeaderHint, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
+        self.unresolved: dict[int, float] = {}
         self._shard = leadership.shard
         self._leadership = leadership
         self._batcher = batcher
@@ -149,12 +161,14 @@ class BlockedClients:
         """
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
-            if is_stale and not blocked.is_withdrawing:
-                self._register(blocked)
+            if not blocked.is_withdrawing:
+                self.unresolved.pop(blocked.number, None)
+                if is_stale:
+                    self._register(blocked)
         elif reply != UNKNOWN:
             self._end(blocked, reply)
         elif not blocked.is_withdrawing and not self._retry_from_log(blocked, known, self._register):
-            self._end(blocked, errors.timeout("an earlier leader may have served this client"))
+            self._start_search(blocked)
 
     def _on_register_failed(self, blocked: BlockedClient, error: RespError) -> None:
         if blocked.known < 0:
@@ -165,6 +179,7 @@ class BlockedClients:
     def _withdraw(self, blocked: BlockedClient) -> None:
         if blocked.number not in self._clients:
             return
+        self.unresolved.pop(blocked.number, None)
         blocked.is_withdrawing, known = True, self._known(blocked)
         request = SingleCaller(
             blocked.client,
@@ -179,7 +194,7 @@ class BlockedClients:
         elif reply != UNKNOWN:
             self._end(blocked, reply[0])
         elif not self._retry_from_log(blocked, known, self._withdraw):
-            self._end(blocked, errors.timeout("an earlier leader may have served this client"))
+            self._start_search(blocked)
 
     def _retry_from_log(self, blocked: BlockedClient, known: int, retry: Callable[[BlockedClient], None]) -> bool:
         """Retries a request after the leader could not tell whether an entry after index `known` served the client.
@@ -202,7 +217,7 @@ class BlockedClients:
         self._dismiss(blocked, errors.timeout())
 
     def _dismiss(self, blocked: BlockedClient, error: RespError) -> None:
-        """Fails the client with `error` because no leader is reachable.
+        """Fails the client with `error` because no leader is reachable or none knows whether it was served.
 
         The client is also withdrawn from the wait queues, because a leader may still queue it or may have served it.
         """
@@ -213,6 +228,35 @@ class BlockedClients:
             blocked.answer(error)
         if not blocked.is_withdrawing:
             self._withdraw(blocked)
+
+    # -- unresolved clients
+
+    def _start_search(self, blocked: BlockedClient) -> None:
+        if blocked.known < 0:  # there is no index from which to search
+            self._end(blocked, _maybe_served())
+        elif blocked.number in self._clients:
+            self.unresolved.setdefault(blocked.number, self._batcher.now() + self._batcher.timeout_s)
+
+    def unresolved_indexes(self) -> list[tuple[int, int]]:
+        """Returns the number of each unresolved client, and the log index up to which it was not served."""
+        return [(number, self._clients[number].known) for number in self.unresolved]
+
+    def resume(self, number: int, index: int) -> None:
+        """Repeats the registration or withdrawal of an unresolved client that was not served up to entry `index`."""
+        if number in self.unresolved and index > (blocked := self._clients[number]).known:
+            del self.unresolved[number]
+            blocked.known = index
+            (self._withdraw if blocked.is_withdrawing else self._register)(blocked)
+
+    def limit_search(self, number: int, deadline: float) -> None:
+        """Ends the log search for an unresolved client at `deadline`, unless it ends earlier."""
+        if number in self.unresolved:
+            self.unresolved[number] = min(self.unresolved[number], deadline)
+
+    def fail_unresolved(self, now: float) -> None:
+        """Fails the unresolved clients whose deadline has passed."""
+        for blocked in [self._clients[number] for number, deadline in self.unresolved.items() if deadline <= now]:
+            (self._end if blocked.is_withdrawing else self._dismiss)(blocked, _maybe_served())
 
     # -- outcomes
 
@@ -225,6 +269,7 @@ class BlockedClients:
     def _end(self, blocked: BlockedClient, reply: Reply) -> None:
         if self._clients.pop(blocked.number, None) is None:
             return
+        self.unresolved.pop(blocked.number, None)
         if not blocked.is_abandoned:
             blocked.answer(reply)
             return

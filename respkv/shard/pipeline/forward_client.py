@@ -2,7 +2,8 @@
 
 Writes are forwarded in batches. Each batch is one message, and so are all reads of an event loop iteration. A batch
 names the Raft term that it is meant for, and is refused in any other term. So no later batch of the same term can
-overtake a refused one. `respkv.shard.pipeline.forward_server` is the leader's side.
+overtake a refused one. A node without a replica first asks the leader for its term
+(`respkv.shard.pipeline.outcome_client`). `respkv.shard.pipeline.forward_server` is the leader's side.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from respkv.shard.pipeline.admission import growth_of_runs, reduce
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
@@ -45,6 +47,7 @@ class ForwardClient:
         inflight: InFlightBatches,
         reads: Reads,
         leadership: LeaderHint,
+        outcomes: OutcomeClient,
         *,
         send: Send,
     ) -> None:
@@ -53,8 +56,9 @@ class ForwardClient:
         self._inflight = inflight
         self._reads = reads
         self._leadership = leadership
+        self._outcomes = outcomes
         self._send = send
-        self._request = random.getrandbits(48)
+        self._request = random.getrandbits(48)  # random, to differ from the numbers used before a restart
         self._leader_is_full = False  # it refused a write for lack of space and has accepted no data since
 
     def forward_all(self, node: str) -> None:
@@ -63,26 +67,41 @@ class ForwardClient:
         if leader is None or leader[0] == node:
             return
         name, term = leader
-        while (self._batcher.callers or self._inflight.queue) and self._may_forward(term):
-            if not self._forward_batch(name, term):
-                return
+        if (self._batcher.callers or self._inflight.queue) and not self._forward_batches(name, term):
+            return
         if self._reads:
             self._request += 1
             if not self._reads.forward(name, term, self._request):
                 self._leadership.no_leader_at(name)
 
+    def _forward_batches(self, name: str, term: int) -> bool:
+        """Forwards batches to node `name`, the presumed leader in `term`. Returns False if one could not be sent."""
+        sent_after = -1
+        if term < 0 and self._outcomes.can_query(name):
+            position = self._outcomes.position_of(name)
+            if position is None:
+                return True
+            term, sent_after = position.term, position.applied
+        while (self._batcher.callers or self._inflight.queue) and self._may_forward(term):
+            if not self._forward_batch(name, term, sent_after):
+                return False
+        return True
+
     def _may_forward(self, term: int) -> bool:
         """Whether another batch may be sent.
 
         A leader whose disk is full gets one at a time. A batch that it rejects is retried without the commands that
-        need the most space, and no later batch may overtake that retry.
+        need the most space, and no later batch may overtake that retry. Nor may one overtake a batch whose link has
+        broken and whose outcome is being queried.
         """
+        if any(batch.link_lost and batch.is_queryable for batch in self._inflight.forwards.values()):
+            return False
         in_flight = sum([batch.delays_later_writes for batch in self._inflight.forwards.values()])
         if in_flight and self._leader_is_full:
             return False
         return self._inflight.has_capacity(term, in_flight, self._batcher.size)
 
-    def _forward_batch(self, name: str, term: int) -> bool:
+    def _forward_batch(self, name: str, term: int, sent_after: int) -> bool:
         inflight = self._inflight
         inflight.close(self._batcher)
         batch = inflight.queue[0]
@@ -95,7 +114,7 @@ class ForwardClient:
             self._leadership.no_leader_at(name)
             return False
         del inflight.queue[0]
-        batch.term, batch.target = term, name
+        batch.term, batch.target, batch.sent_after = term, name, sent_after
         batch.outcome_only_at_target = not self._leadership.follows_log
         inflight.forwards[self._request] = batch
         return True
@@ -127,6 +146,8 @@ class ForwardClient:
             return
         if status == APPLIED:
             require_count(content, len(batch.sinks))
+            if batch.link_lost and batch.is_queryable and request != next(iter(inflight.forwards)):
+                return  # an earlier response was lost; the outcome query completes both batches in order
         del inflight.forwards[request]
         if status != REFUSED:
             inflight.forbid_retries_before(batch)
@@ -135,6 +156,7 @@ class ForwardClient:
                 self._leader_is_full = growth_of_runs(batch.runs) is not Growth.ADDS
             inflight.complete(batch, content)
         elif status == REFUSED:
+            self._outcomes.forget_position(batch.target)
             self._leadership.refused(batch.target, content)
             inflight.requeue([batch])
         else:
@@ -163,6 +185,7 @@ class ForwardClient:
     def link_lost(self, peer: str) -> None:
         """Handles a broken connection to `peer`, which may or may not have executed the requests that it was sent."""
         self._reads.link_lost(peer)
+        self._outcomes.forget_position(peer)
         for batch in self._inflight.forwards.values():
             batch.link_lost = batch.link_lost or batch.target == peer
         self._inflight.fail_forwarded_on_link_loss()

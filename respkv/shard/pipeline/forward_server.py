@@ -18,6 +18,7 @@ from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, Caller,
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.messages import (
     APPLIED,
@@ -153,6 +154,7 @@ class ForwardServer:
         state: LocalState,
         responder: Responder,
         restrictions: Mapping[Resource, Restriction | None],
+        outcomes: OutcomeServer,
     ) -> None:
         self.counts: Counter[str] = Counter()
         self._batcher = batcher
@@ -162,11 +164,12 @@ class ForwardServer:
         self._responder = responder
         self._leadership, _, self._send = responder
         self._restrictions = restrictions
+        self._outcomes = outcomes
 
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queues a forwarded batch. Raises BadMessage, without changing anything, if it is invalid."""
         batcher, machine, request = self._batcher, self._state.reader, message.request
-        if not self._leadership.leads_in(message.term):
+        if not self._leadership.leads_in(message.term) or self._outcomes.is_fenced(peer, request, message.term):
             leader = self._leadership.leader()
             self._send(peer, ForwardResponse(self._leadership.shard, request, REFUSED, leader).wire())
             return

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from respkv.cluster.map import FIRST_VERSION
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.state.executor import ScriptFlush
 
@@ -49,3 +50,5 @@ class ServerHooks:
     backlog: Backlog = field(default_factory=Backlog)
     step_down_recipients: Callable[[], list[str]] = list
     """Returns the peers that a leader notifies when it steps down (`SteppedDown`)."""
+    peer_version: Callable[[str], int] = lambda _peer: FIRST_VERSION
+    """Returns the highest cluster version that a peer supports, or 0 if it is not connected."""

@@ -6,8 +6,8 @@
 - *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried.
 
 On the shard's leader a batch is *proposed* as part of an entry. Any other node *forwards* it to the leader, and learns
-the outcome from the leader's response or, if it has a replica, from its own log. A *link* is the connection between two
-nodes.
+the outcome from the leader's response. If that is lost, a node with a replica reads the outcome from its own log, and
+other nodes query the replicas (`respkv.shard.pipeline.outcome_client`). A *link* is the connection between two nodes.
 """
 
 from __future__ import annotations
@@ -98,16 +98,22 @@ class InFlightBatches:
         """Whether a batch that another node forwarded here still awaits its response. False if no leader is known."""
         if self._leadership.leader() is None:
             return False
-        proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
-        return any(batch.origin is not None for batch in self.queue + proposed)
+        return any(batch.origin is not None for batch in self.queued_or_proposed())
+
+    def queued_or_proposed(self) -> list[ClientBatch]:
+        """Returns the batches without an outcome that are in the queue or in one of this node's proposals."""
+        return self.queue + [batch for proposal in self.proposals.values() for batch in proposal.batches]
 
     def has_capacity(self, term: int, in_flight: int, batched_bytes: int) -> bool:
         """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
 
         Their number is limited. Also, at least as many bytes must be waiting as are in flight, because a Raft entry has
         a high fixed cost. `batched_bytes` is the size of the batch that is still collecting writes.
+
+        If the term is unknown (-1), the limit is one: the receiver could refuse a batch, be elected and accept the
+        next.
         """
-        if in_flight >= (IN_FLIGHT_MAX if self._leadership.follows_log else 1) or self._older_in_flight(term):
+        if in_flight >= (IN_FLIGHT_MAX if term >= 0 else 1) or self._older_in_flight(term):
             return False
         if in_flight == 0:
             return True
@@ -133,7 +139,7 @@ class InFlightBatches:
     def _abandon_as_unknown(self, batch: ClientBatch, reason: str) -> None:
         """Fails a proposed batch with `-TIMEOUT`, because this node cannot learn its outcome.
 
-        A replica that forwarded the batch needs no response, because it finds the outcome in its own log.
+        A node that forwarded the batch needs no response if it can find the outcome in its own or another log.
         """
         if batch.origin_follows_log:
             self.pending_bytes -= batch.size
@@ -143,12 +149,13 @@ class InFlightBatches:
     def resolve_older(self, term: int) -> None:
         """Retries or fails the batches in flight from earlier terms, once an entry of `term` has been applied.
 
-        No entry of an earlier term can be applied after it. A batch fails if the local log cannot show its outcome.
+        No entry of an earlier term can be applied after it. A batch fails if the local log cannot show its outcome,
+        unless the replicas can be queried for it.
         """
         lost: list[ClientBatch] = []
         for index in [i for i, proposal in self.proposals.items() if proposal.term < term]:
             lost += self.proposals.pop(index).batches
-        for request in [r for r, batch in self.forwards.items() if 0 <= batch.term < term]:
+        for request in [r for r, batch in self.forwards.items() if 0 <= batch.term < term and not batch.is_queryable]:
             batch = self.forwards.pop(request)
             if batch.outcome_only_at_target:
                 self._fail_unknown(batch)
@@ -182,7 +189,7 @@ class InFlightBatches:
                 batch.link_lost = batch.outcome_only_at_target = batch.is_delayed = False
                 local.append(batch)
         if local:
-            self.queue = sorted(local + self.queue, key=lambda batch: batch.sequence)
+            self.queue = sorted(local + self.queue, key=lambda batch: (batch.sequence, -batch.commands_after))
             self.wake()
 
     def refuse_stale(self, leads_in: int) -> None:
@@ -221,8 +228,9 @@ class InFlightBatches:
 
     def fail_forwarded_on_link_loss(self) -> None:
         """Fails the forwarded batches whose outcome only the receiving leader knows, if the link to it has broken."""
-        for request in [r for r, batch in self.forwards.items() if batch.outcome_only_at_target and batch.link_lost]:
-            self._fail_unknown(self.forwards.pop(request))
+        for request, batch in list(self.forwards.items()):
+            if batch.outcome_only_at_target and batch.link_lost and not batch.is_queryable:
+                self._fail_unknown(self.forwards.pop(request))
 
     def _fail_unknown(self, batch: ClientBatch) -> None:
         self.forbid_retries_before(batch)
@@ -230,8 +238,7 @@ class InFlightBatches:
 
     def postpone(self, until: float) -> None:
         """Extends the deadlines of all batches to at least `until`."""
-        proposed = (batch for proposal in self.proposals.values() for batch in proposal.batches)
-        for batch in [*self.queue, *proposed, *self.forwards.values()]:
+        for batch in [*self.queued_or_proposed(), *self.forwards.values()]:
             if batch.leaders_lost < LEADERS_MAX:
                 batch.deadline = max(batch.deadline, until)
 

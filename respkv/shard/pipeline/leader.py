@@ -157,6 +157,11 @@ class LeaderRole:
         return bool(self._batcher.callers or self._inflight.queue)
 
     @property
+    def running_batches(self) -> list[ClientBatch]:
+        """The batches of the suspended run, which are neither queued nor proposed."""
+        return self._running
+
+    @property
     def _is_in_round(self) -> bool:
         """Whether a cross-shard transaction has reserved the shard, or is waiting to do so."""
         return self._hooks.participant is not None and self._hooks.participant.is_active
@@ -509,8 +514,8 @@ class LeaderRole:
     def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
         """Returns the forwarding node, request id and encoded replies of each forwarded batch.
 
-        They are stored in the log entry, so that the forwarding node can answer its clients when it applies the entry.
-        Replies that are too large are omitted; that node then waits for the leader's response.
+        They are stored in the log entry, where the forwarding node finds them in its own replica or by an outcome
+        query. Replies that are too large are omitted; that node then waits for the leader's response.
         """
         return [
             Origin(batch.origin, batch.request, encode_replies(batch.replies))

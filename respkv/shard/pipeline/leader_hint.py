@@ -152,6 +152,10 @@ class LeaderHint:
         if self._hint == name:
             self._guess([each for each in self._candidates if each != name])
 
+    def confirm(self, name: str, term: int) -> None:
+        """Notes that node `name` is reported to lead in `term`."""
+        self._hint, self._hint_term = name, max(self._hint_term, term)
+
     def refused(self, name: str, leader: tuple[str, int] | None) -> None:
         """Notes that node `name` is not the leader, and has named `leader` (node and term) instead.
 
@@ -160,7 +164,7 @@ class LeaderHint:
         if leader is None or leader[1] < 0 or leader[0] == self._node:
             self.no_leader_at(name)
         else:
-            self._hint, self._hint_term = leader[0], max(self._hint_term, leader[1])
+            self.confirm(*leader)
 
 
 class LeaderChangeLog:

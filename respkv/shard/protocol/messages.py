@@ -34,10 +34,16 @@ FORWARD_LARGE: Final = 24
 LATER: Final = 25
 SERVED: Final = 26
 STEPPED_DOWN: Final = 85  # cluster version 2
+OUTCOME_QUERY: Final = 86  # cluster version 2
+OUTCOME_REPORT: Final = 87  # cluster version 2
 
 APPLIED: Final = 0
 REFUSED: Final = 1  # the node does not lead in the requested term
 FAILED: Final = 2
+
+# The statuses of an `Outcome`, besides `APPLIED`.
+NOT_APPLIED: Final = 1
+NO_EVIDENCE: Final = 2  # log entries that may have executed the request are gone
 
 Send = Callable[[str, Any], bool]
 """Sends a message in wire form to the named node. Returns False if it is not connected."""
@@ -46,6 +52,8 @@ _Term = Annotated[int, msgspec.Meta(ge=-1, lt=1 << 62)]
 _Args = Annotated[list[bytes], msgspec.Meta(min_length=1)]
 Hint = tuple[str, int] | None
 """The leader of a shard and its term, or None if the sender does not know it."""
+Outcome = tuple[Count, Annotated[int, msgspec.Meta(ge=APPLIED, le=NO_EVIDENCE)], bytes]
+"""The number of a batch or blocked client, its status, and its replies as the log entry encodes them, if it has any."""
 
 _LINES: Final = frozenset((Simple, BigNumber, Decimal))
 _PLAIN_REPLIES: Final = frozenset((bytes, int, type(None), bool, float, RespError, NullArray, LargeBulk))
@@ -125,6 +133,35 @@ class SteppedDown(Message, tag=STEPPED_DOWN):
     numbers: list[Count]
 
 
+class OutcomeQuery(Message, tag=OUTCOME_QUERY):
+    """Asks a replica to search its log for the sender's requests. An empty query asks only for the leader's position.
+
+    `batches` has, for each forwarded batch, its request number, the term that it named and a log index that precedes
+    its entry. `clients` has, for each blocked client, its number and the index up to which it was not served.
+    """
+
+    batches: list[tuple[Count, Count, Count]]
+    clients: list[tuple[Count, Count]]
+
+
+class OutcomeReport(Message, tag=OUTCOME_REPORT):
+    """The response to an `OutcomeQuery`.
+
+    Attributes:
+        leader: names the sender if, and only if, it is the leader.
+        applied: the last log index that the sender has applied.
+        transferred_term: the last term that is known to have ended with a leadership transfer, or -1.
+        batches: omits the batches whose outcome the sender cannot decide yet. `NOT_APPLIED` is final.
+        clients: `NOT_APPLIED` means that the client was not served up to index `applied`.
+    """
+
+    leader: Hint
+    applied: Count
+    transferred_term: _Term
+    batches: list[Outcome]
+    clients: list[Outcome]
+
+
 SHAPES: Final[dict[int, type[Message]]] = {
     FORWARD: Forward,
     FORWARDED: ForwardResponse,
@@ -134,6 +171,8 @@ SHAPES: Final[dict[int, type[Message]]] = {
     LATER: Delayed,
     SERVED: ClientServed,
     STEPPED_DOWN: SteppedDown,
+    OUTCOME_QUERY: OutcomeQuery,
+    OUTCOME_REPORT: OutcomeReport,
 }
 
 

@@ -19,8 +19,9 @@ from respkv.net.schema import BadMessage
 from respkv.raft.chunking import LAST, LAST_HEAD_BYTES, chunks_before
 from respkv.raft.log import ShardLog
 from respkv.shard.protocol import legacy
-from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, is_entry
+from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, decode_replies, is_entry
 from respkv.shard.protocol.large_values import values_of
+from respkv.shard.protocol.messages import check_replies, require_count
 from respkv.shard.protocol.runs import Ops, Puts, Run, decode_runs
 from respkv.shard.protocol.transaction import EXEC_OP
 from respkv.storage.batch import CLEAR_FIELD
@@ -121,6 +122,23 @@ def checked_runs(encoded: bytes, body: list[bytes], is_allowed: CommandCheck) ->
         raise BadMessage(f"Forward: {error}") from None
     _check_runs(runs, is_allowed)
     return runs
+
+
+def checked_replies(encoded: bytes, count: int) -> list[Any] | None:
+    """Decodes the replies to `count` commands that a peer has copied from a log entry. Raises BadMessage if invalid.
+
+    Returns None if they were too large for the entry.
+    """
+    try:
+        replies = decode_replies(encoded, count)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise BadMessage(f"OutcomeReport: {error}") from None
+    if replies is not None:
+        if type(replies) is not list:
+            raise BadMessage("OutcomeReport: the replies are not a list")
+        require_count(replies, count)
+        check_replies(replies)
+    return replies
 
 
 def _check_runs(runs: Sequence[Run | legacy.Guarded], is_allowed: CommandCheck) -> None:

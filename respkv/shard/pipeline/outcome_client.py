@@ -1,0 +1,243 @@
+"""Recovers the outcomes of forwarded batches on a node that cannot read them from a Raft log of its own.
+
+Before such a node forwards a batch, it obtains the leader's *position*: its term and a recent log index. The batch is
+valid only in that term, and its entry can only follow that index. If the connection to the leader breaks or the
+response is late, the node sends an *outcome query* to the shard's replicas, which search their logs from that index
+(`respkv.shard.pipeline.outcome_server`). An applied batch is completed with the replies from its entry, and one that
+was not applied is retried. The responses also reveal a new leader while the connection to the old one is still open.
+
+The same query finds out whether a blocked client (BLPOP and similar) was served, if a new leader does not remember.
+
+Nodes that support only cluster version 1 are never queried. A batch for such a leader has no position, and fails with
+`-TIMEOUT` if the connection breaks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.pipeline.inflight import InFlightBatches, protect_next_leader
+from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.reads import Reads
+from respkv.shard.protocol.messages import APPLIED, NOT_APPLIED, Outcome, OutcomeQuery, OutcomeReport, Send
+from respkv.shard.protocol.validation import checked_replies
+
+POSITION_REFRESH_S: Final = 0.5
+POSITION_EXPIRY_S: Final = 1.0
+"""A batch waits for a new position if the last one is this old, because the log may have been trimmed past it."""
+STALL_CHECK_S: Final = 0.25
+"""The replicas are queried if a request is in flight at two consecutive checks, which are this far apart."""
+NO_EVIDENCE_GRACE_S: Final = 1.0
+"""After one replica has reported that it lacks the evidence, the others have this long to supply it."""
+
+
+class Position(NamedTuple):
+    """Node `leader` led in `term` and had applied the log up to `applied`. `received_at` is in event loop time."""
+
+    leader: str
+    term: int
+    applied: int
+    received_at: float
+
+
+class _Probe(NamedTuple):
+    """A request for the position that is in flight to node `peer`."""
+
+    peer: str
+    sent_at: float
+
+
+class OutcomeClient:
+    """Sends the outcome queries of `node` for one shard, and handles the reports.
+
+    `query_locally` returns the report of this node's own replica.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        inflight: InFlightBatches,
+        reads: Reads,
+        blocked: BlockedClients,
+        leadership: LeaderHint,
+        hooks: ServerHooks,
+        *,
+        send: Send,
+        query_locally: Callable[[OutcomeQuery], OutcomeReport],
+        now: Callable[[], float],
+    ) -> None:
+        self._node = node
+        self._inflight = inflight
+        self._reads = reads
+        self._blocked = blocked
+        self._leadership = leadership
+        self._hooks = hooks
+        self._send = send
+        self._query_locally = query_locally
+        self._now = now
+        self._position: Position | None = None
+        self._term = -1  # of the last position, even if that was discarded
+        self._probe: _Probe | None = None
+        self._checked_at = float("-inf")
+        self._in_flight_at_check: set[int | _Probe] = set()
+        self._stalled: set[int | _Probe] = set()  # the requests that were in flight at the last two checks
+
+    # -- the leader's position
+
+    def can_query(self, peer: str) -> bool:
+        """Whether node `peer` is connected and understands outcome queries."""
+        return self._hooks.peer_version(peer) >= MEMBERSHIP_VERSION
+
+    def position_of(self, leader: str) -> Position | None:
+        """Returns a recent position of the presumed `leader`, or None if there is none yet. Requests one if needed."""
+        position, now = self._position, self._now()
+        age_s = now - position.received_at if position is not None and position.leader == leader else float("inf")
+        if age_s >= POSITION_REFRESH_S and (self._probe is None or self._probe.peer != leader):
+            if not self._send(leader, OutcomeQuery(self._leadership.shard, [], []).wire()):
+                self._leadership.no_leader_at(leader)
+                return None
+            self._probe = _Probe(leader, now)
+        return position if age_s < POSITION_EXPIRY_S else None
+
+    def forget_position(self, peer: str) -> None:
+        """Discards the position of node `peer`, which no longer leads or has disconnected."""
+        if self._position is not None and self._position.leader == peer:
+            self._position = None
+        if self._probe is not None and self._probe.peer == peer:
+            self._probe = None
+
+    # -- queries
+
+    def tick(self, now: float) -> None:
+        """Queries the replicas if an outcome is missing or the leader is silent. Call it a few times per second."""
+        batches = self._queryable_batches()
+        is_stalled = now - self._checked_at >= STALL_CHECK_S and self._check_for_stall(batches, now)
+        is_orphaned = any(batch.link_lost or batch.term < self._term for batch in batches.values())
+        if is_stalled or is_orphaned or self._blocked.unresolved:
+            self._query_replicas()
+
+    def _queryable_batches(self) -> dict[int, ClientBatch]:
+        return {request: batch for request, batch in self._inflight.forwards.items() if batch.is_queryable}
+
+    def _check_for_stall(self, batches: dict[int, ClientBatch], now: float) -> bool:
+        """Returns whether a request has been in flight since the previous check."""
+        in_flight: set[int | _Probe] = set(batches)
+        if self._leadership.follows_log:
+            self._probe = None
+        elif self._reads.asked is not None:
+            in_flight.add(self._reads.asked.request)
+        if self._probe is not None:
+            in_flight.add(self._probe)
+        self._stalled = in_flight & self._in_flight_at_check
+        self._in_flight_at_check, self._checked_at = in_flight, now
+        return bool(self._stalled)
+
+    def _query(self) -> OutcomeQuery:
+        batches = [(request, batch.term, batch.sent_after) for request, batch in self._queryable_batches().items()]
+        return OutcomeQuery(self._leadership.shard, batches, self._blocked.unresolved_indexes())
+
+    def _query_replicas(self) -> None:
+        query, leader = self._query(), self._leadership.leader()
+        names = dict.fromkeys(self._leadership.replicas if leader is None else (leader[0], *self._leadership.replicas))
+        connected = [name for name in names if name != self._node and self._hooks.peer_version(name)]
+        recipients = list(filter(self.can_query, connected))
+        for name in recipients:
+            self._send(name, query.wire())
+        if connected and not recipients:  # only older releases are reachable
+            for batch in self._queryable_batches().values():
+                if batch.link_lost:
+                    self._give_up_soon(batch)
+            for number in self._blocked.unresolved:
+                self._blocked.limit_search(number, self._now())
+        self._resolve(self._query_locally(query))
+
+    # -- reports
+
+    def on_report(self, peer: str, report: OutcomeReport) -> None:
+        """Handles the report of node `peer`. Raises BadMessage, without changing anything, if it is invalid."""
+        self._resolve(report)
+        if not self._leadership.follows_log:
+            self._learn_leader(peer, report)
+
+    def _learn_leader(self, peer: str, report: OutcomeReport) -> None:
+        presumed, leader = self._leadership.leader(), report.leader
+        is_presumed = presumed is not None and presumed[0] == peer
+        self.forget_position(peer)
+        if leader is not None and leader[0] == peer and leader[1] >= (0 if is_presumed else max(0, self._term)):
+            self._adopt(Position(peer, leader[1], report.applied, self._now()), report.transferred_term)
+        elif is_presumed:
+            self._leadership.refused(peer, leader)
+        elif leader is not None and leader[1] > max(0, self._term) and self._is_unqueried(leader[0]):
+            self._send(leader[0], self._query().wire())
+
+    def _is_unqueried(self, leader: str) -> bool:
+        """Whether `leader` can be queried but is not among the target replicas, as during a membership change."""
+        return leader not in self._leadership.replicas and self.can_query(leader)
+
+    def _adopt(self, position: Position, transferred_term: int) -> None:
+        """Follows the leader that has reported `position`, and moves stalled reads and blocked clients to it."""
+        previous_term, asked = self._term, self._reads.asked
+        self._position, self._term, self._probe = position, position.term, None
+        self._leadership.confirm(position.leader, position.term)
+        if asked is not None and asked.name != position.leader and asked.request in self._stalled:
+            self._reads.recall(link_lost=transferred_term != position.term - 1)
+        if 0 <= previous_term != position.term:
+            self._blocked.register_again()
+
+    def _resolve(self, report: OutcomeReport) -> None:
+        """Completes or retries the batches and blocked clients whose outcome is in `report`."""
+        batches = self._queryable_batches()
+        outcomes = sorted(outcome for outcome in report.batches if outcome[0] in batches)
+        batch_replies = [_replies_of(outcome, len(batches[outcome[0]].sinks)) for outcome in outcomes]
+        client_replies = [_replies_of(outcome, 1) for outcome in report.clients]
+
+        for (request, status, _), replies in zip(outcomes, batch_replies, strict=True):
+            if status != NOT_APPLIED:
+                self._on_possibly_applied(request, replies, report.transferred_term)
+        self._retry([request for request, status, _ in outcomes if status == NOT_APPLIED], report)
+        for (number, status, _), replies in zip(report.clients, client_replies, strict=True):
+            if replies is not None:
+                self._blocked.served(number, replies[0])
+            elif status == NOT_APPLIED:
+                self._blocked.resume(number, report.applied)
+            else:
+                self._blocked.limit_search(number, self._now() + NO_EVIDENCE_GRACE_S)
+
+    def _on_possibly_applied(self, request: int, replies: list[Any] | None, transferred_term: int) -> None:
+        """Completes a batch with `replies`, which is None if they or the whole entry are missing from the log."""
+        forwards = self._inflight.forwards
+        batch = forwards[request]
+        for number, other in forwards.items():
+            if number < request:  # a retry would reorder writes
+                other.must_not_retry = True
+        if replies is not None:
+            self._inflight.complete(forwards.pop(request), replies)
+        elif batch.link_lost or batch.term != transferred_term:  # otherwise the former leader will respond
+            self._give_up_soon(batch)
+
+    def _give_up_soon(self, batch: ClientBatch) -> None:
+        """Shortens the deadline of a batch whose outcome is probably lost, because later batches wait for it."""
+        batch.deadline = min(batch.deadline, self._now() + NO_EVIDENCE_GRACE_S)
+
+    def _retry(self, not_applied: list[int], report: OutcomeReport) -> None:
+        """Retries the batches numbered `not_applied`, except those that precede a batch with an undecided outcome."""
+        forwards = self._inflight.forwards
+        last_undecided = max(forwards.keys() - not_applied, default=-1)
+        batches = [forwards.pop(request) for request in not_applied if request > last_undecided]
+        for batch in batches:
+            has_same_leader = report.leader is not None and report.leader[1] == batch.term
+            if not has_same_leader and batch.term != report.transferred_term:
+                protect_next_leader(batch)
+                batch.leaders_lost += 1
+        self._inflight.requeue(batches)
+
+
+def _replies_of(outcome: Outcome, count: int) -> list[Any] | None:
+    """Returns the `count` replies of an applied request; None if it was not, or they were too large for its entry."""
+    _, status, encoded = outcome
+    return checked_replies(encoded, count) if status == APPLIED else None

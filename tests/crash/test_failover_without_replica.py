@@ -1,0 +1,42 @@
+"""Kills a shard's leader while clients write through a node that has no replica of the shard."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.support.cluster import running_cluster, wait_until
+
+CLIENTS = 8
+WRITES = 200  # before and after the kill
+
+
+def test_a_failover_fails_no_write_and_repeats_none(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster", 4, 1, start=False, CLUSTER_TIMEOUT_MS="25000") as cluster:
+        cluster.start()
+        (node,) = (each for each in cluster.nodes if not each.shards())
+        replies: list[int] = []
+        stop = threading.Event()
+
+        def increment() -> None:
+            with node.client() as client:
+                while not stop.is_set():
+                    replies.append(client.incr("counter"))
+
+        with ThreadPoolExecutor(CLIENTS) as pool:
+            clients = [pool.submit(increment) for _ in range(CLIENTS)]
+
+            def wait_for_writes() -> None:
+                target = len(replies) + WRITES
+                wait_until(lambda: len(replies) >= target or any(each.done() for each in clients), "writes succeed")
+
+            try:
+                wait_for_writes()
+                cluster.leader(0).kill()
+                wait_for_writes()
+            finally:
+                stop.set()
+        assert [each.exception() for each in clients] == [None] * CLIENTS
+        assert sorted(replies) == list(range(1, len(replies) + 1))
+        assert int(node.call("GET", "counter")) == len(replies)
