@@ -27,7 +27,7 @@ def is_transient(error: ClientError) -> bool:
 
 
 def describe_step(change: ChangeStatus) -> str:
-    """Describes a membership change's current step, such as `step 2 of 3`. There is one step per moved shard."""
+    """Describes a change's current step, such as `step 2 of 3`. A step moves one shard's replicas or some slots."""
     if change.is_cancelled:
         return "cancelling"
     return f"step {change.steps_done + 1} of {change.steps}" if change.steps_done < change.steps else "finishing"

@@ -91,9 +91,17 @@ class ClusterSummary(msgspec.Struct, frozen=True, kw_only=True):
     removed: tuple[str, ...]
 
 
-class ChangeSummary(ChangeStatus, frozen=True, kw_only=True):
+class ChangeSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The running change. `progress` is one line of text: its current step, its percentage and what it waits for."""
 
+    id: int
+    title: str
+    is_cancelled: bool
+    steps: int
+    steps_done: int
+    shard: int | None
+    percent: int
+    waiting_for: str
     progress: str
 
 
@@ -124,7 +132,7 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     # The leader of shard 0 coordinates changes, so it knows best what they wait for.
     newest = max(views, key=lambda view: (view.revision, view.node == leaders.get(0)), default=None)
     down_since = {} if newest is None else _down_since(nodes, views, newest)
-    numbers = sorted(leaders) if newest is None else range(len(newest.shards))
+    numbers = sorted(leaders) if newest is None else [shard.id for shard in newest.shards]
     shards = tuple(_shard(nodes, number, leaders.get(number), newest, down_since) for number in numbers)
     described = tuple(_node(node, newest) for node in nodes)
     change = None if newest is None else newest.change
@@ -150,7 +158,7 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
 
 
 def _change(change: ChangeStatus) -> ChangeSummary:
-    return ChangeSummary(**msgspec.structs.asdict(change), progress=describe_progress(change))
+    return msgspec.convert(msgspec.structs.asdict(change) | {"progress": describe_progress(change)}, ChangeSummary)
 
 
 def _cluster(nodes: Sequence[NodeStatus], newest: ClusterStatus | None) -> ClusterSummary | None:
@@ -202,7 +210,8 @@ def _shard(
 ) -> ShardSummary:
     replicas = _replicas(nodes, number)
     by_recency = sorted(replicas, key=lambda each: (each.node == leader, each.term, each.applied), reverse=True)
-    members = None if newest is None else _members(nodes, by_recency, newest.shards[number])
+    mapped = None if newest is None else next(shard for shard in newest.shards if shard.id == number)
+    members = None if mapped is None else _members(nodes, by_recency, mapped)
     responded = {node.node for node in nodes if not node.error}
     if members is not None and leader is None and members.leader not in responded | down.keys():
         leader = members.leader  # it is connected to its peers, but could not be queried from here
@@ -214,7 +223,7 @@ def _shard(
         leader=leader,
         voters=voters,
         non_voters=non_voters,
-        target=None if newest is None else newest.shards[number].replicas,
+        target=None if mapped is None else mapped.replicas,
         has_majority=None if voters is None else 2 * sum(name not in down for name in voters) > len(voters),
         keys=by_recency[0].keys if replicas else None,
         bytes=by_recency[0].bytes if replicas else None,
@@ -231,7 +240,7 @@ def _members(nodes: Sequence[NodeStatus], by_recency: Sequence[ReplicaSummary], 
     """
     views = {node.node: node.membership for node in nodes}
     reported = (view.shards for each in by_recency if (view := views[each.node]) is not None)
-    return next((shards[mapped.id] for shards in reported if mapped.id < len(shards)), mapped)
+    return next((shard for shards in reported for shard in shards if shard.id == mapped.id), mapped)
 
 
 def _replicas(nodes: Sequence[NodeStatus], shard: int) -> tuple[ReplicaSummary, ...]:

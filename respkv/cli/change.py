@@ -22,6 +22,7 @@ from respkv.printable import printable
 
 POLL_S: Final = 0.25
 GIVE_UP_S: Final = 30.0  # how long to retry while no member gives an answer
+BLOCKED_S = 15.0  # how long to wait for a blocked change; longer than an election or the restart of a node
 LINE_INTERVAL_S: Final = 2.0
 _ADDRESS: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+)):([0-9]{1,5})")
 _FOLLOW: Final = "follow it with `respkv change status`, or stop it with `respkv change cancel`"
@@ -45,6 +46,20 @@ def address_request(node: str, address: str, cluster_port: int | None, peer_port
         kept = [(each.cluster_port, each.peer_port) for each in status.nodes if (each.id, each.port) == (node, port)]
         defaults = kept[0] if kept else (port + CLUSTER_PORT_OFFSET, port + PEER_PORT_OFFSET)
         return ["ADDRESS", node, host, *map(str, (port, cluster_port or defaults[0], peer_port or defaults[1]))]
+
+    return words
+
+
+def add_shard_request(number: int | None) -> Words:
+    """Returns a function that builds the CLUSTER CHANGE arguments of `respkv shard add`.
+
+    Without a `number`, it names the shard that a running `shard add` has created, or else the next unused number.
+    """
+
+    def words(status: ClusterStatus) -> list[str]:
+        is_adding = status.change is not None and status.change.title.startswith("shard add")
+        default = len(status.shards) + len(status.removed_shards) - is_adding
+        return ["ADD-SHARD", str(default if number is None else number)]
 
     return words
 
@@ -117,8 +132,11 @@ def _on_interrupt(message: str) -> Iterator[None]:
 
 
 def _wait(client: ChangeClient, change: int) -> ClusterStatus:
-    """Shows the progress of the membership change with this id, and returns the cluster status once it ends."""
-    answered_at = time.monotonic()
+    """Shows the progress of the membership change with this id, and returns the cluster status once it ends.
+
+    Raises ClientError if no member answers, or if the change stays blocked for `BLOCKED_S`.
+    """
+    answered_at = unblocked_at = time.monotonic()
     with _on_interrupt(f"interrupted; the change is still running: {_FOLLOW}"), _progress() as show:
         while True:
             try:
@@ -131,11 +149,22 @@ def _wait(client: ChangeClient, change: int) -> ClusterStatus:
                 answered_at = time.monotonic()
                 if status.change is not None and status.change.id == change:
                     show(status.change)
+                    if not status.change.blocked_by:
+                        unblocked_at = answered_at
+                    elif answered_at - unblocked_at >= BLOCKED_S:
+                        raise ClientError(_blocked_message(status.change))
                 elif status.revision >= change:
                     return status
                 if status.shards[0].leader is None:  # this member may be cut off from the coordinator
                     client.switch()
             time.sleep(POLL_S)
+
+
+def _blocked_message(change: ChangeStatus) -> str:
+    return (
+        f"`{change.title}` is blocked: {change.blocked_by}. No data is lost, and the change continues by itself once"
+        f" that is fixed: {_FOLLOW}"
+    )
 
 
 def _report_end(status: ClusterStatus, plan: Plan, *, is_cancel: bool) -> int:
@@ -170,7 +199,7 @@ def _progress() -> Iterator[Callable[[ChangeStatus], None]]:
 
 
 class _ProgressLines:
-    """Prints the progress of a membership change, which has one step for each shard that it moves.
+    """Prints the progress of a change.
 
     A line is printed when a step begins, and further ones when its progress changes, at most every `LINE_INTERVAL_S`.
     """

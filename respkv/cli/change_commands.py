@@ -12,11 +12,12 @@ from respkv.cli.credentials import AUTH_VARIABLE, with_password
 if TYPE_CHECKING:
     from respkv.cli.change import Words
 
-_COMMON = """
+_WAITS = """
 The command prints its plan, asks for confirmation and waits. The cluster carries
-out the change by itself, so Ctrl-C only stops the waiting. Repeating a command
-is safe. It needs a user with the right to run CLUSTER CHANGE (@admin).
+out the change by itself, so Ctrl-C only stops the waiting. It needs a user with
+the right to run CLUSTER CHANGE (@admin).
 """
+_COMMON = f"{_WAITS}Repeating the command is safe.\n"
 
 REMOVE = f"""Moves a node's replicas to other nodes, and removes it from the cluster.
 
@@ -64,6 +65,36 @@ For example:
     respkv shard move 0 n2 n5 --url 10.0.0.1:6379
 {_COMMON}"""
 
+ADD_SHARD = f"""Adds a shard, and moves an equal share of the slots to it.
+
+For example:
+
+    respkv shard add --url 10.0.0.1:6379
+    respkv shard add --id 3 --yes      in a script: adds shard 3 unless it exists
+
+The shard gets as many replicas as shard 0, on the nodes that hold the fewest.
+Without --id, repeating the command resumes a running `shard add`, but adds
+another shard once that has completed.
+{_WAITS}"""
+
+REMOVE_SHARD = f"""Moves a shard's slots to the other shards, and deletes it.
+
+For example:
+
+    respkv shard remove 3 --url 10.0.0.1:6379
+
+Its number is not used again. Shard 0 cannot be removed.
+{_COMMON}"""
+
+REBALANCE = f"""Evens out the slots per shard, and the replicas and preferred leaders per node.
+
+For example, after nodes have joined:
+
+    respkv shard rebalance --url 10.0.0.1:6379
+
+It also spreads each shard's replicas over as many zones as possible.
+{_COMMON}"""
+
 STATUS = """Shows the members, their zones and versions, and the running change.
 
 For example:
@@ -74,7 +105,8 @@ For example:
 CANCEL = """Stops the running change after its current step.
 
 Completed steps are kept, and no node is removed. If the current step copies to
-a node that is down, or with --rollback, that step is rolled back.
+a node that is down, or with --rollback, that step is rolled back. Slots that are
+still being copied stay on their shard, and a new shard without slots is removed.
 """
 
 UPGRADE = """Raises the cluster version, which enables membership changes and cross-shard transactions.
@@ -108,7 +140,7 @@ class Flags:
 _DEFAULTS = Flags()
 
 node = App(name="node", help="Removes, replaces or readdresses a node of a running cluster.", version_flags=[])
-shard = App(name="shard", help="Changes the number or the placement of replicas.", version_flags=[])
+shard = App(name="shard", help="Adds, removes or rebalances shards, or changes their replicas.", version_flags=[])
 change = App(name="change", help="Shows or cancels a membership change, or upgrades the cluster.", version_flags=[])
 GROUPS = (node, shard, change)
 
@@ -148,6 +180,29 @@ def _address(
     from respkv.cli.change import address_request
 
     return _run(address_request(name, address, cluster_port, peer_port), flags)
+
+
+@shard.command(name="add", help=ADD_SHARD)
+def _add_shard(
+    *,
+    number: Annotated[int | None, Parameter(name="--id", help="The new shard's number: the next unused one.")] = None,
+    flags: Flags = _DEFAULTS,
+) -> int:
+    from respkv.cli.change import add_shard_request
+
+    return _run(add_shard_request(number), flags)
+
+
+@shard.command(name="remove", help=REMOVE_SHARD)
+def _remove_shard(
+    number: Annotated[int, Parameter(name="SHARD", help="The shard's number.")], /, *, flags: Flags = _DEFAULTS
+) -> int:
+    return _run(["REMOVE-SHARD", str(number)], flags)
+
+
+@shard.command(name="rebalance", help=REBALANCE)
+def _rebalance(*, flags: Flags = _DEFAULTS) -> int:
+    return _run(["REBALANCE"], flags)
 
 
 @shard.command(name="replicas", help=REPLICAS)

@@ -41,10 +41,11 @@ def _nodes_table(status: ClusterStatus) -> Table:
 
 
 def _shards_table(status: ClusterStatus) -> Table:
-    table = Table("shard", "leader", "voters", "non-voters", title="Shards", title_justify="left")
+    table = Table("shard", "leader", "voters", "non-voters", "slots", title="Shards", title_justify="left")
     for shard in status.shards:
         leader = cell(shard.leader) if shard.leader else cell("no leader", "red")
-        table.add_row(cell(shard.id), leader, cell(", ".join(shard.voters)), cell(", ".join(shard.non_voters)))
+        members = cell(", ".join(shard.voters)), cell(", ".join(shard.non_voters))
+        table.add_row(cell(shard.id), leader, *members, cell(shard.slots))
     return table
 
 
@@ -52,6 +53,8 @@ def _summary(status: ClusterStatus) -> list[str]:
     lines = [f"cluster version {status.version}, map revision {status.revision}, as seen by {status.node}"]
     if status.removed:
         lines.append(f"removed nodes: {', '.join(status.removed)}")
+    if status.removed_shards:
+        lines.append(f"removed shards: {', '.join(map(str, status.removed_shards))}")
     if status.is_upgrade_due:
         lines.append("every node supports a later cluster version: `respkv change upgrade` raises it")
     if status.change is not None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from respkv.admin.client import Client, ClientError
+from respkv.admin.client import Client, ClientError, parse_info
 from respkv.cli.output import print_error
 from respkv.cli.status import address_of
 from respkv.cluster.slots import slot_of
+from respkv.cluster.status_info import from_info
 from respkv.printable import printable
 
 
@@ -20,10 +21,11 @@ def run(key: str, url: str | None) -> int:
     try:
         with Client(address_of(url)) as client:
             shards = client.call("CLUSTER", "SHARDS")
+            numbers = _shard_numbers(client, len(shards))
     except ClientError as error:
         print_error(error)
         return 1
-    for number, shard in enumerate(shards):
+    for number, shard in zip(numbers, shards, strict=True):
         found = _pairs(shard)
         ranges = found[b"slots"]
         if any(ranges[i] <= slot <= ranges[i + 1] for i in range(0, len(ranges), 2)):
@@ -31,6 +33,18 @@ def run(key: str, url: str | None) -> int:
             return 0
     print(f"slot {slot}, not owned by any shard")
     return 1
+
+
+def _shard_numbers(client: Client, count: int) -> list[str]:
+    """Returns the number of each of the `count` entries of CLUSTER SHARDS, which omits shards without slots."""
+    try:
+        status = from_info(parse_info(client.text("INFO", "everything")))
+    except ClientError as error:
+        if error.code != "NOPERM":
+            raise
+        return ["unknown"] * count
+    numbers = range(count) if status is None else [shard.id for shard in status.shards if shard.slots]
+    return list(map(str, numbers)) if len(numbers) == count else ["unknown"] * count
 
 
 def _leader(nodes: list[Any]) -> str:

@@ -22,6 +22,6 @@ def rejection_reason(cluster_map: ClusterMap, name: str, founding: str, version:
     if name not in cluster_map.node_ids:
         return f"unexpected node {name!r}: it is not a member, and can become one with --join and an empty directory"
     if founding != cluster_map.founding:
-        here = len(cluster_map.topology.shards)
+        here = len(cluster_map.topology.live_shards)
         return f"node {name} has other cluster.shards, cluster.replicas or cluster.nodes; shards here: {here}"
     return None

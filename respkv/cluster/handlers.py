@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sized
 from typing import Any
 
+from respkv.cluster.topology import SHARD_IDS
 from respkv.net.schema import BadMessage
 
 Handler = Callable[[str, Any], None]
@@ -12,9 +13,12 @@ Handler = Callable[[str, Any], None]
 
 
 class HandlerRegistry:
-    """Maps message kinds to handlers. Every message is a list that starts with its kind and a shard number."""
+    """Maps message kinds to handlers. Every message is a list that starts with its kind and a shard number.
 
-    def __init__(self, shards: int) -> None:
+    `shards` has one element for each shard that this node knows, and grows when it learns of another.
+    """
+
+    def __init__(self, shards: Sized) -> None:
         self._shards = shards
         self._handlers: dict[int, Handler] = {}
 
@@ -26,11 +30,15 @@ class HandlerRegistry:
             self._handlers[kind] = handler
 
     def dispatch(self, peer: str, message: list[Any]) -> None:
-        """Calls the handler of `message`. Raises BadMessage if its shard or its kind is unknown."""
+        """Calls the handler of `message`. Raises BadMessage if its kind is unknown or its shard number is invalid.
+
+        A message for a shard that this node does not know yet is dropped: the sender has a newer cluster map.
+        """
         shard = message[1] if len(message) > 1 else None
-        if type(shard) is not int or not 0 <= shard < self._shards:
+        if type(shard) is not int or not 0 <= shard < SHARD_IDS:
             raise BadMessage(f"no shard {shard!r:.40}")
         handler = self._handlers.get(message[0])
         if handler is None:
             raise BadMessage(f"unknown kind {message[0]}")
-        handler(peer, message)
+        if shard < len(self._shards):
+            handler(peer, message)

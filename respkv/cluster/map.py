@@ -4,8 +4,8 @@ The authoritative copy is an internal record that shard 0 replicates, and every 
 (`respkv.cluster.map_store`). The map is used for routing and for planning changes. Which replicas vote is decided by
 each shard's own Raft log.
 
-The *topology* lists the nodes and each shard's replicas, and its *epoch* is its version number. Until the first
-membership change, the topology has epoch 1 and each node derives it from its configured `cluster.*` options. After
+The *topology* lists the nodes and each shard's slots and replicas, and its *epoch* is its version number. Until the
+first change, the topology has epoch 1 and each node derives it from its configured `cluster.*` options. After
 that change, those options only supply additional addresses to dial.
 
 The *cluster version* selects the peer messages and file formats that nodes may use. Version 1 allows no membership
@@ -14,32 +14,67 @@ changes.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
+from respkv.cluster.slots import SLOTS
 from respkv.cluster.topology import Topology
 
 FIRST_VERSION: Final = 1  # fixed membership; the peer messages and files of commit bf34db6
 MEMBERSHIP_VERSION: Final = 2  # online membership changes
 NEWEST_VERSION: Final = MEMBERSHIP_VERSION
+MIGRATION_SLOTS_MAX: Final = 1024
 
 Placement = tuple[tuple[str, ...], ...]
-"""The node ids of each shard's replicas, starting with the preferred leader."""
+"""The node ids of each shard's replicas, starting with the preferred leader. A removed shard has none."""
+
+
+class Transfer(msgspec.Struct, frozen=True):
+    """The slots that one migration is planned to move between two shards, as ascending inclusive ranges."""
+
+    source: int
+    target: int
+    ranges: tuple[tuple[int, int], ...]
+
+    @property
+    def slots(self) -> tuple[int, ...]:
+        return tuple(slot for first, last in self.ranges for slot in range(first, last + 1))
+
+
+class Migration(msgspec.Struct, frozen=True):
+    """A transfer of slots that has begun. `respkv.cluster.migration` describes its states.
+
+    Attributes:
+        id: higher than that of every earlier migration of the cluster.
+        slots: in ascending order.
+    """
+
+    id: int
+    source: int
+    target: int
+    slots: tuple[int, ...]
+    state: Literal["copying", "handed_over", "aborted"] = "copying"
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """A membership change.
+    """A change of the nodes, the replicas or the shards.
 
-    Each *step* moves one shard's replicas to their `goal`. After the last step, the `leaving` nodes are removed.
+    The first *steps* each move one shard's replicas to their `goal`, and the others each migrate one of the
+    `transfers`. After the last step, the `leaving` nodes and the `removable` shard are removed.
 
     Attributes:
         id: the revision of the map that began the change.
         title: the operator's request, such as `node replace n2 n5`.
-        previous: the placement when the change began.
+        previous: the placement when the change began. A shard that the change adds has no replicas in it.
         goal: the placement to reach. The topology holds the placement of the current step.
         leaving: the nodes to remove from the map once they hold no replica.
-        shard: the shard of the current step, or None before the first step.
+        transfers: the slots to move, in order.
+        shard: the shard whose replicas the current step moves, if any.
+        founder: set while the first replica of the new shard `shard` is its only one: the incarnation of the only
+            journal in which that replica may be created.
+        migration: the current step, if it moves slots.
+        removable: the shard that is being added or removed. It is removed if it owns no slots when the change ends.
         is_cancelled: no further step begins, and no node is removed.
         rolls_back: the current step of a cancelled change is abandoned instead of completed.
     """
@@ -49,7 +84,11 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     previous: Placement
     goal: Placement
     leaving: tuple[str, ...] = ()
+    transfers: tuple[Transfer, ...] = ()
     shard: int | None = None
+    founder: str | None = None
+    migration: Migration | None = None
+    removable: int | None = None
     is_cancelled: bool = False
     rolls_back: bool = False
 
@@ -87,12 +126,12 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_changed(self) -> bool:
-        """Whether nodes, addresses or replicas have been changed online, which outdates the configuration files."""
+        """Whether the topology has been changed online, which outdates the configuration files."""
         return self.topology.epoch > 1
 
     @property
     def is_standalone(self) -> bool:
-        """Whether the map is that of a single node that no other node has ever joined."""
+        """Whether the map is that of a single node that no other node has ever joined, with its founding shards."""
         return not self.has_changed and len(self.topology.nodes) == 1
 
     @property
@@ -102,6 +141,12 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def placement(self) -> Placement:
         return tuple(shard.replicas for shard in self.topology.shards)
+
+    @property
+    def copying(self) -> Migration | None:
+        """The migration whose keys are being copied, if any. No other migration may stage keys or be handed over."""
+        migration = None if self.change is None else self.change.migration
+        return migration if migration is not None and migration.state == "copying" else None
 
     def zone_of(self, node: str) -> str:
         """Returns the node's zone (failure domain), which defaults to its host."""
@@ -132,12 +177,13 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
         if not set(self.removed).isdisjoint(self.node_ids):
             raise ValueError("a node is both a member and removed")
         if (change := self.change) is not None:
-            self.topology.check_placement(change.previous)
+            self.topology.check_placement(change.previous, added=change.removable)
             self.topology.check_placement(change.goal)
             if change.shard is not None and not 0 <= change.shard < len(change.goal):
                 raise ValueError(f"the change is at shard {change.shard}, which does not exist")
             if not set(change.leaving) <= set(self.node_ids).difference(*change.goal):
                 raise ValueError("a leaving node is no member, or keeps a replica")
+            _check_shard_change(change, self.topology)
 
     def contradiction(self, later: ClusterMap) -> str | None:
         """Returns why `later`, a map of this cluster with a higher revision, cannot follow this one, or None."""
@@ -145,8 +191,55 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
             return None
         if later.topology.epoch < self.topology.epoch or later.version < self.version:
             return "it has an older epoch or cluster version"
-        if len(later.topology.shards) != len(self.topology.shards):
-            return "it has another number of shards"
+        if len(later.topology.shards) < len(self.topology.shards):
+            return "it has forgotten a shard"
+        for before, after in zip(self.topology.shards, later.topology.shards, strict=False):
+            if before.is_removed and not after.is_removed:
+                return f"it has forgotten the removal of shard {before.id}"
+            if after.slot_epoch < before.slot_epoch:
+                return f"it has an older slot epoch for shard {before.id}"
+            if after.slot_epoch == before.slot_epoch and later.topology.ranges(after.id) != self.topology.ranges(
+                after.id
+            ):
+                return f"it gives shard {before.id} other slots without a handover"
         if not set(self.removed) <= set(later.removed):
             return "it has forgotten a removed node"
         return None
+
+
+def _check_shard_change(change: Change, topology: Topology) -> None:
+    """Raises ValueError if the parts of `change` that concern shards and slots contradict `topology`."""
+    live = {shard.id for shard in topology.live_shards}
+    if change.removable is not None and change.removable not in live - {0}:
+        raise ValueError(f"shard {change.removable} cannot be removed")
+    if change.founder is not None:
+        shard = None if change.shard is None else topology.shards[change.shard]
+        if shard is None or shard.tokens or shard.slot_epoch or len(shard.replicas) != 1 or change.previous[shard.id]:
+            raise ValueError("only a new shard that has never owned slots can be founded")
+    if not change.transfers and change.migration is None:
+        return
+    goal = list(topology.slots)
+    for transfer in change.transfers:
+        _check_transfer(transfer, topology, live)
+        for slot in transfer.slots:
+            goal[slot] = transfer.target
+    if 0 not in goal:
+        raise ValueError("shard 0 would lose all its slots")
+    if (migration := change.migration) is not None:
+        planned = ((each.source, each.target, each.slots) for each in change.transfers)
+        if (migration.source, migration.target, migration.slots) not in planned:
+            raise ValueError("the migration is not one of the change's transfers")
+        if (topology.slots[migration.slots[0]] == migration.target) != (migration.state == "handed_over"):
+            raise ValueError("the migration's state contradicts the owner of its slots")
+
+
+def _check_transfer(transfer: Transfer, topology: Topology, live: set[int]) -> None:
+    if transfer.source == transfer.target or not {transfer.source, transfer.target} <= live:
+        raise ValueError("a transfer needs two different shards")
+    if not all(0 <= first <= last < SLOTS for first, last in transfer.ranges):
+        raise ValueError("a transfer has slots that do not exist")
+    slots = transfer.slots
+    if not 1 <= len(slots) <= MIGRATION_SLOTS_MAX or list(slots) != sorted(set(slots)):
+        raise ValueError(f"a transfer must have 1 to {MIGRATION_SLOTS_MAX} ascending slots")
+    if {topology.slots[slot] for slot in slots} not in ({transfer.source}, {transfer.target}):
+        raise ValueError("the slots of a transfer belong to neither its source nor its target")

@@ -59,7 +59,7 @@ def _total(load: Counter[str], nodes: Iterable[str]) -> int:
 def balance_leaders(placement: Placement, shards: Sequence[int], is_alive: Callable[[str], bool]) -> Placement:
     """Reorders the replicas of `shards` so that live nodes are the preferred leaders of similar numbers of shards."""
     result = list(placement)
-    led = Counter(replicas[0] for replicas in placement)
+    led = Counter(replicas[0] for replicas in placement if replicas)
     is_improving = True
     while is_improving:
         is_improving = False
@@ -69,6 +69,67 @@ def balance_leaders(placement: Placement, shards: Sequence[int], is_alive: Calla
             leader = min(replicas, key=lambda node: (not is_alive(node), led[node]))
             led[leader] += 1
             if leader != replicas[0]:
-                result[shard] = (leader, *(node for node in replicas if node != leader))
+                result[shard] = _led_by(replicas, leader)
                 is_improving = True
     return tuple(result)
+
+
+def _led_by(replicas: tuple[str, ...], leader: str) -> tuple[str, ...]:
+    return (leader, *(node for node in replicas if node != leader))
+
+
+def even_out_replicas(placement: Placement, receivers: Sequence[str], zone_of: Callable[[str], str]) -> Placement:
+    """Moves replicas to nodes in `receivers` while a move gives a shard another zone or evens out the nodes' loads.
+
+    No move reduces the number of zones of a shard.
+    """
+    result = list(placement)
+    load = Counter(node for replicas in placement for node in replicas)
+    while True:
+        best: tuple[tuple[int, int], int, str, str] | None = None
+        for shard, replicas in reversed(list(enumerate(result))):  # shard 0 and preferred leaders move last
+            zones = len(set(map(zone_of, replicas)))
+            for source in reversed(replicas):
+                kept = {zone_of(node) for node in replicas if node != source}
+                for target in receivers:
+                    gain = (len(kept) + (zone_of(target) not in kept) - zones, load[source] - load[target] - 1)
+                    if target not in replicas and gain > (best[0] if best else (0, 0)):
+                        best = gain, shard, source, target
+        if best is None:  # each move has added a zone, or has lowered the sum of the squared loads
+            return tuple(result)
+        _, shard, source, target = best
+        result[shard] = tuple(target if node == source else node for node in result[shard])
+        load[source] -= 1
+        load[target] += 1
+
+
+def even_out_leaders(placement: Placement) -> Placement:
+    """Reorders replicas so that the numbers of preferred leaders per node are as even as the placement allows."""
+    result = list(placement)
+    while changes := _leader_chain(result):
+        for shard, leader in changes:
+            result[shard] = _led_by(result[shard], leader)
+    return tuple(result)
+
+
+def _leader_chain(placement: Sequence[tuple[str, ...]]) -> list[tuple[int, str]]:
+    """Returns (shard, new leader) pairs that pass one leadership from a node to another that has at least two fewer.
+
+    The nodes in between each gain one leadership and lose another. The list is empty if there is no such chain.
+    """
+    led: dict[str, list[int]] = {}
+    for shard, replicas in reversed(list(enumerate(placement))):
+        if replicas:
+            led.setdefault(replicas[0], []).append(shard)
+    for start in sorted(led, key=lambda node: -len(led[node])):
+        chains: dict[str, list[tuple[int, str]]] = {start: []}
+        queue = [start]
+        for node in queue:
+            if len(led.get(node, ())) <= len(led[start]) - 2:
+                return chains[node]
+            for shard in led.get(node, ()):
+                for follower in placement[shard]:
+                    if follower not in chains:
+                        chains[follower] = [*chains[node], (shard, follower)]
+                        queue.append(follower)
+    return []

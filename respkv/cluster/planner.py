@@ -4,7 +4,7 @@ The functions are pure. They take the current map and a `ClusterView`, which say
 
 Every request is idempotent: one that is running or already satisfied yields a plan that changes nothing. A request
 that is invalid or unsafe raises `Refused`. `respkv.cluster.steps` carries out the plans that move replicas, in one
-*step* per shard.
+*step* per shard. `respkv.cluster.shard_planner` plans the changes that move slots.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
@@ -74,7 +74,7 @@ def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, f
     """
     title = f"join {node.id}"
     _require_version(cluster_map)
-    if first_host and cluster_map.is_standalone:
+    if first_host and _has_no_address(cluster_map):
         first = replace(cluster_map.topology.nodes[0], host=first_host)
         cluster_map = replace(cluster_map, topology=replace(cluster_map.topology, nodes=(first,)))
     if node.id in cluster_map.removed:
@@ -89,26 +89,26 @@ def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, f
                 f" `respkv node address {node.id} {node.address}` first if that node has moved"
             )
         if cluster_map.has_changed:
-            return _done(cluster_map, title, f"node {node.id} is already a member")
+            return already_done(cluster_map, title, f"node {node.id} is already a member")
         # The node has no configured topology, so the stored map must be authoritative from now on.
         stored = replace(cluster_map, topology=cluster_map.topology.with_nodes(cluster_map.topology.nodes))
-        return _new(cluster_map, stored, title, [f"readmit node {node.id}"])
+        return decide(cluster_map, stored, title, [f"readmit node {node.id}"])
     _require_free_address(cluster_map, node)
     topology = cluster_map.topology.with_nodes((*cluster_map.topology.nodes, node))
     joined = replace(cluster_map, topology=topology, zones=cluster_map.zones | ({node.id: zone} if zone else {}))
-    return _new(cluster_map, joined, title, [f"add node {node.id} at {node.address}"])
+    return decide(cluster_map, joined, title, [f"add node {node.id} at {node.address}"])
 
 
 def remove(cluster_map: ClusterMap, view: ClusterView, *, node: str) -> Decision:
     """Moves a node's replicas to other nodes, and then removes it."""
     title = f"node remove {node}"
     if node in cluster_map.removed:
-        return _done(cluster_map, title, f"node {node} has already been removed")
-    if running := _admit(cluster_map, title, node):
+        return already_done(cluster_map, title, f"node {node} has already been removed")
+    if running := admit(cluster_map, title, node):
         return running
     if len(cluster_map.node_ids) == 1:
         raise Refused(f"{node} is the only node, so it cannot be removed")
-    _require_coordinator(cluster_map, view)
+    require_coordinator(cluster_map, view)
     goal = _choose(cluster_map, view, _vacate(cluster_map, node, successor=None))
     return _begin(cluster_map, view, title, goal, leaving=(node,))
 
@@ -120,12 +120,12 @@ def replace_node(cluster_map: ClusterMap, view: ClusterView, *, old: str, new: s
     """
     title = f"node replace {old} {new}"
     if old in cluster_map.removed and new in cluster_map.node_ids:
-        return _done(cluster_map, title, f"node {old} has already been removed, and {new} is a member")
-    if running := _admit(cluster_map, title, old):
+        return already_done(cluster_map, title, f"node {old} has already been removed, and {new} is a member")
+    if running := admit(cluster_map, title, old):
         return running
     if old == new:
         raise Refused(f"node {old} cannot replace itself; to refill a lost disk, start it with an empty directory")
-    _require_coordinator(cluster_map, view)
+    require_coordinator(cluster_map, view)
     if new not in cluster_map.node_ids + cluster_map.removed:
         raise Refused(f"node {new} is not a member; start it with {_JOIN_HINT} first")
     _require_member(cluster_map, new)
@@ -140,11 +140,11 @@ def set_replicas(cluster_map: ClusterMap, view: ClusterView, *, count: int) -> D
     title = f"shard replicas {count}"
     if not 1 <= count <= REPLICAS_MAX:
         raise Refused(f"the number of replicas must be between 1 and {REPLICAS_MAX}, not {count}")
-    if running := _admit(cluster_map, title):
+    if running := admit(cluster_map, title):
         return running
-    if all(len(replicas) == count for replicas in cluster_map.placement):
-        return _done(cluster_map, title, f"every shard already has {counted(count, 'replica')}")
-    _require_coordinator(cluster_map, view)
+    if all(len(replicas) == count for replicas in cluster_map.placement if replicas):
+        return already_done(cluster_map, title, f"every shard already has {counted(count, 'replica')}")
+    require_coordinator(cluster_map, view)
     if count > len(cluster_map.node_ids):
         raise Refused(
             f"{count} replicas need {count} nodes, but the cluster has {len(cluster_map.node_ids)};"
@@ -153,7 +153,7 @@ def set_replicas(cluster_map: ClusterMap, view: ClusterView, *, count: int) -> D
     choices = [
         Choice((), replicas, count)
         if len(replicas) > count
-        else Choice(replicas, _nodes_outside(cluster_map, replicas), count - len(replicas))
+        else Choice(replicas, _nodes_outside(cluster_map, replicas), count - len(replicas) if replicas else 0)
         for replicas in cluster_map.placement
     ]
     return _begin(cluster_map, view, title, _choose(cluster_map, view, choices))
@@ -166,19 +166,20 @@ def move(cluster_map: ClusterMap, view: ClusterView, *, shard: int, source: str,
     """
     title = f"shard move {shard} {source} {target}"
     placement = cluster_map.placement
-    if not 0 <= shard < len(placement):
-        raise Refused(f"there is no shard {shard}; the cluster has {counted(len(placement), 'shard')}, from 0")
-    if running := _admit(cluster_map, title, source, target):
+    require_shard(cluster_map, shard)
+    if running := admit(cluster_map, title, source, target):
         return running
     replicas = placement[shard]
     if source not in replicas:
         if target in replicas:
-            return _done(cluster_map, title, f"shard {shard} already has a replica on {target} and none on {source}")
+            return already_done(
+                cluster_map, title, f"shard {shard} already has a replica on {target} and none on {source}"
+            )
         raise Refused(f"shard {shard} has no replica on {source}; its replicas are on {', '.join(replicas)}")
     if target in replicas:
         raise Refused(f"shard {shard} already has a replica on {target}; choose a node that has none")
     goal = (*placement[:shard], _substitute(replicas, source, target), *placement[shard + 1 :])
-    _require_coordinator(cluster_map, view)
+    require_coordinator(cluster_map, view)
     return _begin(cluster_map, view, title, goal)
 
 
@@ -190,9 +191,9 @@ def set_address(cluster_map: ClusterMap, view: ClusterView, *, node: Node) -> De
         raise Refused(f"{node.host} is a wildcard; give the address at which clients and peers reach {node.id}")
     topology = cluster_map.topology
     if topology.node(node.id) == node:
-        return _done(cluster_map, title, f"node {node.id} already has the address {_describe(node)}")
-    _admit(cluster_map, title)
-    _require_coordinator(cluster_map, view)
+        return already_done(cluster_map, title, f"node {node.id} already has the address {_describe(node)}")
+    admit(cluster_map, title)
+    require_coordinator(cluster_map, view)
     _require_free_address(cluster_map, node)
     nodes = (node if each.id == node.id else each for each in topology.nodes)
     line = f"change the address of {node.id} from {_describe(topology.node(node.id))} to {_describe(node)}"
@@ -204,21 +205,30 @@ def set_address(cluster_map: ClusterMap, view: ClusterView, *, node: Node) -> De
         )
     if is_loopback(node.host) and not all(is_loopback(each.host) for each in topology.nodes if each.id != node.id):
         warnings.append(f"{node.host} is a loopback address, which nodes on other machines cannot reach")
-    return _new(cluster_map, replace(cluster_map, topology=topology.with_nodes(nodes)), title, [line], warnings)
+    return decide(cluster_map, replace(cluster_map, topology=topology.with_nodes(nodes)), title, [line], warnings)
 
 
 def cancel(cluster_map: ClusterMap, _view: ClusterView, *, rolls_back: bool) -> Decision:
-    """Stops the running change after its current step. With `rolls_back`, that step is abandoned too."""
+    """Stops the running change after its current step. With `rolls_back`, that step is abandoned too.
+
+    A migration that has not been handed over is always aborted, because its source still has all keys.
+    """
     title, change = "change cancel", cluster_map.change
     if change is None:
-        return _done(cluster_map, title, "no change is running")
+        return already_done(cluster_map, title, "no change is running")
     if change.is_cancelled and (change.rolls_back or not rolls_back):
         line = f"`{change.title}` is already being cancelled"
         return Decision(Plan(title=title, state="running", lines=(line,), change=change.id), cluster_map)
     step = "roll back its current step" if rolls_back else "complete its current step, unless a new replica is down"
-    lines = (f"cancel `{change.title}`", step, "keep the results of its completed steps, and remove no node")
+    lines = [f"cancel `{change.title}`", step, "keep the results of its completed steps, and remove no node"]
+    if change.transfers:
+        lines.append("abort the copying of slots; slots that have been handed over stay on their new shard")
+    if change.removable is not None:
+        lines.append(f"remove shard {change.removable} only if it then owns no slots")
+    if cluster_map.copying is not None:
+        change = replace(change, migration=replace(cluster_map.copying, state="aborted"))
     # The token omits the revision, which advances with every step while the operator reads the plan.
-    plan = Plan(title=title, lines=lines, token=f"cancel-{change.id}", change=change.id)
+    plan = Plan(title=title, lines=tuple(lines), token=f"cancel-{change.id}", change=change.id)
     return Decision(plan, replace(cluster_map, change=replace(change, is_cancelled=True, rolls_back=rolls_back)))
 
 
@@ -230,7 +240,7 @@ def upgrade(cluster_map: ClusterMap, view: ClusterView, *, dead: Collection[str]
     """
     title = "change upgrade"
     if cluster_map.version >= NEWEST_VERSION:
-        return _done(cluster_map, title, f"the cluster already has version {cluster_map.version}")
+        return already_done(cluster_map, title, f"the cluster already has version {cluster_map.version}")
     for node in dead:
         _require_member(cluster_map, node)
         if view.is_alive(node):
@@ -241,13 +251,13 @@ def upgrade(cluster_map: ClusterMap, view: ClusterView, *, dead: Collection[str]
     if down := [node for node in nodes if not view.is_alive(node)]:
         flags = " ".join(f"--dead {node}" for node in down)
         raise Refused(f"cannot reach {', '.join(down)}; start every node, or declare those that are lost with {flags}")
-    _require_coordinator(cluster_map, view)
+    require_coordinator(cluster_map, view)
     lines = [
         f"mark the data directories of {', '.join(nodes)}",
         f"raise the cluster version from {cluster_map.version} to {NEWEST_VERSION}",
     ]
     warnings = ["this cannot be undone: older releases can then neither open these directories nor join the cluster"]
-    return _new(cluster_map, replace(cluster_map, version=NEWEST_VERSION), title, lines, warnings)
+    return decide(cluster_map, replace(cluster_map, version=NEWEST_VERSION), title, lines, warnings)
 
 
 def zone_warnings(cluster_map: ClusterMap, placement: Placement) -> list[str]:
@@ -271,20 +281,38 @@ def _require_version(cluster_map: ClusterMap) -> None:
         )
 
 
-def _require_coordinator(cluster_map: ClusterMap, view: ClusterView) -> None:
+def require_coordinator(cluster_map: ClusterMap, view: ClusterView) -> None:
     """Raises `Refused` unless shard 0, which stores the map, has a quorum.
 
     Call it before any check whose error message suggests a remedy that needs this quorum.
     """
-    replicas = cluster_map.placement[0]
-    if reason := unsafe_reason(0, replicas, replicas, view):
+    require_quorum(cluster_map, view, 0)
+
+
+def require_quorum(cluster_map: ClusterMap, view: ClusterView, shard: int) -> None:
+    """Raises `Refused` unless a majority of the shard's replicas is on nodes that are up."""
+    replicas = cluster_map.placement[shard]
+    if reason := unsafe_reason(shard, replicas, replicas, view):
         raise Refused(f"{reason}; {_remedy(replicas, view)}")
+
+
+def require_shard(cluster_map: ClusterMap, shard: int) -> None:
+    """Raises `Refused` unless the shard exists and has not been removed."""
+    numbers = [each.id for each in cluster_map.topology.live_shards]
+    if shard not in numbers:
+        raise Refused(f"there is no shard {shard}; the shards are {', '.join(map(str, numbers))}")
 
 
 def _require_member(cluster_map: ClusterMap, node: str) -> None:
     if node not in cluster_map.node_ids:
         problem = f"node {node} has been removed" if node in cluster_map.removed else f"there is no node {node}"
         raise Refused(f"{problem}; the nodes are {', '.join(cluster_map.node_ids)}")
+
+
+def _has_no_address(cluster_map: ClusterMap) -> bool:
+    """Whether the cluster is a single node for which the map records no address that other machines can reach."""
+    first, *others = cluster_map.topology.nodes
+    return cluster_map.is_standalone or (not others and (_is_wildcard(first.host) or is_loopback(first.host)))
 
 
 def _is_wildcard(host: str) -> bool:
@@ -305,7 +333,7 @@ def _require_free_address(cluster_map: ClusterMap, node: Node) -> None:
             raise Refused(f"the address {address} is in use by node {other.id}; choose another address")
 
 
-def _admit(cluster_map: ClusterMap, title: str, *nodes: str) -> Decision | None:
+def admit(cluster_map: ClusterMap, title: str, *nodes: str) -> Decision | None:
     """Checks that the request `title`, which names the members `nodes`, may begin; raises `Refused` if not.
 
     Returns a decision that changes nothing if the same request is already running, and otherwise None.
@@ -364,22 +392,35 @@ def _substitute(replicas: tuple[str, ...], old: str, new: str) -> tuple[str, ...
 def _begin(
     cluster_map: ClusterMap, view: ClusterView, title: str, goal: Placement, leaving: tuple[str, ...] = ()
 ) -> Decision:
-    previous, lines = cluster_map.placement, []
+    previous = cluster_map.placement
+    lines = describe_replica_steps(previous, goal, view)
+    lines += [f"remove node {node} from the cluster; it exits, and its id cannot be used again" for node in leaving]
+    change = Change(title=title, previous=previous, goal=goal, leaving=leaving)
+    warnings = placement_warnings(cluster_map, view, goal)
+    return decide(cluster_map, replace(cluster_map, change=change), title, lines, warnings)
+
+
+def describe_replica_steps(previous: Placement, goal: Placement, view: ClusterView) -> list[str]:
+    """Returns a line for each shard whose replicas change. Raises `Refused` if too few nodes are up for one of them."""
+    lines = []
     for shard, (before, after) in enumerate(zip(previous, goal, strict=True)):
         if before != after:
             if reason := unsafe_reason(shard, before, after, view):
                 raise Refused(f"{reason}; {_remedy(before, view)}")
             lines.append(_describe_step(shard, before, after))
-    lines += [f"remove node {node} from the cluster; it exits, and its id cannot be used again" for node in leaving]
+    return lines
+
+
+def placement_warnings(cluster_map: ClusterMap, view: ClusterView, goal: Placement) -> list[str]:
+    """Returns a warning for each way in which the placement `goal` lacks redundancy."""
     warnings = zone_warnings(cluster_map, goal)
-    if (fewest := min(map(len, goal))) < 3:
+    if (fewest := min(len(replicas) for replicas in goal if replicas)) < 3:
         warnings.append(f"a shard with {counted(fewest, 'replica')} is unavailable while any of its nodes is down")
     if fewest == 1:
         warnings.append("a shard with 1 replica has no redundancy: losing that node's disk loses its keys")
     if down := [node for node in cluster_map.node_ids if not view.is_alive(node) and any(node in on for on in goal)]:
         warnings.append(f"replicas remain on nodes that are down: {', '.join(down)}")
-    change = Change(title=title, previous=previous, goal=goal, leaving=leaving)
-    return _new(cluster_map, replace(cluster_map, change=change), title, lines, warnings)
+    return warnings
 
 
 def _remedy(replicas: tuple[str, ...], view: ClusterView) -> str:
@@ -399,9 +440,10 @@ def _describe_step(shard: int, before: tuple[str, ...], after: tuple[str, ...]) 
     return f"shard {shard}: {'; '.join(actions)}"
 
 
-def _new(
+def decide(
     before: ClusterMap, after: ClusterMap, title: str, lines: Collection[str], warnings: Collection[str] = ()
 ) -> Decision:
+    """Returns the decision to replace the map `before` with `after`. Raises `Refused` if that map is invalid."""
     try:
         after.check()  # every node would refuse to adopt it
     except ValueError as error:
@@ -411,7 +453,8 @@ def _new(
     return Decision(Plan(title=title, lines=tuple(lines), warnings=tuple(warnings), token=token), after)
 
 
-def _done(cluster_map: ClusterMap, title: str, line: str) -> Decision:
+def already_done(cluster_map: ClusterMap, title: str, line: str) -> Decision:
+    """Returns the decision for a request that is already satisfied."""
     return Decision(Plan(title=title, state="done", lines=(line,)), cluster_map)
 
 

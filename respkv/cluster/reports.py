@@ -15,13 +15,20 @@ import msgspec
 
 
 class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A shard's Raft membership, as reported by its leader.
+    """A shard's Raft membership and its part in a slot migration, as reported by its leader.
 
     Attributes:
         voters, non_voters: the committed Raft configuration, as node ids.
         is_at_target: the committed configuration equals the *target*, the replicas that the leader's map assigns.
         copied_percent: how much of the data the new replica that is furthest behind has received.
         waiting_for: what keeps the shard from reaching the target, as a sentence.
+        slot_epoch: the slot epoch that the shard has applied.
+        hidden_slots: the number of slots whose keys it stores without owning them: staged for a handover, or handed
+            over and not dropped yet.
+        migration: the id of the migration that it is copying as the source, or 0.
+        migrated_percent: how much of that migration's data it has copied.
+        is_ready: so few keys of that migration remain that the handover should start.
+        blocked_by: why that migration cannot continue without the operator, as a sentence.
     """
 
     shard: int
@@ -31,6 +38,12 @@ class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
     is_at_target: bool = msgspec.field(default=True, name="is_settled")
     copied_percent: int = 0
     waiting_for: str = ""
+    slot_epoch: int = 0
+    hidden_slots: int = 0
+    migration: int = 0
+    migrated_percent: int = 0
+    is_ready: bool = False
+    blocked_by: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +60,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
             synced to disk.
         shards: the shards that it leads.
         refilling: the shards that its map places on it, but in which it is not a Raft voter yet.
+        incarnation: the random id of its journal.
+        no_room: why it accepts no more data, as a clause such as "its disk is nearly full"; empty if it does.
     """
 
     is_marked: bool = False
@@ -59,6 +74,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     synced_revision: int = 0
     shards: tuple[ShardReport, ...] = ()
     refilling: tuple[int, ...] = ()
+    incarnation: str = ""
+    no_room: str = ""
 
 
 @dataclass(frozen=True)
@@ -75,6 +92,10 @@ class ClusterView:
 
     def is_alive(self, node: str) -> bool:
         return node in self.versions
+
+    def has_room(self, node: str) -> bool:
+        """Returns false if `node` has reported that its disk or memory is full."""
+        return node not in self.reports or not self.reports[node].no_room
 
     @cached_property
     def leaders(self) -> dict[int, tuple[str, ShardReport]]:

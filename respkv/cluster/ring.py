@@ -74,6 +74,15 @@ def owners(ring: Sequence[Tokens]) -> tuple[int, ...]:
     return tuple(table)
 
 
+def tokens_for(table: Sequence[int], shards: int) -> list[Tokens]:
+    """Returns the ring whose `owners` are `table`: each of the `shards` gets a token per range, at its end."""
+    found: list[list[int]] = [[] for _ in range(shards)]
+    for slot, shard in enumerate(table):
+        if slot == SLOTS - 1 or table[slot + 1] != shard:
+            found[shard].append(slot)
+    return list(map(tuple, found))
+
+
 def _arcs(ring: Sequence[Tokens]) -> list[list[tuple[int, int]]]:
     """Returns each shard's arcs as (length in slots, token)."""
     marks = sorted((token, shard) for shard, own in enumerate(ring) for token in own)

@@ -8,6 +8,7 @@ client put related keys on one shard. Source: Redis Cluster specification, "Hash
 from __future__ import annotations
 
 from binascii import crc_hqx
+from collections.abc import Iterable
 from typing import Final
 
 SLOTS: Final = 16384
@@ -22,3 +23,14 @@ def slot_of(key: bytes) -> int:
         if end > start:
             key = key[start:end]
     return crc_hqx(key, 0) & 16383
+
+
+def as_ranges(slots: Iterable[int]) -> tuple[tuple[int, int], ...]:
+    """Returns ascending slots as inclusive ranges (first, last)."""
+    ranges: list[tuple[int, int]] = []
+    for slot in slots:
+        if ranges and ranges[-1][1] == slot - 1:
+            ranges[-1] = (ranges[-1][0], slot)
+        else:
+            ranges.append((slot, slot))
+    return tuple(ranges)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from respkv.cluster import steps
+from respkv.cluster import migration, steps
 from respkv.cluster.map import Change, ClusterMap
 from respkv.cluster.planner import zone_warnings
 from respkv.cluster.reports import ClusterView
@@ -43,7 +43,7 @@ class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One shard. `replicas` is its *target*: the nodes that the cluster map assigns to it.
 
     `voters` and `non_voters` are its Raft configuration, taken from the first available source: the leader's report,
-    the reporting node's own replica, or `replicas`.
+    the reporting node's own replica, or `replicas`. `slots` is the number of slots that it owns.
     """
 
     id: int
@@ -51,15 +51,18 @@ class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
     replicas: tuple[str, ...]
     voters: tuple[str, ...]
     non_voters: tuple[str, ...]
+    slots: int = 0
 
 
 class ChangeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The membership change in progress, which has one step for each shard that it changes.
+    """The change in progress, which has one step for each shard whose replicas it changes, and one per migration.
 
     Attributes:
-        shard: the shard of the current step.
+        shard: the shard of the current step; for a migration, its source.
         percent: the progress of the whole change, including the data that the current step has copied.
         waiting_for: what the change waits for, as a sentence; empty between two steps.
+        slots, slots_moved: the number of slots that the change moves, and how many have been handed over.
+        blocked_by: the missing majority or lack of room that stops a change which moves slots; otherwise empty.
     """
 
     id: int
@@ -70,6 +73,9 @@ class ChangeStatus(msgspec.Struct, frozen=True, kw_only=True):
     shard: int | None
     percent: int
     waiting_for: str
+    slots: int = 0
+    slots_moved: int = 0
+    blocked_by: str = ""
 
 
 class EndedChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,8 +88,9 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The whole status. `node` is the reporting node, and a node is alive if it is connected to that one.
 
     `history_id` is the random cluster id in the reporting node's data directory, or "" until the nodes agree on one.
-    `revision` counts all updates of the cluster map, and `epoch` only those that change its nodes or replicas.
-    `version` is the cluster version, which selects the peer protocol and file formats.
+    `revision` counts all updates of the cluster map, and `epoch` only those that change its topology.
+    `version` is the cluster version, which selects the peer protocol and file formats. `shards` omits the
+    `removed_shards`, so a shard's position in it may differ from its number.
     """
 
     node: str
@@ -94,6 +101,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[MemberStatus, ...]
     removed: tuple[str, ...]
     shards: tuple[ShardStatus, ...]
+    removed_shards: tuple[int, ...] = ()
     change: ChangeStatus | None
     last_change: EndedChange | None
     warnings: tuple[str, ...]
@@ -138,12 +146,19 @@ def status_of(
         for each in topology.nodes
     )
     shards = []
-    for shard in topology.shards:
+    for shard in topology.live_shards:
         leader, report = view.leaders.get(shard.id) or (leader_hint(shard.id), None)
         unreported = local_members.get(shard.id, (shard.replicas, ()))
         voters, non_voters = (report.voters, report.non_voters) if report else unreported
         shards.append(
-            ShardStatus(id=shard.id, leader=leader, replicas=shard.replicas, voters=voters, non_voters=non_voters)
+            ShardStatus(
+                id=shard.id,
+                leader=leader,
+                replicas=shard.replicas,
+                voters=voters,
+                non_voters=non_voters,
+                slots=topology.slot_count(shard.id),
+            )
         )
     is_one_zone = len({each.zone for each in nodes}) == 1  # such as a test cluster on one machine
     return ClusterStatus(
@@ -154,6 +169,7 @@ def status_of(
         nodes=nodes,
         removed=cluster_map.removed,
         shards=tuple(shards),
+        removed_shards=tuple(shard.id for shard in topology.shards if shard.is_removed),
         change=None if change is None else _change_status(cluster_map, change, view),
         last_change=None if last is None else EndedChange(id=last.id, title=last.title, is_cancelled=last.is_cancelled),
         warnings=() if is_one_zone else tuple(zone_warnings(cluster_map, cluster_map.placement)),
@@ -171,6 +187,12 @@ def _change_status(cluster_map: ClusterMap, change: Change, view: ClusterView) -
     ):
         done -= 1
         copied_percent = view.leaders[shard][1].copied_percent if shard in view.leaders else 0
+    pending = migration.pending_transfers(cluster_map)
+    total, done = total + len(change.transfers), done + len(change.transfers) - len(pending)
+    if change.migration is not None:
+        shard, copied_percent = change.migration.source, migration.percent_done(change.migration, view)
+        done -= change.migration.state == "handed_over"
+    slots = sum(len(transfer.slots) for transfer in change.transfers)
     step = steps.next_step(cluster_map, view)
     if not isinstance(step, str):
         step = "" if 0 in view.leaders else "shard 0, whose leader coordinates the change, has no leader"
@@ -183,4 +205,7 @@ def _change_status(cluster_map: ClusterMap, change: Change, view: ClusterView) -
         shard=shard,
         percent=(100 * done + copied_percent) // max(total, 1),
         waiting_for=step,
+        slots=slots,
+        slots_moved=slots - sum(len(transfer.slots) for transfer in pending),
+        blocked_by=steps.blocked_by(cluster_map, view),
     )

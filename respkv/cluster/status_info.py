@@ -9,9 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import count, takewhile
+from typing import Final
 
 from respkv.cluster.status import ChangeStatus, ClusterStatus, MemberStatus, ShardStatus
 from respkv.cluster.topology import Node
+
+_SHARD_PREFIX: Final = "members_shard"
 
 
 def to_info(status: ClusterStatus) -> dict[str, object]:
@@ -23,6 +26,7 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
         "map_revision": status.revision,
         "members_down": sum(not node.is_alive for node in status.nodes),
         "members_removed": "+".join(status.removed),
+        "shards_removed": "+".join(map(str, status.removed_shards)),
         "shards_without_majority": sum(not status.has_majority(shard) for shard in status.shards),
         "change_running": int(status.change is not None),
     }
@@ -36,6 +40,9 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
             "change_shard": "" if change.shard is None else change.shard,
             "change_percent": change.percent,
             "change_waiting_for": change.waiting_for,
+            "change_slots": change.slots,
+            "change_slots_moved": change.slots_moved,
+            "change_blocked_by": change.blocked_by,
         }
     for index, node in enumerate(status.nodes):
         fields[f"member{index}"] = (
@@ -44,9 +51,9 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
             f"state={'up' if node.is_alive else 'down'},since_ms={node.since_ms}"
         )
     for shard in status.shards:
-        fields[f"members_shard{shard.id}"] = (
+        fields[f"{_SHARD_PREFIX}{shard.id}"] = (
             f"leader={shard.leader or ''},voters={'+'.join(shard.voters)},"
-            f"non_voters={'+'.join(shard.non_voters)},target={'+'.join(shard.replicas)}"
+            f"non_voters={'+'.join(shard.non_voters)},target={'+'.join(shard.replicas)},slots={shard.slots}"
         )
     return fields
 
@@ -65,7 +72,8 @@ def from_info(info: Mapping[str, str]) -> ClusterStatus | None:
             version=int(info["cluster_version"]),
             nodes=tuple(map(_member, _numbered(info, "member"))),
             removed=_ids(info["members_removed"]),
-            shards=tuple(_shard(*each) for each in enumerate(_numbered(info, "members_shard"))),
+            shards=tuple(_shard(name, line) for name, line in info.items() if name.startswith(_SHARD_PREFIX)),
+            removed_shards=tuple(map(int, _ids(info["shards_removed"]))),
             change=_change(info) if info["change_running"] == "1" else None,
             last_change=None,
             warnings=(),
@@ -77,7 +85,11 @@ def from_info(info: Mapping[str, str]) -> ClusterStatus | None:
 def _numbered(info: Mapping[str, str], prefix: str) -> list[dict[str, str]]:
     """Parses the `name=value,...` fields `<prefix>0`, `<prefix>1` and so on."""
     names = takewhile(info.__contains__, (f"{prefix}{index}" for index in count()))
-    return [dict(part.split("=", 1) for part in info[name].split(",")) for name in names]
+    return [_values(info[name]) for name in names]
+
+
+def _values(line: str) -> dict[str, str]:
+    return dict(part.split("=", 1) for part in line.split(","))
 
 
 def _ids(joined: str) -> tuple[str, ...]:
@@ -101,9 +113,11 @@ def _member(values: dict[str, str]) -> MemberStatus:
     )
 
 
-def _shard(shard: int, values: dict[str, str]) -> ShardStatus:
+def _shard(name: str, line: str) -> ShardStatus:
+    values = _values(line)
     return ShardStatus(
-        id=shard,
+        id=int(name.removeprefix(_SHARD_PREFIX)),
+        slots=int(values["slots"]),
         leader=values["leader"] or None,
         replicas=_ids(values["target"]),
         voters=_ids(values["voters"]),
@@ -121,4 +135,7 @@ def _change(info: Mapping[str, str]) -> ChangeStatus:
         shard=int(info["change_shard"]) if info["change_shard"] else None,
         percent=int(info["change_percent"]),
         waiting_for=info["change_waiting_for"],
+        slots=int(info["change_slots"]),
+        slots_moved=int(info["change_slots_moved"]),
+        blocked_by=info["change_blocked_by"],
     )

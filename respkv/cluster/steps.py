@@ -4,6 +4,9 @@ A change has a *goal*, the nodes that should hold each shard. A *step* sets one 
 goal. The shard's leader then changes its Raft configuration to match, and reports when it has. All progress is in the
 map, which shard 0 stores, so any leader of shard 0 can continue a change.
 
+A new shard starts with one replica, its *founder*, and an ordinary step adds the others. Once all replicas are in
+place, each further step migrates one transfer of slots (`respkv.cluster.migration`).
+
 A change completes only when no connected node is still *refilling* a replica of any shard (copying its data from the
 leader), because operators and scripts take its completion to mean that it is safe to stop a node.
 
@@ -17,7 +20,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from respkv.cluster.map import Change, ClusterMap
+from respkv.cluster import migration
+from respkv.cluster.map import Change, ClusterMap, Migration
 from respkv.cluster.reports import ClusterView
 
 
@@ -25,20 +29,109 @@ def next_step(cluster_map: ClusterMap, view: ClusterView) -> ClusterMap | str:
     """Returns the map that advances the running change, or a sentence that says what the change waits for."""
     change = cluster_map.change
     assert change is not None
+    if _is_abandoning_new_shard(cluster_map, change):
+        return _finish(cluster_map, change)
+    if change.migration is not None:
+        if reason := migration.waiting_reason(cluster_map, change.migration, view):
+            return blocked_by(cluster_map, view) or reason
+        return replace(cluster_map, change=replace(change, migration=None))
+    if refounded := _follow_founder(cluster_map, change, view):
+        return refounded
     if change.shard is not None and (reason := why_not_at_target(cluster_map, view, change.shard)):
-        return _roll_back(cluster_map, change, view) or reason
-    pending = pending_shards(cluster_map)
+        return _roll_back(cluster_map, change, view) or blocked_by(cluster_map, view) or reason
     if change.is_cancelled:
         return _finish(cluster_map, change)
-    if not pending:
-        return _refill_reason(cluster_map, view) or _finish(cluster_map, change)
+    if pending := pending_shards(cluster_map):
+        return _move_replicas(cluster_map, change, pending, view)
+    if transfers := migration.pending_transfers(cluster_map):
+        return blocked_by(cluster_map, view) or migration.begin(cluster_map, transfers[0])
+    return _refill_reason(cluster_map, view) or _finish(cluster_map, change)
+
+
+def _move_replicas(cluster_map: ClusterMap, change: Change, pending: list[int], view: ClusterView) -> ClusterMap | str:
     reasons = []
     for shard in pending:
         reasons.append(unsafe_reason(shard, cluster_map.placement[shard], change.goal[shard], view))
         if not reasons[-1]:
             topology = cluster_map.topology.with_replicas(shard, change.goal[shard])
-            return replace(cluster_map, topology=topology, change=replace(change, shard=shard))
+            return replace(cluster_map, topology=topology, change=replace(change, shard=shard, founder=None))
     return reasons[0]
+
+
+def _is_abandoning_new_shard(cluster_map: ClusterMap, change: Change) -> bool:
+    """Whether a cancelled change has added a shard that owns no slots. Removing it needs none of its replicas."""
+    shard = change.removable
+    if not change.is_cancelled or shard is None:
+        return False
+    return not change.previous[shard] and not cluster_map.topology.shards[shard].tokens
+
+
+def _follow_founder(cluster_map: ClusterMap, change: Change, view: ClusterView) -> ClusterMap | None:
+    """Returns the map that lets a founder which has lost its journal found the shard again, or None.
+
+    That is safe only while `change.founder` is set, because no other node has been given a replica yet.
+    """
+    if change.founder is None or change.shard is None:
+        return None
+    report = view.reports.get(cluster_map.placement[change.shard][0])
+    if report is None or report.incarnation == change.founder:
+        return None
+    return replace(cluster_map, change=replace(change, founder=report.incarnation))
+
+
+def blocked_by(cluster_map: ClusterMap, view: ClusterView) -> str:
+    """Returns the missing majority or lack of room that stops a change which moves slots, or "" if nothing does."""
+    change = cluster_map.change
+    if change is None or not change.transfers:
+        return ""
+    if change.migration is not None:
+        return _migration_obstacle(cluster_map, change.migration, view)
+    if change.is_cancelled:
+        return ""
+    if change.shard is not None and why_not_at_target(cluster_map, view, change.shard):
+        before, after = change.previous[change.shard], cluster_map.placement[change.shard]
+        return (
+            unsafe_reason(change.shard, before or after[:1], after, view)
+            or no_room_reason(change.shard, [node for node in after if node not in before], view)
+            or _outage(cluster_map, view, 0, change.shard)
+        )
+    if pending := pending_shards(cluster_map):
+        step = _move_replicas(cluster_map, change, pending, view)
+        return step if isinstance(step, str) else _outage(cluster_map, view, 0)
+    transfers = migration.pending_transfers(cluster_map)
+    return _copy_obstacle(cluster_map, view, transfers[0].source, transfers[0].target) if transfers else ""
+
+
+def _migration_obstacle(cluster_map: ClusterMap, current: Migration, view: ClusterView) -> str:
+    if current.state != "copying":
+        return _outage(cluster_map, view, 0, current.source if current.state == "handed_over" else current.target)
+    if reason := _copy_obstacle(cluster_map, view, current.source, current.target):
+        return reason
+    _, report = view.leaders[current.source]
+    return report.blocked_by if report.migration == current.id else ""
+
+
+def _copy_obstacle(cluster_map: ClusterMap, view: ClusterView, source: int, target: int) -> str:
+    return _outage(cluster_map, view, 0, source, target) or no_room_reason(target, cluster_map.placement[target], view)
+
+
+def _outage(cluster_map: ClusterMap, view: ClusterView, *shards: int) -> str:
+    """Returns a sentence about the first of `shards` that has no quorum or no leader, or ""."""
+    for shard in shards:
+        voters = view.leaders[shard][1].voters if shard in view.leaders else cluster_map.placement[shard]
+        if reason := unsafe_reason(shard, voters, voters, view):
+            return reason
+        if shard not in view.leaders:
+            return f"shard {shard} has no leader"
+    return ""
+
+
+def no_room_reason(shard: int, nodes: Sequence[str], view: ClusterView) -> str:
+    """Returns a sentence about the first of `nodes` that has no room for more data of `shard`, or ""."""
+    for node in nodes:
+        if not view.has_room(node):
+            return f"shard {shard} has no room on {node}, because {view.reports[node].no_room}"
+    return ""
 
 
 def pending_shards(cluster_map: ClusterMap) -> list[int]:
@@ -119,10 +212,12 @@ def _roll_back(cluster_map: ClusterMap, change: Change, view: ClusterView) -> Cl
 
 
 def _finish(cluster_map: ClusterMap, change: Change) -> ClusterMap:
-    cluster_map = replace(cluster_map, change=None, last_change=change)
+    topology = cluster_map.topology
+    if change.removable is not None and not topology.shards[change.removable].tokens:
+        topology = topology.with_replicas(change.removable, ())
+    cluster_map = replace(cluster_map, topology=topology, change=None, last_change=change)
     if change.is_cancelled or not change.leaving:
         return cluster_map
-    topology = cluster_map.topology
     return replace(
         cluster_map,
         topology=topology.with_nodes(node for node in topology.nodes if node.id not in change.leaving),

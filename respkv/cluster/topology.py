@@ -15,13 +15,17 @@ import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from respkv.address import HostPort
 from respkv.cluster import ring
 from respkv.cluster.slots import SLOTS
 from respkv.config import Config
+
+SHARD_IDS: Final = 1 << 16  # a journal record stores the shard's number in two bytes
 
 
 class Node(msgspec.Struct, frozen=True):
@@ -42,18 +46,28 @@ class Node(msgspec.Struct, frozen=True):
         return str(HostPort(self.host, self.port))
 
 
-class Shard(msgspec.Struct, frozen=True):
+class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """A shard: a set of hash slots that one Raft group replicates.
 
+    Fields with their default value are not encoded, so a founding topology has the fingerprint that earlier releases
+    compute.
+
     Attributes:
-        id: its index in `Topology.shards`.
-        tokens: its positions on the consistent hashing ring, which determine its slots.
-        replicas: node ids, starting with the preferred leader.
+        id: its index in `Topology.shards`. A removed shard stays in that list, so numbers are never reused.
+        tokens: its positions on the consistent hashing ring, which determine its slots. A shard without tokens owns no
+            slots: it is new, drained or removed.
+        replicas: node ids, starting with the preferred leader; empty once the shard is removed.
+        slot_epoch: the topology epoch in which it last gained or lost slots, or 0 if it never has.
     """
 
     id: int
     tokens: tuple[int, ...]
     replicas: tuple[str, ...]
+    slot_epoch: int = 0
+
+    @property
+    def is_removed(self) -> bool:
+        return not self.replicas
 
 
 class Topology(msgspec.Struct, frozen=True, dict=True):
@@ -103,33 +117,81 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
 
     def check(self) -> None:
         """Raises ValueError if a decoded topology is inconsistent."""
-        if self.epoch < 1 or not 1 <= len(self.shards) <= ring.SHARDS_MAX:
+        if self.epoch < 1 or not 1 <= len(self.live_shards) <= ring.SHARDS_MAX or len(self.shards) > SHARD_IDS:
             raise ValueError(f"epoch {self.epoch} or the number of shards, {len(self.shards)}, is out of range")
         if len(self._nodes_by_id) != len(self.nodes):
             raise ValueError("node ids must differ")
         for node in self.nodes:
             if not all(0 <= port < 1 << 16 for port in (node.port, node.cluster_port, node.peer_port)):
                 raise ValueError(f"a port of node {node.id!r} is out of range")
-        if [(shard.id, shard.tokens) for shard in self.shards] != list(enumerate(ring.tokens(len(self.shards)))):
-            raise ValueError("the shards have wrong numbers or slots")
+        self._check_slots()
         self.check_placement([shard.replicas for shard in self.shards])
 
-    def check_placement(self, placement: Sequence[Sequence[str]]) -> None:
-        """Raises ValueError unless `placement` puts every shard on one or more distinct nodes of this topology."""
+    def _check_slots(self) -> None:
+        tokens = [token for shard in self.shards for token in shard.tokens]
+        are_numbered = all(shard.id == number for number, shard in enumerate(self.shards))
+        if not are_numbered or len(set(tokens)) != len(tokens) or not all(0 <= token < SLOTS for token in tokens):
+            raise ValueError("the shards have wrong numbers or slots")
+        if not self.shards[0].tokens:
+            raise ValueError("shard 0 owns no slot")
+        for shard in self.shards:
+            if shard.tokens and shard.is_removed:
+                raise ValueError(f"shard {shard.id} owns slots but has no replicas")
+            if not 0 <= shard.slot_epoch <= self.epoch:
+                raise ValueError(f"the slot epoch of shard {shard.id} is out of range")
+
+    def check_placement(self, placement: Sequence[Sequence[str]], added: int | None = None) -> None:
+        """Raises ValueError unless `placement` puts every shard on one or more distinct nodes of this topology.
+
+        A removed shard must have no replicas, and the shard `added` may have none.
+        """
         if len(placement) != len(self.shards):
             raise ValueError(f"a placement has {len(placement)} shards instead of {len(self.shards)}")
-        for shard, replicas in enumerate(placement):
-            if not replicas or len(self._nodes_by_id.keys() & replicas) != len(replicas):
-                raise ValueError(f"the replicas of shard {shard} are not one or more distinct members")
+        for shard, replicas in zip(self.shards, placement, strict=True):
+            is_placed_wrongly = bool(replicas) if shard.is_removed else not replicas and shard.id != added
+            if is_placed_wrongly or len(self._nodes_by_id.keys() & replicas) != len(replicas):
+                raise ValueError(f"the replicas of shard {shard.id} are not one or more distinct members")
 
     def with_nodes(self, nodes: Iterable[Node]) -> Topology:
         """Returns the next epoch's topology, which has these nodes."""
         return Topology(self.epoch + 1, self.cluster_id, _in_order(nodes), self.shards)
 
     def with_replicas(self, shard: int, replicas: tuple[str, ...]) -> Topology:
-        """Returns the next epoch's topology, in which `shard` has these replicas."""
-        shards = tuple(Shard(shard, each.tokens, replicas) if each.id == shard else each for each in self.shards)
-        return Topology(self.epoch + 1, self.cluster_id, self.nodes, shards)
+        """Returns the next epoch's topology, in which `shard` has these replicas. No replicas removes it."""
+        return self._with_shards(replace(each, replicas=replicas) if each.id == shard else each for each in self.shards)
+
+    def with_new_shard(self, founder: str) -> Topology:
+        """Returns the next epoch's topology, which has one more shard, without slots, on the node `founder`."""
+        return self._with_shards((*self.shards, Shard(len(self.shards), (), (founder,))))
+
+    def with_slots_moved(self, slots: Iterable[int], source: int, target: int) -> Topology:
+        """Returns the next epoch's topology, in which these slots of shard `source` belong to shard `target`."""
+        table = list(self.slots)
+        for slot in slots:
+            table[slot] = target
+        tokens = ring.tokens_for(table, len(self.shards))
+        return self._with_shards(
+            Shard(
+                each.id,
+                tokens[each.id],
+                each.replicas,
+                self.epoch + 1 if each.id in (source, target) else each.slot_epoch,
+            )
+            for each in self.shards
+        )
+
+    def _with_shards(self, shards: Iterable[Shard]) -> Topology:
+        return Topology(self.epoch + 1, self.cluster_id, self.nodes, tuple(shards))
+
+    @cached_property
+    def live_shards(self) -> tuple[Shard, ...]:
+        """The shards that have not been removed."""
+        return tuple(shard for shard in self.shards if not shard.is_removed)
+
+    @cached_property
+    def owning_shards(self) -> tuple[Shard, ...]:
+        """The shards that own slots."""
+        return tuple(shard for shard in self.shards if shard.tokens)
 
     @cached_property
     def slots(self) -> tuple[int, ...]:
@@ -154,6 +216,9 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     def ranges(self, shard: int) -> tuple[tuple[int, int], ...]:
         """Returns a shard's slots as ascending inclusive ranges (first, last), as CLUSTER SLOTS shows them."""
         return self._ranges[shard]
+
+    def slot_count(self, shard: int) -> int:
+        return sum(last - first + 1 for first, last in self._ranges[shard])
 
     def node(self, node_id: str) -> Node:
         """Returns the node with this id. Raises KeyError."""

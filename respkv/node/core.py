@@ -132,9 +132,10 @@ class DataDirectory:
         topology = stored.map.topology
         found = manifest.inspect(config.dir, stored.map, config.node)
         make_directory(config.dir, disk)
-        journal = open_journal(config, topology.shards_of(config.node), disk, has_changed=stored.map.has_changed)
+        held = [shard for shard in topology.shards_of(config.node) if shard.tokens]  # the others have no data to lose
+        journal = open_journal(config, held, disk, has_changed=stored.map.has_changed)
         try:
-            mark = partial(shard_count.mark, config.dir, len(topology.shards), disk)
+            mark = partial(shard_count.mark, config.dir, len(topology.live_shards), disk)
             maps = MapStore(config.dir, stored, configured, disk, mark, config.node)
             return cls(found, journal, Identity(config.dir / "journal", disk), maps)
         except BaseException:
@@ -151,7 +152,7 @@ class NodeCore:
     Attributes:
         replicas: this node's replicas by shard number; `replica_set` updates it in place.
         handles: for each shard, in shard order, the object to which its commands are submitted. A shard has one even if
-            it has no replica on this node.
+            it has no replica on this node or has been removed. The list grows in place when a shard is added.
     """
 
     def __init__(self, live: Live, directory: DataDirectory, environment: Environment) -> None:
@@ -194,7 +195,7 @@ class NodeCore:
         self.peers.gate = self._gossip = self._make_gossip()
         self.maps.watch(self.peers.use)
         self.maps.watch(self._shard_count.use)
-        self.server = self._make_server()
+        self.server = self._make_server(directory.identity)
         self._handlers = self._register_handlers()
         self.scheduler.attach(self.server, self.peers, self.journal, self.journal_sync.syncer.end_iteration)
         self._follow_membership()
@@ -229,6 +230,7 @@ class NodeCore:
             self.config,
             self.maps.current,
             self.journal,
+            identity,
             peers=self.peers,
             scheduler=self.scheduler,
             make_replica=make_replica,
@@ -246,6 +248,13 @@ class NodeCore:
         replica_set.may_drop = lambda shard: shard != users.SHARD or server.shared_users.is_durable
         for follower in (self.journal_sync, replica_set, server):
             self.maps.watch(follower.follow)
+        self.maps.watch(self._adapt_shard_count)
+
+    def _adapt_shard_count(self, cluster_map: ClusterMap) -> None:
+        """Keeps `cluster.shards` in the live configuration current, because the descriptor budget depends on it."""
+        shards = len(cluster_map.topology.live_shards)
+        if shards != self.live.config.cluster.shards:
+            self.live.adapt(shard_count.with_shards(self.live.config, shards, is_guess=False))
 
     def _make_gossip(self) -> MapGossip:
         environment = self._environment
@@ -261,7 +270,7 @@ class NodeCore:
             check_standalone=partial(standalone.stop_if_listed, self.config, environment.disk),
         )
 
-    def _make_server(self) -> Server:
+    def _make_server(self, identity: Identity) -> Server:
         environment = self._environment
         server = Server(
             self.live,
@@ -292,6 +301,8 @@ class NodeCore:
             replicas=lambda: self.replicas,
             cluster_id=lambda: self.vetting.manifest.cluster,
             new_id=manifest.new_id,
+            incarnation=identity.incarnation,
+            no_room=self._why_no_room,
             sync_journal=self.journal_sync.request,
             now=environment.now,
             unix_ms=self.time_of_day.now_ms,
@@ -308,8 +319,13 @@ class NodeCore:
         server.attach(shared_users, changes, verifier)
         return server
 
+    def _why_no_room(self) -> str:
+        if self._headroom.is_low:
+            return "less than disk-headroom-bytes are free"
+        return "it has reached maxmemory or max-data-bytes" if self.server.evictor.is_full else ""
+
     def _register_handlers(self) -> HandlerRegistry:
-        server, handlers = self.server, HandlerRegistry(len(self.handles))
+        server, handlers = self.server, HandlerRegistry(self.handles)
         handlers.register(raft_messages.SHAPES, self._to_replica)
         handlers.register(shard_messages.SHAPES, self._to_shard_handle)
         handlers.register(cross_shard_messages.SHAPES, server.cross_shard.receive)

@@ -266,7 +266,10 @@ class MapGossip:
         current = self._maps.current
         if current.has_changed or not offered.has_changed:
             return False
-        has_other_shards = len(offered.topology.shards) != len(current.topology.shards)
+        # With the same founding topology, the node can follow added and removed shards while it runs.
+        has_other_shards = offered.founding != current.founding and len(offered.topology.shards) != len(
+            current.topology.shards
+        )
         return has_other_shards or (self._vetting.is_suspended and self._node not in offered.removed)
 
     def _restart_with(self, offered: ClusterMap) -> None:

@@ -36,7 +36,7 @@ class MajorityLog:
         `groups` holds this node's Raft groups by shard, and `peers` the ids of the connected nodes.
         """
         shards, unreachable = [], set()
-        for shard in topology.shards:
+        for shard in topology.owning_shards:
             group = groups.get(shard.id)
             voters = (group.configuration.voters if group is not None else None) or shard.replicas
             missing = [node for node in voters if node != self._node and node not in peers]

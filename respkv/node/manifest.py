@@ -249,7 +249,7 @@ def _check_against_map(
         raise WrongDirectory(f"{directory} belongs to another node, not to {node}. {remedy_for(blank)}")
     if stored is None or not stored.joined:
         return replace(blank, joined=not _is_pristine(directory))
-    is_fully_replicated = all(len(replicas) == len(blank.members) for replicas in blank.placement)
+    is_fully_replicated = all(len(replicas) == len(blank.members) for replicas in blank.placement if replicas)
     if stored.node != node and not (is_fully_replicated and cluster_map.change is None):
         raise WrongDirectory(f"{wrong_owner(directory, stored.node, node)}. {remedy_for(blank)}")
     return stored

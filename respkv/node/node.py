@@ -141,7 +141,7 @@ class Node:
             node=config.node,
             port=config.port,
             cluster_port=config.cluster_port,
-            shards=len(core.topology.shards),
+            shards=len(core.topology.live_shards),
             replicas=len(core.replicas),
             pid=os.getpid(),
         )

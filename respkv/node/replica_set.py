@@ -9,6 +9,10 @@ the data files, so the node can start after a crash at any point:
 | create | an empty log is added               | the replica and its directory are made | drops the empty log again |
 | drop   | the log is replaced by a tombstone  | the directory is deleted               | deletes the directory     |
 
+The first replica of a new shard has no leader to invite it. The node *founds* it if the map names this node and the
+incarnation of its journal. A node that has lost its journal has another incarnation, so it cannot found a shard again
+from an outdated map, after that shard has gained replicas or slots. All replicas of a removed shard are dropped.
+
 A *tombstone* keeps a dropped replica's term and vote. The cluster map counts as *changed* from the first online
 membership change on. No replica is created or dropped before that, so until then the journal keeps the format that
 older releases can read.
@@ -29,6 +33,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import structlog
+from msgspec.structs import replace
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.peers import Peers
@@ -36,7 +41,10 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
 from respkv.node.scheduler import Scheduler
+from respkv.raft.configuration import Configuration
+from respkv.raft.forcing import force_configuration
 from respkv.raft.group import Group
+from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.messages import DISMISSAL, INVITATION, Dismissal, Invitation
 from respkv.raft.validation import check
@@ -54,7 +62,7 @@ class MakeReplica(Protocol):
     """Creates a `Replica` and attaches it to `handle`, the object to which the shard's commands are submitted.
 
     `epoch` is the version number of the cluster's replica placement. `invitation` is None for a replica that the node
-    opens at startup.
+    founds, or opens at startup.
     """
 
     def __call__(self, shard: Shard, *, handle: ShardHandle, epoch: int, invitation: Invitation | None) -> Replica: ...
@@ -65,7 +73,7 @@ class ReplicaSet:
 
     Attributes:
         handles: for each shard, in shard order, the object to which its commands are submitted, whether or not it has a
-            replica on this node. The list never changes.
+            replica on this node. The list grows in place, and keeps the handles of removed shards.
         replicas, groups: this node's replicas and their Raft groups by shard number. Both are updated in place.
         on_change: called with a shard's number after its replica was created, or before it is closed for good.
         may_drop: returns false while the node needs more time to copy something out of a shard's replica.
@@ -77,6 +85,7 @@ class ReplicaSet:
         config: Config,
         cluster_map: ClusterMap,
         journal: Journal,
+        identity: Identity,
         *,
         peers: Peers,
         scheduler: Scheduler,
@@ -94,6 +103,8 @@ class ReplicaSet:
         self._config = config
         self._map = cluster_map
         self._journal = journal
+        self._identity = identity
+        self._now = now
         self._peers = peers
         self._scheduler = scheduler
         self._make_replica = make_replica
@@ -105,14 +116,13 @@ class ReplicaSet:
         self._is_short_of_space = False
         self._dismissed_at: dict[int, int] = {}  # by shard: the highest index in a `Dismissal`
         self._uninvited: set[int] = set()  # shards whose replica is dropped if it is empty
-        self.handles = [
-            ShardHandle(shard, config.node, send=peers.send, wake=scheduler.schedule, now=now)
-            for shard in cluster_map.topology.shards
-        ]
-        for handle in self.handles:
-            handle.hooks.step_down_recipients = self._step_down_recipients
-            handle.hooks.peer_version = peers.version_of
-        for number in journal.tombstones:
+        self.handles: list[ShardHandle] = []
+        self._add_handles()
+        removed = [shard.id for shard in cluster_map.topology.shards if shard.is_removed]
+        for number in journal.logs.keys() & removed:
+            journal.drop(number, removed_at=0)
+            journal.flush_and_wait()
+        for number in (*journal.tombstones, *removed):
             delete_directory(self._path(number), disk)
         for number in journal.logs:
             self._open(number, None)
@@ -125,11 +135,25 @@ class ReplicaSet:
         if cluster_map.has_changed and not self._map.has_changed:
             self._uninvited = set(self.replicas)
         self._map, topology = cluster_map, cluster_map.topology
-        if cluster_map.has_changed:
-            for handle, shard in zip(self.handles, topology.shards, strict=True):
-                handle.leadership.follow(shard, [node.id for node in topology.nodes])
-        for number, replica in self.replicas.items():
-            replica.follow(topology.shards[number], topology.epoch)
+        self._add_handles()
+        self._update_remote_handles()
+        for shard in topology.live_shards:
+            if cluster_map.has_changed:
+                self.handles[shard.id].leadership.follow(shard, cluster_map.node_ids)
+            if shard.id in self.replicas:
+                self.replicas[shard.id].follow(shard, topology.epoch)
+
+    def _add_handles(self) -> None:
+        node = self._config.node
+        for shard in self._map.topology.shards[len(self.handles) :]:
+            placed = replace(shard, replicas=shard.replicas or (node,))  # so that a removed shard forwards nothing
+            handle = ShardHandle(placed, node, send=self._peers.send, wake=self._scheduler.schedule, now=self._now)
+            handle.hooks.step_down_recipients = self._step_down_recipients
+            handle.hooks.peer_version = self._peers.version_of
+            self.handles.append(handle)
+
+    def _is_removed(self, number: int) -> bool:
+        return self._map.topology.shards[number].is_removed
 
     def _step_down_recipients(self) -> list[str]:
         peers = self._peers
@@ -166,7 +190,7 @@ class ReplicaSet:
             handle.link_lost(peer)
 
     def tick(self) -> None:
-        """Drops removed replicas, and completes the creations and drops whose journal records are now synced.
+        """Founds a new shard, drops removed replicas, and completes the changes whose journal records are now synced.
 
         Call it every few tens of milliseconds.
         """
@@ -174,7 +198,8 @@ class ReplicaSet:
             return
         uninvited, self._uninvited = self._uninvited, set()
         for number, replica in list(self.replicas.items()):
-            if replica.group.log.last_index == 1 and self._is_obsolete(replica.group, number in uninvited):
+            is_empty = replica.group.log.last_index == 1
+            if self._is_removed(number) or (is_empty and self._is_obsolete(replica.group, number in uninvited)):
                 self._drop(number)
             elif replica.is_removed:
                 replica.handle.leadership.retire()
@@ -184,6 +209,7 @@ class ReplicaSet:
             if self._journal.synced >= sequence:
                 del self._after_sync[number]
                 step()
+        self._found_new_shard()
 
     def use_config(self, config: Config) -> None:
         """Adopts the options that CONFIG SET has changed, such as `disk-headroom-bytes`."""
@@ -194,19 +220,41 @@ class ReplicaSet:
     def _on_invitation(self, peer: str, invitation: Invitation) -> None:
         """Adds the shard's Raft log. An invitation that cannot be accepted yet is ignored; the leader repeats it."""
         number, configuration = invitation.shard, invitation.configuration
-        if not self._map.has_changed or number in self._after_sync or number in self._deleting:
+        if not self._map.has_changed or self._is_removed(number):
             return
         if self._config.node not in configuration.voters | configuration.non_voters:
             return
         tombstone = self._journal.tombstones.get(number)
         if tombstone is not None and invitation.index <= tombstone.removed_at:
             return
-        if not self._has_disk_space(number):
+        if self._prepare_to_add(number):
+            self._after_sync[number] = self._journal.add(number), partial(self._create, number, peer, invitation)
+            self.sync_journal()
+
+    def _found_new_shard(self) -> None:
+        """Adds a Raft log in which this node is the only voter, if the map makes it the founder of a new shard."""
+        change, node, journal = self._map.change, self._config.node, self._journal
+        if change is None or change.shard is None or change.founder != self._identity.incarnation:
             return
+        number = change.shard
+        tombstone = journal.tombstones.get(number)  # it has term 0 if a crash interrupted the founding
+        has_existed = number in journal.logs or (tombstone is not None and tombstone.term > 0)
+        if has_existed or self._map.placement[number] != (node,) or not self._prepare_to_add(number):
+            return
+        journal.add(number)
+        configuration = Configuration(voters={node: change.founder}, epoch=self._map.topology.epoch)
+        force_configuration(journal.logs[number], self._identity, configuration, term=1)
+        journal.flush()
+        self._after_sync[number] = journal.sequence, partial(self._create, number, node, None)
+        self.sync_journal()
+
+    def _prepare_to_add(self, number: int) -> bool:
+        """Returns whether a replica of the shard can be added now. If so, moves files that are in its way aside."""
+        if number in self._after_sync or number in self._deleting or not self._has_disk_space(number):
+            return False
         if self._path(number).exists() and any(self._path(number).iterdir()):  # it belongs to a journal that was lost
             quarantine_directory(self._path(number), self._config.disk_headroom_bytes, self._disk)
-        self._after_sync[number] = self._journal.add(number), partial(self._create, peer, invitation)
-        self.sync_journal()
+        return True
 
     def _has_disk_space(self, number: int) -> bool:
         """Whether `disk-headroom-bytes` are free. A new replica could otherwise fill the disk and stop other shards."""
@@ -220,11 +268,18 @@ class ReplicaSet:
         self._is_short_of_space = not has_space
         return has_space
 
-    def _create(self, peer: str, invitation: Invitation) -> None:
-        number, topology = invitation.shard, self._map.topology
+    def _create(self, number: int, peer: str, invitation: Invitation | None) -> None:
+        """Creates the replica whose log has been synced. `invitation` is None if this node founds the shard."""
+        if self._is_removed(number):
+            self._drop_log(number, removed_at=0)
+            return
+        topology = self._map.topology
         replica = self._open(number, invitation)
         self._disk.sync_dir(self._config.dir)
-        log.info("replica_created", shard=number, invited_by=peer, index=invitation.index)
+        if invitation is None:
+            log.info("shard_founded", shard=number)
+        else:
+            log.info("replica_created", shard=number, invited_by=peer, index=invitation.index)
         self._changed(number)
         replica.follow(topology.shards[number], topology.epoch)
         for name in list(self._peers.links):
@@ -257,9 +312,12 @@ class ReplicaSet:
         self._scheduler.forget(replica)
         replica.close()
         replica.handle.detach()
+        self._drop_log(number, removed_at)
+        log.info("replica_dropped", shard=number, index=removed_at)
+
+    def _drop_log(self, number: int, removed_at: int) -> None:
         self._after_sync[number] = self._journal.drop(number, removed_at), partial(self._delete_files, number)
         self.sync_journal()
-        log.info("replica_dropped", shard=number, index=removed_at)
 
     def _delete_files(self, number: int) -> None:
         def done(error: BaseException | None) -> None:
@@ -285,4 +343,6 @@ class ReplicaSet:
         self.on_change(number)
 
     def _update_remote_handles(self) -> None:
-        self._scheduler.remote = [handle for handle in self.handles if handle.shard not in self.replicas]
+        self._scheduler.remote = [
+            self.handles[shard.id] for shard in self._map.topology.live_shards if shard.id not in self.replicas
+        ]

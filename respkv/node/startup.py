@@ -75,7 +75,7 @@ def resolve(config: Config, joined: ClusterMap | None = None) -> Config:
         return shard_count.resolve(config)
     _check_member(config, cluster_map)
     _warn_about_addresses(config, cluster_map)
-    return shard_count.with_shards(config, len(cluster_map.topology.shards), is_guess=False)
+    return shard_count.with_shards(config, len(cluster_map.topology.live_shards), is_guess=False)
 
 
 def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = None) -> StoredMap:

@@ -148,7 +148,7 @@ class Vetting:
         self._may_bootstrap = may_bootstrap
         self._peers: dict[str, _Peer] = {}
         self._override = directory / manifest.ACCEPT_DATA_LOSS
-        is_replicated = all(len(shard.replicas) > 1 for shard in cluster_map.topology.shards)
+        is_replicated = all(len(shard.replicas) > 1 for shard in cluster_map.topology.owning_shards)
         self._accepts_loss = not is_replicated and self._override.exists()
         self._refuse_backup_of_moved_shard()
         if self._accepts_loss:

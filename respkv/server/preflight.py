@@ -41,7 +41,7 @@ def warnings(config: Config) -> dict[str, str]:
     stored = map_store.read(config.dir)
     if stored is not None and stored.map.has_changed:
         topology = stored.map.topology
-        nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.shards)
+        nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.owning_shards)
     return cluster_warnings(nodes, replicas, has_example_secret=is_example_secret(cluster.secret))
 
 

@@ -1,6 +1,6 @@
 """Routing: which shard owns a key, and which node a Redis Cluster client should use for a shard.
 
-A shard is a Raft group that owns a fixed set of hash slots. In the *standalone view* (`port`), a node acts as a single
+A shard is a Raft group that owns a set of hash slots. In the *standalone view* (`port`), a node acts as a single
 Redis server and serves every key. In the *cluster view* (`cluster-port`), it acts as a Redis Cluster node. A *handle*
 submits this node's commands to a shard, whichever node leads it. The *cluster version* selects the peer protocol and
 disk formats; version 1 has no cross-shard transactions.
@@ -8,6 +8,7 @@ disk formats; version 1 has no cross-shard transactions.
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Container, Sequence
 
 from respkv import errors
@@ -18,7 +19,7 @@ from respkv.commands.core.table import Spec
 from respkv.keyspace.system import check_keys
 from respkv.reply import RespError
 from respkv.server.session.session import Session
-from respkv.shard.cross_shard.ownership import Ownership
+from respkv.shard.cross_shard.ownership import Ownership, changes_data
 from respkv.shard.handle import ShardHandle
 
 
@@ -27,14 +28,17 @@ class SlotRouter:
 
     Args:
         node: the ID of this node.
-        handles: this node's interface to each shard, indexed by shard ID.
+        handles: this node's interface to each shard, indexed by shard ID. The caller extends it before `follow`.
         links: the IDs of the nodes that this node is currently connected to.
         moved: builds the MOVED error for a slot, a node and a client.
         has_transactions: returns whether the cluster version allows cross-shard transactions, or is about to.
 
     Attributes:
-        shard_of_slot, handle_of_slot: lookup tables, exposed for loops that cannot afford a call per key.
+        shard_of_slot, handle_of_slot: lookup tables, exposed for loops that cannot afford a call per key. `follow`
+            replaces them, so no reference may be kept from one loop iteration to the next.
         only_handle: the handle of the only shard, or None if there are several. It saves hashing the key.
+        owning_handles: the handles of the shards that own slots, which answer reads of the whole keyspace.
+        writable_handles: those and the target of a migration, which all get writes to the whole keyspace.
     """
 
     def __init__(
@@ -46,21 +50,28 @@ class SlotRouter:
         moved: Callable[[int, str, Session], RespError],
         has_transactions: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.follow(topology)
         self.node = node
-        self.handles = list(handles)
-        self.shard_of_slot = bytes(topology.slots)  # compact enough to stay in the CPU cache
-        self.handle_of_slot = tuple(self.handles[shard] for shard in topology.slots)
-        self.only_handle = self.handles[0] if len(self.handles) == 1 else None
-        self.ownership = Ownership(self.shard_of_slot, len(self.handles))
+        self.handles = handles
         self.has_transactions = has_transactions
         self._links = links
         self._moved = moved
+        self._slots: tuple[int, ...] = ()
+        self.follow(topology)
 
-    def follow(self, topology: Topology) -> None:
-        """Switches to a topology with different nodes or replicas. The shards and their slots never change."""
+    def follow(self, topology: Topology, importing: int | None = None) -> None:
+        """Switches all lookup tables to `topology`. `importing` is the shard that a migration is copying keys to."""
         self.topology = topology
         self._node_ids = frozenset(node.id for node in topology.nodes)
+        if topology.slots != self._slots:
+            self._slots = topology.slots
+            self.shard_of_slot = array("H", topology.slots)  # compact enough to stay in the CPU cache
+            self.handle_of_slot = tuple(self.handles[shard] for shard in topology.slots)
+        owning = tuple(shard.id for shard in topology.owning_shards)
+        writable = owning if importing is None else tuple(sorted({*owning, importing}))
+        self.only_handle = self.handles[0] if len(topology.live_shards) == 1 else None
+        self.owning_handles = [self.handles[shard] for shard in owning]
+        self.writable_handles = [self.handles[shard] for shard in writable]
+        self.ownership = Ownership(self.shard_of_slot, owning, writable)
 
     # -- keys to shards
 
@@ -113,10 +124,11 @@ class SlotRouter:
         These are all shards in the standalone view, and the shards that this node is the `owner` of in the cluster
         view. If it owns none, scripting commands still apply to all shards, because every node knows the scripts.
         """
+        handles = self.writable_handles if changes_data(spec) else self.owning_handles
         if not session.cluster_view:
-            return self.handles
-        owned = [self.handles[shard.id] for shard in self.topology.shards if self.owner(shard) == self.node]
-        return owned or (self.handles if spec.group == "scripting" else [])
+            return handles
+        owned = [handle for handle in handles if self.owner(self.topology.shards[handle.shard]) == self.node]
+        return owned or (handles if spec.group == "scripting" else [])
 
     def split(self, strategy: FanOut, args: list[bytes], targets: Sequence[ShardHandle]) -> list[Part]:
         """Splits a command such as MGET or DBSIZE into one command for each shard in `targets` that it involves."""

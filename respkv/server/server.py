@@ -73,9 +73,9 @@ log = structlog.get_logger()
 class Server:
     """Owns the components that all connections of a node share. No component imports this class.
 
-    `handles` holds, for each shard, the object to which its commands are submitted. `wake` schedules an event loop
-    iteration. Call `attach` after construction. Raises UsersError if the ACL users are invalid, and ConfigError if the
-    configuration is invalid.
+    `handles` holds, for each shard, the object to which its commands are submitted; the caller extends it before
+    `follow`. `wake` schedules an event loop iteration. Call `attach` after construction. Raises UsersError if the ACL
+    users are invalid, and ConfigError if the configuration is invalid.
 
     Attributes:
         fault: handles an unexpected exception in a client's commands.
@@ -103,7 +103,7 @@ class Server:
         self.maps = maps
         topology = maps.current.topology
         self.node = node
-        self.handles = list(handles)
+        self.handles = handles
         self.replicas = LocalReplicas(replicas)
         self.journal = journal
         self.peers = peers
@@ -136,8 +136,8 @@ class Server:
             data_clients=self.clients,
         )
         for handle in self.handles:
-            handle.hooks.on_slow = self.timekeeper.applied_slowly
-            handle.hooks.backlog = NodeBacklog(peers)
+            self._set_hooks(handle)
+        self._known_shards = len(handles)
         config.watch(self._configure)
 
     def attach(self, shared_users: SharedUsers, changes: Changes, verifier: Verifier) -> None:
@@ -240,7 +240,9 @@ class Server:
         if not config.enable_scripts:
             self.renamed.update(without("scripting"))
         self.clients.set_slow_path(slow_path.RENAMED, on=not self.renamed.keys().isdisjoint(PLAIN))
-        self.readiness = Readiness(config, self.router.topology.shards, self.handles, self.peers.links, self.access)
+        self.readiness = Readiness(
+            config, self.router.topology.live_shards, self.handles, self.peers.links, self.access
+        )
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
         self.handlers = Handlers(self.timekeeper)
@@ -303,12 +305,29 @@ class Server:
     # -- membership changes
 
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Passes a new cluster map (nodes and replica placement) to the components that depend on the topology."""
-        self.router.follow(cluster_map.topology)
-        self.endpoints.follow(cluster_map.topology)
+        """Passes a new cluster map to the components that depend on the nodes, the shards or the slot table."""
+        router, topology, migration = self.router, cluster_map.topology, cluster_map.copying
+        was_sharded = router.only_handle is None
+        router.follow(topology, importing=None if migration is None else migration.target)
+        self.cross_shard.follow(router.ownership)
+        self.feed.follow(router.ownership.owning)
+        self.tracking.follow(router.shard_of_slot, len(self.handles))
+        self.verifier.follow(shard.id for shard in topology.live_shards)
+        self.endpoints.follow(topology)
         self.readiness.follow(cluster_map)
+        added, self._known_shards = self.handles[self._known_shards :], len(self.handles)
+        for handle in added:
+            self._set_hooks(handle)
+            self.notifier.add_shard(handle)
+            self.script_flushes.add_shard(handle)
+        if added or was_sharded != (router.only_handle is None):
+            self._configure(self.config.config)
         if cluster_map.has_changed:
             self.shared_users.keep_file()
+
+    def _set_hooks(self, handle: ShardHandle) -> None:
+        handle.hooks.on_slow = self.timekeeper.applied_slowly
+        handle.hooks.backlog = NodeBacklog(self.peers)
 
     def replica_changed(self, shard: int, replica: Replica | None) -> None:
         """Starts using a new local replica of `shard`, or with None stops using the one that is being dropped."""

@@ -144,7 +144,7 @@ def test_a_cut_includes_the_writes_pipelined_before_it(cluster: TestCluster, clu
     key = next(key for key in KEYS if cluster.shard_of(key) == 1)
     with Pipeline(Address("127.0.0.1", node.cluster_port if cluster_view else node.port)) as client:
         *_, cut, _ = client.checked([("SET", key, value), ("BACKUP", "CUT"), ("SET", key, b"later " + value)])
-        assert [name.decode() for name, _ in cut] == list(cluster.leaders().values())
+        assert [name.decode() for name, *_ in cut] == list(cluster.leaders().values())
         listed = client.call("BACKUP", "CLAIM", "1", str(cut[1][1]))
         data = b"".join(client.checked([("BACKUP", "READ", number, 0) for number in range(len(listed))]))
         assert value in data

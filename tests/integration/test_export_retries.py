@@ -26,7 +26,7 @@ def export(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, *, stale_looku
     """Exports the cluster. The first `stale_lookups` lookups of the leader name the follower."""
     follower = Address("127.0.0.1", cluster.followers(0)[0].port)
     find, stale = backup._Leaders.find, iter([{0: follower}] * stale_lookups)
-    monkeypatch.setattr(backup._Leaders, "find", lambda leaders: next(stale, None) or find(leaders))
+    monkeypatch.setattr(backup._Leaders, "find", lambda leaders: next(stale, find(leaders)))
     monkeypatch.setattr(backup, "_RETRY_S", 0)
     output = io.BytesIO()
     assert backup.write_backup(follower, output, Mock(), Mock()) == 1

@@ -52,7 +52,7 @@ async def running_nodes(*configs: Config) -> AsyncIterator[list[NodeCore]]:
     nodes = [Node(config) for config in configs]
     await asyncio.gather(*(node.start() for node in nodes))
     try:
-        shards = nodes[0].core.topology.shards
+        shards = nodes[0].core.topology.live_shards
         await until(lambda: all(any(node.core.handles[shard.id].leads for node in nodes) for shard in shards))
         if len(nodes) == len(nodes[0].core.topology.nodes):  # a new cluster then writes its first map
             await until(lambda: not any(node.core.maps.is_new for node in nodes))

@@ -72,9 +72,14 @@ class _SyncedWriter:
 
 
 class _Leaders:
-    """Finds each shard's leader by asking any known node."""
+    """Finds each shard's leader by asking any known node.
+
+    Attributes:
+        slot_counts: the number of slots of each shard, as of the last `find`; None if a change is moving slots.
+    """
 
     def __init__(self, first: Address) -> None:
+        self.slot_counts: dict[int, int] | None = {}
         self._nodes = [first]
         self._addresses: dict[str, Address] = {}
 
@@ -85,7 +90,10 @@ class _Leaders:
         return self._addresses[node]
 
     def find(self) -> dict[int, Address]:
-        """Returns each shard's leader, waiting up to `_LEADER_TIMEOUT_S` for an election. Raises ClientError."""
+        """Returns the leader of each shard that owns slots. Raises ClientError.
+
+        It waits up to `_LEADER_TIMEOUT_S` for an election.
+        """
         deadline = time.monotonic() + _LEADER_TIMEOUT_S
         while True:
             for endpoint in tuple(self._nodes):
@@ -103,6 +111,11 @@ class _Leaders:
         leaders = find_leaders(nodes)
         if not leaders:
             raise ClientError("the server is not a respkv node", "ERR")
+        views = filter(None, (node.membership for node in nodes))
+        if (newest := max(views, key=lambda view: view.revision, default=None)) is not None:
+            counts = {shard.id: shard.slots for shard in newest.shards if shard.slots}
+            leaders = {shard: leaders.get(shard) for shard in counts}
+            self.slot_counts = None if newest.change is not None and newest.change.slots else counts
         if None in leaders.values():
             raise ClientError("a shard has no leader")
         addresses = {node.node: Address.parse(node.address) for node in nodes}
@@ -164,11 +177,13 @@ def write_backup(
     aux = {users.AUX_FIELD: users.fetch_users(first)} if with_users else {}
     writer, leaders = Writer(_SyncedWriter(output), aux=aux), _Leaders(first)
     export, shards = _Export(writer, on_progress, warn), sorted(leaders.find())
+    open_shard = partial(_open_shard, leaders, leaders.slot_counts)
     try:
-        export.write(partial(_open_cut, leaders) if len(shards) > 1 else partial(_open_shard, leaders, 0))
+        is_sharded = len(shards) > 1 or leaders.slot_counts is None
+        export.write(partial(_open_cut, leaders) if is_sharded else partial(open_shard, 0))
     except _NoCut as reason:
         for shard in shards:
-            export.write(partial(_open_shard, leaders, shard))
+            export.write(partial(open_shard, shard))
         warn(
             f"the shards were exported at different points in time, because {reason}. A command that wrote to several "
             "shards during the export may be included only in part"
@@ -177,9 +192,20 @@ def write_backup(
     return export.key_count
 
 
-def _open_shard(leaders: _Leaders, shard: int, connections: ExitStack) -> list[_Snapshot]:
-    leader = connections.enter_context(Pipeline(leaders.find()[shard]))
-    return [_Snapshot(shard, leader, "BEGIN", str(shard))]
+def _open_shard(
+    leaders: _Leaders, slot_counts: dict[int, int] | None, shard: int, connections: ExitStack
+) -> list[_Snapshot]:
+    """Takes a snapshot of one shard. `slot_counts` is the distribution of slots when the export began.
+
+    Snapshots that are not part of a cut would miss or repeat the keys of slots that move between them.
+    """
+    address = leaders.find().get(shard)
+    if address is not None:
+        snapshot = _Snapshot(shard, connections.enter_context(Pipeline(address)), "BEGIN", str(shard))
+        leaders.find()
+        if slot_counts is not None and leaders.slot_counts == slot_counts:
+            return [snapshot]
+    raise ClientError("slots are being moved between shards; run the export again when that change has ended", "ERR")
 
 
 def _open_cut(leaders: _Leaders, connections: ExitStack) -> list[_Snapshot]:
@@ -196,7 +222,7 @@ def _open_cut(leaders: _Leaders, connections: ExitStack) -> list[_Snapshot]:
                     raise _NoCut(reason) from None
             raise
     snapshots = []
-    for shard, (name, token) in enumerate(cut):
+    for name, token, shard in cut:
         node = connections.enter_context(Pipeline(leaders.address_of(name.decode())))
         snapshots.append(_Snapshot(shard, node, "CLAIM", str(shard), str(token)))
     return snapshots

@@ -53,7 +53,13 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
         raise Refused(f"node {outsiders[0]} is not a member of the cluster {', '.join(before.node_ids)}; leave it out")
     survivors = [by_node[node] for node in before.node_ids if node in by_node]
     topology = before.topology.with_nodes(node for node in before.topology.nodes if node.id in by_node)
-    shards = tuple(replace(each, replicas=_place(each.id, each.replicas, survivors)) for each in topology.shards)
+    held = {shard for each in survivors for shard in each.contents.replicas}
+    # A shard without slots is kept if a replica survives: the survivors' maps may lack a handover to it.
+    kept = {each.id for each in topology.live_shards if each.tokens or each.id in held}
+    shards = tuple(
+        replace(each, replicas=_place(each.id, each.replicas, survivors) if each.id in kept else ())
+        for each in topology.shards
+    )
     cluster_map = ClusterMap(
         revision=before.revision + 1,
         version=max(before.version, MEMBERSHIP_VERSION),
@@ -64,11 +70,10 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
         zones={node: zone for node, zone in before.zones.items() if node in by_node},
         removed=(*before.removed, *(node for node in before.node_ids if node not in by_node)),
     )
-    held = {shard for each in survivors for shard in each.contents.replicas}
     return Plan(
         map=cluster_map,
         term=max(each.contents.term for each in survivors) + 1,
-        recreated=tuple(shard.id for shard in shards if shard.id not in held),
+        recreated=tuple(sorted(kept - held)),
     )
 
 

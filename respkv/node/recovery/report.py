@@ -32,7 +32,11 @@ def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns one line for each thing that the plan does."""
     before = newest_map(survivors)
     lines = [f"keep node {node.id} at {node.address}" for node in plan.map.topology.nodes]
-    for shard, (voter, *others) in enumerate(plan.map.placement):
+    for shard in (each.id for each in before.topology.live_shards):
+        if not plan.map.placement[shard]:
+            lines.append(f"shard {shard}: remove it; it owns no slots and has no surviving replica")
+            continue
+        voter, *others = plan.map.placement[shard]
         action = "recreate it empty on" if shard in plan.recreated else "keep the replica on"
         lines.append(f"shard {shard}: {action} {voter}" + (f"; refill {', '.join(others)} from it" if others else ""))
     if lost := [node for node in before.node_ids if node not in plan.map.node_ids]:
@@ -47,7 +51,7 @@ def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
 def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns what may be lost, and the reasons not to carry out the plan."""
     lines, has_majorities = [], not plan.recreated
-    for shard in range(len(plan.map.placement)):
+    for shard in (each.id for each in plan.map.topology.live_shards):
         if shard in plan.recreated:
             lines.append(f"shard {shard} has no surviving replica: all of its keys are lost")
             continue
@@ -62,6 +66,8 @@ def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
         if 2 * intact < len(voters):  # a majority can have committed entries without any of them
             after = f"after {_time(kept)}" if kept.clock_ms else "by the other voters"
             lines.append(f"shard {shard} has {intact} of {len(voters)} voters: writes acknowledged {after} may be lost")
+    if (change := newest_map(survivors).change) is not None and change.transfers:
+        lines.append("slots were being moved between shards: run `respkv shard rebalance` after the recovery")
     if 0 in plan.recreated and not any(each.has_users_file for each in survivors):
         lines.append("no survivor has a copy of the ACL users: only those in the configuration remain")
     lines += [f"the cluster was already recovered without {each.node}" for each in survivors if each.is_fenced]

@@ -90,7 +90,8 @@ def is_unused_since_recovery(directory: Path) -> bool:
 
 def begin(directory: Path, pending: Pending, disk: Disk) -> None:
     """Stores the plan in a locked directory, in which no node can then start until `finish`. Raises OSError."""
-    shard_count.mark(directory, len(pending.plan.map.topology.shards), disk)  # earlier versions would ignore the plan
+    shards = len(pending.plan.map.topology.live_shards)
+    shard_count.mark(directory, shards, disk)  # earlier versions would ignore the plan
     checkedfile.write(_path_in(directory), pending, disk, mode=0o644)
 
 
@@ -101,7 +102,7 @@ def check(pending: Pending, contents: Contents) -> None:
     """
     plan = pending.plan
     for shard, replicas in enumerate(plan.map.placement):
-        if replicas[0] == pending.node and shard not in plan.recreated and shard not in contents.replicas:
+        if replicas[:1] == (pending.node,) and shard not in plan.recreated and shard not in contents.replicas:
             raise WrongDirectory(f"the plan keeps the replica of shard {shard} on {pending.node}, but it is unusable")
 
 
@@ -116,7 +117,7 @@ def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) ->
     with contextlib.closing(_open_journal(directory, disk)) as journal:
         identity = Identity(directory / "journal", disk)
         for shard, replicas in enumerate(plan.map.placement):
-            is_voter = replicas[0] == node
+            is_voter = replicas[:1] == (node,)
             if not is_voter or shard in plan.recreated:
                 _discard(directory / f"shard-{shard}", shard, journal, identity, disk)
             if is_voter:

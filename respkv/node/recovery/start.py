@@ -63,14 +63,17 @@ def _is_copy_run_alone(config: Config, cluster_map: ClusterMap) -> bool:
 def _plan_alone(config: Config, before: ClusterMap, contents: Contents) -> Plan:
     if contents.problems:
         raise WrongDirectory(f"{config.dir} cannot run as a single node: {contents.problems[0]}")
-    shards = len(before.topology.shards)
-    alone = Topology.from_config(shard_count.with_shards(config, shards, is_guess=False))
+    live = before.topology.live_shards
+    alone = Topology.from_config(shard_count.with_shards(config, len(live), is_guess=False))
+    shards = tuple(
+        each if each.is_removed else replace(each, replicas=(config.node,)) for each in before.topology.shards
+    )
     cluster_map = ClusterMap(
         revision=before.revision + 1,
         version=before.version,
         cluster=manifest.new_id(),
         founding=alone.fingerprint,
-        topology=replace(alone, epoch=before.topology.epoch + 1),
+        topology=replace(alone, epoch=before.topology.epoch + 1, shards=shards),
     )
-    missing = tuple(shard for shard in range(shards) if shard not in contents.replicas)
+    missing = tuple(shard.id for shard in live if shard.id not in contents.replicas)
     return Plan(map=cluster_map, term=contents.term + 1, recreated=missing)

@@ -120,7 +120,7 @@ def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapsho
     flags="admin noscript no_multi",
     group="server",
     since="7.4.0",
-    summary="Take snapshots of all shards at one point in time and list the node and token of each",
+    summary="Take snapshots of all shards at one point in time and list the node, token and shard of each",
 )
 def backup_cut(call: Call, route: CrossShardRoute) -> Later:
     if route.router.only_handle is not None:

@@ -40,7 +40,7 @@ container("CLUSTER", group="cluster", since="3.0.0", summary="Describe the clust
 def _led_by(router: SlotRouter) -> dict[str, list[Shard]]:
     """Maps the id of each node that is shown as a master to the shards whose slots it serves."""
     found: dict[str, list[Shard]] = {}
-    for shard in router.topology.shards:
+    for shard in router.topology.owning_shards:
         found.setdefault(router.owner(shard), []).append(shard)
     return found
 
@@ -98,13 +98,13 @@ def _slot_node(call: Call, router: SlotRouter, endpoints: Endpoints, name: str) 
     complexity="O(N) for N nodes",
 )
 def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
-    """Returns one entry per shard, in order. A node appears in the entry of every shard that it has a replica of."""
+    """Returns one entry per shard that owns slots, in order. A node appears in the entry of each of its replicas."""
     return [
         {
             b"slots": [slot for pair in router.topology.ranges(shard.id) for slot in pair],
             b"nodes": [_shard_node(call, router, endpoints, shard, name) for name in router.nodes_of(shard)],
         }
-        for shard in router.topology.shards
+        for shard in router.topology.owning_shards
     ]
 
 
@@ -195,7 +195,7 @@ def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node,
 
 def _master_of(router: SlotRouter, name: str) -> str | None:
     """Returns the master to show for node `name`, which leads no shard: the leader of its first shard."""
-    owners = (router.owner(shard) for shard in router.topology.shards_of(name))
+    owners = (router.owner(shard) for shard in router.topology.shards_of(name) if shard.tokens)
     return next((owner for owner in owners if owner != name), None)
 
 
@@ -269,7 +269,7 @@ def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
 def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
     topology = router.topology
     led, counts = _led_by(router), peers.counts
-    with_leader = [shard for shard in topology.shards if router.reachable_leader(shard) is not None]
+    with_leader = [shard for shard in topology.owning_shards if router.reachable_leader(shard) is not None]
     served = sum(last - first + 1 for first, last in _ranges(router, with_leader))
     fields = {
         "cluster_state": "ok" if served == SLOTS else "fail",

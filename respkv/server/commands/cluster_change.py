@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from respkv import errors
-from respkv.cluster import planner
+from respkv.cluster import planner, shard_planner
 from respkv.cluster.planner import Decision, Request
 from respkv.cluster.topology import Node
 from respkv.commands.core.args import integer
@@ -93,6 +93,12 @@ def _request(call: Call, words: list[bytes]) -> Request:
             return partial(planner.set_replicas, count=integer(count))
         case [b"MOVE", shard, source, target]:
             return partial(planner.move, shard=integer(shard), source=_id(source), target=_id(target))
+        case [b"ADD-SHARD", shard]:
+            return partial(shard_planner.add, shard=integer(shard))
+        case [b"REMOVE-SHARD", shard]:
+            return partial(shard_planner.remove, shard=integer(shard))
+        case [b"REBALANCE"]:
+            return shard_planner.rebalance
         case [b"CANCEL", *rest] if [word.upper() for word in rest] in ([], [b"ROLLBACK"]):
             return partial(planner.cancel, rolls_back=bool(rest))
         case [b"UPGRADE", *dead]:

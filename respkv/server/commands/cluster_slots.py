@@ -162,7 +162,7 @@ def _slot_entry(slot: int, count: int) -> Reply:
 def _counts(call: Call, router: SlotRouter) -> dict[int, int]:
     """Returns the number of keys in each slot for which this node is the master."""
     found = {}
-    for handle in router.handles:
+    for handle in router.owning_handles:
         if handle.machine is not None and router.owner(router.topology.shards[handle.shard]) == router.node:
             counts = _keys(call, handle.machine).by_slot()
             for first, last in router.topology.ranges(handle.shard):

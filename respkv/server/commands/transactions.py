@@ -117,7 +117,7 @@ def _abort_error(router: SlotRouter) -> RespError:
     The error includes the reason if EXEC itself would be refused now, for example because a script is still running.
     """
     try:
-        for handle in router.handles:
+        for handle in router.owning_handles:
             check_admission(handle, COMMANDS[b"EXEC"])
     except RespError as error:
         return errors.exec_abort_because(error)

@@ -106,7 +106,7 @@ class _Waiting:
         self._clients = clients
         self._acks = acks
         self._deadline = deadline
-        self._handles = [each for each in router.handles if each.leads or not call.session.cluster_view]
+        self._handles = [each for each in router.owning_handles if each.leads or not call.session.cluster_view]
         self._barrier: InternalBatch | None = None  # ordered after the client's writes in flight
         self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
         call.session.blocked.append(self._unblock)

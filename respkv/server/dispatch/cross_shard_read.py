@@ -57,7 +57,7 @@ class SplitRead:
                 return None
             spec = resolve(args)
             if spec.fan_out is not None:
-                parts = router.split(spec.fan_out, args, router.handles)
+                parts = router.split(spec.fan_out, args, router.owning_handles)
             elif len(shards := set(map(router.shard_of, spec_keys(spec, args)))) == 1:
                 parts = [(shards.pop(), args)]
             elif spec.name == "xread" and (reads := _by_stream(args)):

@@ -316,14 +316,14 @@ class GeneralRoute:
         check_keys(keys)
         check_sort_patterns(router, session, call, session.database)
         if router.only_handle is None and self._cross_shard.takes_command(session, call):
-            self._timekeeper.is_remote = spec.is_readonly or not all(handle.leads for handle in router.handles)
+            self._timekeeper.is_remote = spec.is_readonly or not all(handle.leads for handle in router.owning_handles)
             return self._cross_shard.execute(call)
         if len(keys) == 1:
             handle = router.handle_of(keys[0])
         elif keys:
             common = router.common_shard(session, keys, any_slot=spec.fan_out is not None)
             if common is None:
-                return self._fan_out(call, router.handles)
+                return self._fan_out(call, router.owning_handles)
             handle = common
         elif spec.fan_out is None:  # the key count is wrong, and any shard can report that
             return self._run_on(call, router.handles[0])

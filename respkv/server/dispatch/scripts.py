@@ -87,8 +87,8 @@ class ScriptBridge:
         return self._config.config.cluster_databases == 1
 
     def load_on_other_shards(self, body: bytes) -> None:
-        for shard, handle in enumerate(self._router.handles):
-            if shard != self._shard and handle.restriction is None:
+        for handle in self._router.writable_handles:
+            if handle.shard != self._shard and handle.restriction is None:
                 handle.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:

@@ -56,9 +56,21 @@ class Feed:
         self._generations: dict[tuple[str, int], int] = {}
         self._sources: list[_Source | None] = [None] * len(handles)
         self._received_at = [float("-inf")] * len(handles)
+        self._owning: Sequence[int] = range(len(handles))
         self._ready: list[tuple[float, Callable[[], None]]] = []  # deadline and callback of each `when_ready`
         self._needed_at = float("-inf")
         peer_messages.register(Changed, self._on_changed)
+
+    def follow(self, owning: Sequence[int]) -> None:
+        """Adopts the shards of a new cluster map. `owning` are those that own slots, whose changes clients need."""
+        added = len(self._handles) - len(self._sources)
+        self._sources += [None] * added
+        self._received_at += [float("-inf")] * added
+        self._owning = owning
+
+    @property
+    def _has_all_sources(self) -> bool:
+        return all(self._sources[shard] for shard in self._owning)
 
     @property
     def active(self) -> bool:
@@ -119,7 +131,7 @@ class Feed:
             self.wants_changed()
             for shard, term in self._led_shards():
                 self._note_source(shard, (self._node, term, 0))
-        return all(self._sources)
+        return self._has_all_sources
 
     def when_ready(self, call: Callable[[], None]) -> None:
         """Calls `call` once this node receives changes from every shard's leader, or after `READY_S` at the latest."""
@@ -150,7 +162,7 @@ class Feed:
                 self._drop_source(shard)
 
     def _call_ready(self) -> None:
-        now, done = Clock.now(), all(self._sources)
+        now, done = Clock.now(), self._has_all_sources
         calls = [call for until, call in self._ready if done or until <= now]
         self._ready = [] if done else [(until, call) for until, call in self._ready if until > now]
         for call in calls:

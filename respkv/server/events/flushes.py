@@ -76,8 +76,11 @@ class ScriptFlushLog:
         self._handles = handles
         self._peers = peers
         for handle in handles:
-            handle.hooks.on_script_flush = partial(_log_script_flush, handle.shard)
-            handle.hooks.on_forwarded_flush = partial(self._notify, handle.shard)
+            self.add_shard(handle)
+
+    def add_shard(self, handle: ShardHandle) -> None:
+        handle.hooks.on_script_flush = partial(_log_script_flush, handle.shard)
+        handle.hooks.on_forwarded_flush = partial(self._notify, handle.shard)
 
     def _notify(self, shard: int, peer: str, request: int, flush: ScriptFlush) -> None:
         notice = ScriptFlushed(shard, request, *flush)  # type: ignore[arg-type]  # the command is one of `FLUSHES`

@@ -80,6 +80,11 @@ class Notifier:
         peer_messages.register(EventSubscription, self._on_subscription)
         peer_messages.register(Events, self._on_events)
 
+    def add_shard(self, handle: ShardHandle) -> None:
+        """Starts observing a shard that was added to the cluster."""
+        self._observers.append((handle, ShardObserver(handle, self, self._feed)))
+        self._update_observers()
+
     def configure(self, text: str) -> None:
         """Applies a new value of `notify-keyspace-events`."""
         mask = events_mask(text)

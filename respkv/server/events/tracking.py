@@ -80,6 +80,17 @@ class Tracking:
         self._fully_invalidated: set[int] = set()  # clients sent a full invalidation in this loop iteration
         self._broadcasts: dict[bytes, dict[bytes, bytes]] = {}  # prefix -> changed key -> writer's mark
 
+    def follow(self, shard_of_slot: Sequence[int], shards: int) -> None:
+        """Switches to a new slot table, and invalidates what clients have cached from shards that have lost slots.
+
+        Those keys are tracked under their former shard, which no longer reports their changes.
+        """
+        self._tables += [OrderedDict() for _ in range(shards - len(self._tables))]
+        before, self._shard_of_slot = self._shard_of_slot, shard_of_slot
+        if before is not shard_of_slot:
+            for shard in sorted({old for old, new in zip(before, shard_of_slot, strict=True) if old != new}):
+                self.invalidate_shard(shard)
+
     # -- clients
 
     def mark_of(self, client: int) -> bytes:

@@ -14,7 +14,7 @@ keys, which is never refused.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Final
 
 import structlog
@@ -54,14 +54,18 @@ def restriction_for(free_bytes: int, headroom_bytes: int) -> Restriction | None:
 
 
 class DiskSpaceMonitor:
-    """Polls one node's free disk space, and makes the shards with a replica on it refuse writes when it is low."""
+    """Polls one node's free disk space, and makes the shards with a replica on it refuse writes when it is low.
 
-    def __init__(self, live: Live, disk: Disk, handles: Iterable[ShardHandle]) -> None:
+    Attributes:
+        is_low: less than `disk-headroom-bytes` were free at the last poll.
+    """
+
+    def __init__(self, live: Live, disk: Disk, handles: Sequence[ShardHandle]) -> None:
         self._live = live
         self._disk = disk
-        self._handles = list(handles)
+        self._handles = handles
         self._usage_known = True
-        self._refusing = False
+        self.is_low = False
         self._reclaimed = 0  # reclaim requests so far; selects the next engine round-robin
 
     def poll(self) -> None:
@@ -82,8 +86,8 @@ class DiskSpaceMonitor:
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
         restriction = restriction_for(free, config.disk_headroom_bytes)
-        if self._refusing is not (restriction is not None):
-            self._refusing = restriction is not None
+        if self.is_low is not (restriction is not None):
+            self.is_low = restriction is not None
             log.warning("disk_nearly_full" if restriction else "disk_has_room_again", free_bytes=free)
         for handle in self._handles:
             handle.refuse("disk", None if handle.machine is None else restriction)

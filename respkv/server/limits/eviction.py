@@ -163,6 +163,11 @@ class Evictor:
         self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and is_limited else None
         self.poll()
 
+    @property
+    def is_full(self) -> bool:
+        """Whether this node is above a limit and cannot evict, so that it refuses writes that add data."""
+        return self._full
+
     def key_bytes(self) -> int:
         return sum(keys_bytes(replica.machine.db, self._rng) for replica in self._replicas)
 

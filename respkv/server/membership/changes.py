@@ -90,6 +90,8 @@ class Changes:
         replicas: returns the node's current replicas by shard.
         cluster_id: returns the cluster id stored in the node's data directory, or "".
         new_id: returns a random cluster id.
+        incarnation: the random id of the node's journal.
+        no_room: returns why the node accepts no more data, or "".
     """
 
     def __init__(
@@ -103,6 +105,8 @@ class Changes:
         replicas: Callable[[], Mapping[int, Replica]],
         cluster_id: Callable[[], str],
         new_id: Callable[[], str],
+        incarnation: str,
+        no_room: Callable[[], str],
         sync_journal: Callable[[], None],
         now: Callable[[], float],
         unix_ms: Callable[[], int],
@@ -112,6 +116,8 @@ class Changes:
         self._handles = handles
         self._replicas = replicas
         self._new_id = new_id
+        self._incarnation = incarnation
+        self._no_room = no_room
         self._now = now
         self._record = MapRecord(maps, handles, journal, cluster_id, sync_journal)
         self._reports = Reports(config.node, peers, unix_ms, maps.mark)
@@ -161,7 +167,7 @@ class Changes:
 
         def leader_hint(shard: int) -> str | None:
             """Returns the shard's presumed leader if that node's release is too old to send reports, or else None."""
-            leader = self._handles[shard].leader()
+            leader = self._handles[shard].leader() if shard < len(self._handles) else None  # the map may be newer
             return leader[0] if leader is not None and view.versions.get(leader[0]) == FIRST_VERSION else None
 
         status = status_of(self._maps.current, view, self._config.node, self._reports.since_ms, leader_hint, members)
@@ -290,6 +296,8 @@ class Changes:
             revision=maps.current.revision,
             epoch=maps.current.topology.epoch,
             synced_revision=self._record.synced_revision,
+            incarnation=self._incarnation,
+            no_room=self._no_room(),
             shards=self._led_shards(),
             refilling=tuple(
                 shard.id

@@ -108,4 +108,4 @@ def _by_shard(sources: MetricSources, read: Callable[[Replica], float]) -> Calla
 def _by_report(
     sources: MetricSources, read: Callable[[ComparisonReport], int]
 ) -> Callable[[], dict[tuple[str, ...], int]]:
-    return lambda: {(str(shard),): read(report) for shard, report in enumerate(sources.verifier.reports)}
+    return lambda: {(str(shard),): read(report) for shard, report in sources.verifier.reports.items()}

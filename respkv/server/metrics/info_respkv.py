@@ -83,7 +83,7 @@ def respkv(sources: MetricSources) -> Fields:
         "epoch": topology.epoch,
         "topology": topology.fingerprint,
         "nodes": len(topology.nodes),
-        "shards": len(topology.shards),
+        "shards": len(topology.live_shards),
         "replicas_held": len(sources.replicas),
         "shards_led": leads,
         "peers_connected": len(sources.peers.links),
@@ -94,7 +94,7 @@ def respkv(sources: MetricSources) -> Fields:
         "journal_synced": sources.journal.synced,
         "entries_proposed": sum(replica.leader_role.proposed for replica in sources.replicas),
         "writes_refused": int(any(replica.handle.restriction is not None for replica in sources.replicas)),
-        "replication_factor": min(len(shard.replicas) for shard in topology.shards),
+        "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "example_secret": int(is_example_secret(config.cluster.secret)),
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
@@ -103,15 +103,15 @@ def respkv(sources: MetricSources) -> Fields:
     }
 
 
-def _comparison_fields(reports: list[ComparisonReport]) -> Fields:
+def _comparison_fields(reports: dict[int, ComparisonReport]) -> Fields:
     """Returns the INFO fields for `reports`, which has each shard's latest comparison of its replicas' checksums.
 
     `differs` lists the replicas that disagree with a majority, and is empty if no checksum has a majority.
     """
-    mismatches = {shard: report.mismatch for shard, report in enumerate(reports) if report.mismatch is not None}
+    mismatches = {shard: report.mismatch for shard, report in reports.items() if report.mismatch is not None}
     fields: Fields = {
         "replica_mismatches": len(mismatches),
-        "replicas_compared_time": min(report.compared_ms for report in reports) // 1000,
+        "replicas_compared_time": min(report.compared_ms for report in reports.values()) // 1000,
     }
     for shard, mismatch in mismatches.items():
         fields[f"mismatch_shard{shard}"] = "differs=" + "+".join(mismatch.suspects if mismatch.has_majority else ())

@@ -1,7 +1,8 @@
 """Readiness: whether this node can serve commands for every shard, and the reason if it cannot.
 
-A node is ready when it has started, is not stopping, and is in contact with a leader of each shard. A leader steps down
-when no majority answers it, so contact with a leader implies a majority. The evidence depends on the node's role:
+A node is ready when it has started, is not stopping, and is in contact with a leader of each shard that owns slots. A
+leader steps down when no majority answers it, so contact with a leader implies a majority. The evidence depends on the
+node's role:
 
 | role in the shard     | evidence of a leader                                                    |
 | --------------------- | ----------------------------------------------------------------------- |
@@ -140,19 +141,30 @@ class Readiness:
         self._node = config.node
         self._has_been_ready = False
         self._own_shards = tuple(shard.id for shard in shards if config.node in shard.replicas)
-        timeout_s = config.election_timeout_ms / 1000
-        self._contacts = [_LeaderContact(shard, handles[shard.id], config.node, links, timeout_s) for shard in shards]
+        self._handles = handles
+        self._links = links
+        self._timeout_s = config.election_timeout_ms / 1000
+        self._contacts = {shard.id: self._new_contact(shard) for shard in shards}
+
+    def _new_contact(self, shard: Shard) -> _LeaderContact:
+        return _LeaderContact(shard, self._handles[shard.id], self._node, self._links, self._timeout_s)
 
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Adopts the assignment of replicas to nodes in `cluster_map`, after a membership change."""
+        """Adopts the shards and replicas of `cluster_map`.
+
+        A shard without slots is tracked too, so that there is evidence of its leader when it gets its first slots.
+        """
         self._own_shards = cluster_map.established_shards(self._node)
-        for contact, shard in zip(self._contacts, cluster_map.topology.shards, strict=True):
-            contact.shard = shard
+        contacts = {}
+        for shard in cluster_map.topology.live_shards:
+            contacts[shard.id] = self._contacts.get(shard.id) or self._new_contact(shard)
+            contacts[shard.id].shard = shard
+        self._contacts = contacts
 
     def tick(self) -> None:
         """Collects evidence of leaders; to be called about ten times per second."""
         now = Clock.now()
-        for contact in self._contacts:
+        for contact in self._contacts.values():
             contact.tick(now)
         if not self._has_been_ready:
             self._has_been_ready = self.problem() is None
@@ -162,12 +174,13 @@ class Readiness:
         if self.phase is not None:
             return self.phase
         now = Clock.now()
-        for contact in self._contacts:
+        contacts = [contact for contact in self._contacts.values() if contact.shard.tokens]
+        for contact in contacts:
             if reason := contact.problem(now):
                 return reason
         if not self._access.known:
             return "starting: waiting for the cluster's ACL users"
-        for shard in () if self._has_been_ready else self._own_shards:
-            if self._contacts[shard].is_refilling:
-                return f"starting: the replica of shard {shard} is being refilled"
+        for contact in () if self._has_been_ready else contacts:
+            if contact.shard.id in self._own_shards and contact.is_refilling:
+                return f"starting: the replica of shard {contact.shard.id} is being refilled"
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from respkv.cluster.peers import Peers
@@ -43,7 +44,7 @@ class MetricSources:
     journal: Journal
     pause: Pause
     peers: Peers
-    handles: list[ShardHandle]
+    handles: Sequence[ShardHandle]
     readiness: Readiness
     replicas: LocalReplicas
     router: SlotRouter

@@ -7,7 +7,7 @@ node's messages about comparisons, and keeps the newest report of every shard.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -50,7 +50,7 @@ class Verifier:
     `replicas` must be updated in place when the node gains or loses one.
 
     Attributes:
-        reports: the newest known report of each shard. Other threads may read it.
+        reports: the newest known report of each shard, by its number. Other threads may read it.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Verifier:
         now: Callable[[], float],
         unix_ms: Callable[[], int],
     ) -> None:
-        self.reports = [ComparisonReport() for _ in handles]
+        self.reports = {handle.shard: ComparisonReport() for handle in handles}
         self._live = live
         self._node = live.config.node
         self._handles = handles
@@ -80,16 +80,21 @@ class Verifier:
         self._pending: dict[int, _Pending] = {}
         self._problems: dict[int, str] = {}
 
+    def follow(self, shards: Iterable[int]) -> None:
+        """Sets the shards that exist, after one was added or removed."""
+        self.reports = {shard: self.reports.get(shard, ComparisonReport()) for shard in shards}
+        self._pending = {shard: pending for shard, pending in self._pending.items() if shard in self.reports}
+
     def start(self) -> None:
         """Requests a new comparison of each shard's replicas, begun after this call. `status` shows the outcome."""
         request, deadline = 1 + secrets.randbits(52), self._now() + LEADER_TIMEOUT_S  # exact in any JSON parser
-        self._pending = {shard: _Pending(request, deadline) for shard in range(len(self.reports))}
+        self._pending = {shard: _Pending(request, deadline) for shard in self.reports}
         self._problems = {}
 
     def status(self) -> list[ComparisonStatus]:
         return [
             ComparisonStatus(shard, shard in self._pending, self._problems.get(shard, ""), report)
-            for shard, report in enumerate(self.reports)
+            for shard, report in self.reports.items()
         ]
 
     def tick(self) -> None:
@@ -109,7 +114,7 @@ class Verifier:
             if self._replicas.get(shard) is not replica or replica.group.term != coordinator.term:
                 del self._coordinators[shard]
         for shard, replica in self._replicas.items():
-            if not replica.group.leader:
+            if not replica.group.leader or shard not in self.reports:
                 self._coordinators.pop(shard, None)
             elif shard not in self._coordinators and replica.group.term >= self.reports[shard].term:
                 self._coordinators[shard] = Coordinator(replica, self.reports[shard], self._services)
@@ -130,7 +135,7 @@ class Verifier:
     # -- messages
 
     def link_up(self, peer: str) -> None:
-        for shard, report in enumerate(self.reports):
+        for shard, report in self.reports.items():
             if report.sequence:
                 self._send(peer, Report(shard, msgspec.msgpack.encode(report)))
 
@@ -172,8 +177,8 @@ class Verifier:
 
     def _adopt(self, shard: int, report: ComparisonReport) -> bool:
         """Stores `report` if it is newer than the known one, and returns whether it is."""
-        known = self.reports[shard]
-        if (report.term, report.sequence) <= (known.term, known.sequence):
+        known = self.reports.get(shard)
+        if known is None or (report.term, report.sequence) <= (known.term, known.sequence):
             return False
         self.reports[shard] = report
         _log_change(shard, known.mismatch, report.mismatch)

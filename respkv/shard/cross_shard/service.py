@@ -57,20 +57,23 @@ class CrossShard:
         self.participants: dict[int, Participant] = {}
         self._node = node
         self._handles = handles
-        self._ownership = ownership
         self._send_to_peer = send
-        for handle in handles:
-            if handle.shard != COORDINATOR_SHARD:
-                participant = Participant(
-                    handle, handles[COORDINATOR_SHARD], self._send, self.stats, self.announce_stall
-                )
+        self._hooks: list[_ShardHooks] = []
+        self.follow(ownership)
+
+    def follow(self, ownership: Ownership) -> None:
+        """Routes later transactions by `ownership`, and creates the participants of shards that were added."""
+        self.ownership = ownership
+        home = self._handles[COORDINATOR_SHARD]
+        for handle in self._handles[len(self._hooks) :]:
+            self._hooks.append(_ShardHooks(self, handle.shard))
+            if handle is not home:
+                participant = Participant(handle, home, self._send, self.stats, self.announce_stall)
                 self.participants[handle.shard] = handle.hooks.participant = participant
-        if self.participants:
-            handles[COORDINATOR_SHARD].hooks.participant = self.coordinator.pacer
-        self._hooks = [_ShardHooks(self, handle.shard, ownership) for handle in handles]
+                home.hooks.participant = self.coordinator.pacer
 
     def hooks_for(self, shard: int) -> CrossShardHooks | None:
-        """Returns the callbacks with which `shard` executes cross-shard commands, or None if it is the only shard."""
+        """Returns the callbacks for cross-shard commands on `shard`, or None if no other shard has ever existed."""
         return self._hooks[shard] if self.participants else None
 
     def is_about_to_apply(self) -> bool:
@@ -126,10 +129,9 @@ class _ShardHooks:
     execute the commands that the coordinator sends.
     """
 
-    def __init__(self, service: CrossShard, shard: int, ownership: Ownership) -> None:
+    def __init__(self, service: CrossShard, shard: int) -> None:
         self._service = service
         self._shard = shard
-        self._ownership = ownership
         self._coordinator = service.coordinator if shard == COORDINATOR_SHARD else None
         self._unanswered: list[tuple[int, list[bytes], Deferred]] = []  # the run's transactions that use other shards
 
@@ -141,7 +143,7 @@ class _ShardHooks:
             local.db.suspender.before_slow_step()
         if local.db.usage is not None and not local.db.usage.lfu:
             note_use(local.db, args)  # the executor records the commands of a log entry only for LFU
-        transaction = CrossShardTransaction(local, self._ownership, self._coordinator, position)
+        transaction = CrossShardTransaction(local, self._service.ownership, self._coordinator, position)
         try:
             result = transaction.execute(transaction_of(args))
         except RespError as unavailable:
@@ -161,7 +163,7 @@ class _ShardHooks:
     def _take_snapshot(self, db: Db) -> Reply:
         cuts = self._service.cuts
         try:
-            return [cuts.node.encode(), cuts.take(self._shard, db.engine)]
+            return [cuts.node.encode(), cuts.take(self._shard, db.engine), self._shard]
         except OSError as error:
             raise Ended(
                 errors.generic(f"the files of shard {self._shard} cannot be opened: {error.strerror}")

@@ -1,4 +1,6 @@
-"""Determines the number of shards in the cluster.
+"""Determines the number of shards with which the cluster was founded.
+
+Once the topology has been changed online, the stored cluster map has the shards, and nothing here applies but `mark`.
 
 | the node's directory contains      | number of shards                                                          |
 | ---------------------------------- | ------------------------------------------------------------------------- |
@@ -81,7 +83,8 @@ def resolve(config: Config) -> Config:
         raise ConfigError(
             "cluster.shards",
             f"{config.dir} has the data of a cluster of {found}, not {configured} shards, and the number cannot be"
-            f" changed: set it to {found} or leave it out, or start a new cluster in another directory",
+            f" changed by this option: set it to {found} or leave it out, then use `respkv shard add` or `respkv shard"
+            " remove`",
         )
     return with_shards(config, found, is_guess=False)
 

@@ -174,8 +174,15 @@ def test_an_empty_node_takes_the_cluster_id_and_the_founding_fingerprint_from_th
     assert (empty.vetting.manifest.cluster, empty.unblocked, member.unblocked) == ("ours", {"d"}, {"c"})
 
 
-def test_an_empty_node_restarts_with_a_map_that_has_other_shards(tmp_path: Path) -> None:
+def test_a_founder_follows_added_shards_without_a_restart(tmp_path: Path) -> None:
     empty, member = Member(tmp_path, "c", FOUNDED), Member(tmp_path, "d", changed("cde", 9, shards=4))
+    connect(empty, member)
+    assert (empty.events, empty.maps.current) == ([], member.maps.current)
+
+
+def test_an_empty_node_restarts_with_a_map_that_was_founded_with_other_shards(tmp_path: Path) -> None:
+    other = changed("cde", 9, shards=4, founding="another")
+    empty, member = Member(tmp_path, "c", FOUNDED), Member(tmp_path, "d", other)
     connect(empty, member)
     assert (empty.events, empty.unblocked) == (["restart"], set())
     assert map_store.read(empty.directory) == StoredMap(map=member.maps.current)

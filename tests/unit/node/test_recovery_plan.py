@@ -11,7 +11,7 @@ from respkv.cluster.map import ClusterMap
 from respkv.cluster.planner import Refused
 from respkv.cluster.topology import Node, Topology
 from respkv.node.recovery.plan import make_plan
-from respkv.node.recovery.report import warnings
+from respkv.node.recovery.report import actions, warnings
 from respkv.node.recovery.survey import Contents, ReplicaSummary, Survivor
 
 NODES = [Node(f"n{i}", f"10.0.0.{i}", 6379, 7379, 16379) for i in range(1, 6)]
@@ -61,3 +61,19 @@ def test_only_intact_voters_count_towards_a_majority() -> None:
 
 def test_a_known_loss_is_reported() -> None:
     assert "committed log entries are lost, at least 7" in warned(survivor("n1", committed={0: 17}))
+
+
+def test_added_shards_keep_their_slots_and_shards_without_slots_or_replicas_are_removed() -> None:
+    topology = MAP.topology
+    for _ in range(4):
+        topology = topology.with_new_shard("n2")
+    topology = topology.with_replicas(1, ()).with_slots_moved([7], 0, 2)
+    replica = survivor("n1").contents.replicas[0]
+    contents = Contents(replicas={0: replica, 1: replica, 3: replica}, term=1)
+    survivors = [survivor("n1", map=ClusterMap.initial(topology), contents=contents)]
+    plan = make_plan(survivors)
+    plan.map.check()
+    assert (plan.map.placement, plan.recreated) == ((("n1",), (), ("n1",), ("n1",), ()), (2,))
+    assert plan.map.topology.slots == topology.slots
+    assert "shard 4: remove it; it owns no slots and has no surviving replica" in actions(plan, survivors)
+    assert "shard 2 has no surviving replica" in warned(*survivors)

@@ -110,6 +110,19 @@ EVERYTHING = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 # --- the change feed
 
 
+def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard(now: Now) -> None:
+    node = Node(now)
+    node.start_feed("a", "b")
+    moved, unmoved = node.client(), node.client()
+    node.tracking.remember(moved, [node.key[1]])
+    node.tracking.remember(unmoved, [node.key[0]])
+    node.tracking.follow([2 * (slot % SHARDS) for slot in range(16384)], 3)
+    assert node.invalidations() == [(moved.connection, EVERYTHING)]
+    node.tracking.remember(moved, [node.key[1]])
+    node.tracking.changed(2, [(node.key[1], b"")])
+    assert node.invalidations() == [(moved.connection, invalidation(node.key[1]))]
+
+
 def test_a_key_is_invalidated_once_until_it_is_read_again(now: Now) -> None:
     node = Node(now)
     node.start_feed("a", "b")

@@ -38,7 +38,8 @@ class Node:
         self.leadership = SimpleNamespace(follows_log=self.group is not None)
         self.hint = "n2"
         self.reads: list[Any] = []
-        fakes: Any = [SimpleNamespace(id=0, replicas=replicas)], [self], self.links, self.access
+        self.handles = [self]
+        fakes: Any = [topology.Shard(0, (0,), replicas)], self.handles, self.links, self.access
         self.readiness = Readiness(Config(), *fakes)
         self.readiness.phase = None
 
@@ -142,6 +143,17 @@ def test_a_node_that_starts_while_a_change_adds_its_replica_is_ready(monkeypatch
     change = Change(title="shard replicas 3", previous=(("n2", "n3"),), goal=cluster_map.placement, shard=0)
     node.readiness.follow(replace(cluster_map, change=change))
     assert node.problem_after(0) is None
+
+
+def test_a_shard_without_slots_does_not_affect_readiness(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch)
+    node.handles.append(Node(monkeypatch, ("n4",)))
+    founding = topology.Topology.build([topology.Node(name, name, 1, 2, 3) for name in ("n1", "n2", "n3")], 1, 3)
+    grown = founding.with_new_shard("n4")
+    node.readiness.follow(ClusterMap.initial(grown))
+    assert node.problem_after(0) is None
+    node.readiness.follow(ClusterMap.initial(grown.with_slots_moved([0], 0, 1)))
+    assert "no contact with a leader of shard 1" in str(node.problem_after(0))
 
 
 def test_a_new_guess_of_the_leader_does_not_make_a_node_ready(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -99,7 +99,9 @@ class World:
 
     def __init__(self, shards: int = 2) -> None:
         self.handles: list[Any] = [Shard() for _ in range(shards)]
-        topology: Any = SimpleNamespace(nodes=(), slots=[slot * shards // SLOTS for slot in range(SLOTS)])
+        numbered = [SimpleNamespace(id=shard) for shard in range(shards)]
+        slots = [slot * shards // SLOTS for slot in range(SLOTS)]
+        topology: Any = SimpleNamespace(nodes=(), slots=slots, live_shards=numbered, owning_shards=numbered)
         self.router = SlotRouter(topology, "n1", self.handles, (), Mock())
         self.stats = Stats()
         self.timekeeper = Timekeeper(self.stats)

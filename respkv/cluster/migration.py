@@ -1,0 +1,75 @@
+"""The life of a migration in the cluster map, as pure functions.
+
+A *migration* is the step of a change that moves a set of slots from a source shard to a target shard.
+
+| state         | entered by                             | ends when                                          |
+| ------------- | -------------------------------------- | -------------------------------------------------- |
+| `copying`     | the coordinator (`begin`)              | it is handed over or aborted                       |
+| `handed_over` | the handover (`after_handover`)        | the source reports that it has dropped the keys    |
+| `aborted`     | the operator, by cancelling the change | the target reports that it has dropped its copies  |
+
+The *handover* is the cross-shard transaction that makes the target the owner. Every state change is a compare-and-set
+of the map, so a migration cannot be both handed over and aborted.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from respkv.cluster.map import ClusterMap, Migration, Transfer
+from respkv.cluster.reports import ClusterView
+from respkv.printable import counted
+
+
+def pending_transfers(cluster_map: ClusterMap) -> list[Transfer]:
+    """Returns the transfers of the running change whose slots the source still owns."""
+    assert cluster_map.change is not None
+    owners = cluster_map.topology.slots
+    return [each for each in cluster_map.change.transfers if owners[each.ranges[0][0]] == each.source]
+
+
+def begin(cluster_map: ClusterMap, transfer: Transfer) -> ClusterMap:
+    """Returns the map in which `transfer` is being copied."""
+    assert cluster_map.change is not None
+    migration = Migration(cluster_map.revision + 1, transfer.source, transfer.target, transfer.slots)
+    return replace(cluster_map, change=replace(cluster_map.change, shard=None, founder=None, migration=migration))
+
+
+def after_handover(cluster_map: ClusterMap, migration_id: int) -> ClusterMap:
+    """Returns the map in which the migration's target owns its slots, and both shards have a new slot epoch.
+
+    Only the handover transaction may write this map. Like every step, it keeps the revision, which the writer raises.
+    Raises ValueError unless the migration with this id is being copied.
+    """
+    migration = cluster_map.copying
+    if cluster_map.change is None or migration is None or migration.id != migration_id:
+        raise ValueError(f"migration {migration_id} is not being copied")
+    return replace(
+        cluster_map,
+        topology=cluster_map.topology.with_slots_moved(migration.slots, migration.source, migration.target),
+        change=replace(cluster_map.change, migration=replace(migration, state="handed_over")),
+    )
+
+
+def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterView) -> str:
+    """Returns what the migration waits for, or "" if it has ended."""
+    slots = counted(len(migration.slots), "slot")
+    if migration.state == "copying":
+        return f"copying {slots} from shard {migration.source} to shard {migration.target}"
+    shard = migration.source if migration.state == "handed_over" else migration.target
+    if shard not in view.leaders:
+        return f"shard {shard} has no leader"
+    leader, report = view.leaders[shard]
+    # A report from before the handover or the cancellation can show no hidden slots too.
+    has_map = view.reports[leader].revision >= cluster_map.revision
+    if has_map and report.slot_epoch >= cluster_map.topology.shards[shard].slot_epoch and not report.hidden_slots:
+        return ""
+    return f"shard {shard} is deleting the keys of {slots} that it does not own"
+
+
+def percent_done(migration: Migration, view: ClusterView) -> int:
+    """Returns how much of the migration's data has reached the target."""
+    if migration.state != "copying":
+        return 100 if migration.state == "handed_over" else 0
+    _, report = view.leaders.get(migration.source, (None, None))
+    return report.migrated_percent if report is not None and report.migration == migration.id else 0

@@ -1,0 +1,73 @@
+"""Chooses the slots that move when a shard is added or removed, or when slots are rebalanced. All functions are pure.
+
+Each function returns the transfers in the order in which they run. No slot is in more than one transfer.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Mapping
+
+from respkv.cluster import ring
+from respkv.cluster.map import MIGRATION_SLOTS_MAX, Transfer
+from respkv.cluster.slots import SLOTS, as_ranges
+from respkv.cluster.topology import Topology
+
+_Moves = dict[tuple[int, int], list[int]]  # slots by (source, target)
+
+
+def to_new_shard(topology: Topology, shard: int) -> tuple[Transfer, ...]:
+    """Gives the new `shard` an equal share of the slots. Raises ValueError if the ring cannot be split further."""
+    tokens = [each.tokens for each in topology.owning_shards]
+    moves: _Moves = {}
+    for slot, index in enumerate(ring.owners([*tokens, ring.place(tokens)])):
+        if index == len(tokens):
+            moves.setdefault((topology.slots[slot], shard), []).append(slot)
+    return _as_transfers(moves)
+
+
+def from_removed_shard(topology: Topology, shard: int) -> tuple[Transfer, ...]:
+    """Distributes the slots of `shard`, one by one, to whichever other shard has the fewest."""
+    heap = sorted((topology.slot_count(each.id), each.id) for each in topology.owning_shards if each.id != shard)
+    for _ in range(topology.slot_count(shard)):
+        heapq.heapreplace(heap, (heap[0][0] + 1, heap[0][1]))
+    return _to_reach(topology, {other: count for count, other in heap} | {shard: 0})
+
+
+def to_even_out(topology: Topology) -> tuple[Transfer, ...]:
+    """Moves as few slots as possible so that the shards' slot counts differ by at most one."""
+    largest_first = sorted((each.id for each in topology.live_shards), key=lambda shard: -topology.slot_count(shard))
+    share, extra = divmod(SLOTS, len(largest_first))
+    return _to_reach(topology, {shard: share + (rank < extra) for rank, shard in enumerate(largest_first)})
+
+
+def _to_reach(topology: Topology, counts: Mapping[int, int]) -> tuple[Transfer, ...]:
+    """Returns the transfers after which each shard in `counts` has that number of slots.
+
+    A shard gives away its shortest ranges first, which limits the fragmentation of the slot table.
+    """
+    surplus: list[int] = []
+    receivers: list[int] = []
+    for shard, count in sorted(counts.items()):
+        excess = topology.slot_count(shard) - count
+        if excess > 0:
+            ranges = sorted(topology.ranges(shard), key=lambda pair: pair[1] - pair[0])
+            surplus += [slot for first, last in ranges for slot in range(first, last + 1)][:excess]
+        else:
+            receivers += [shard] * -excess
+    moves: _Moves = {}
+    for slot, target in zip(surplus, receivers, strict=True):
+        moves.setdefault((topology.slots[slot], target), []).append(slot)
+    return _as_transfers(moves)
+
+
+def _as_transfers(moves: _Moves) -> tuple[Transfer, ...]:
+    """Splits each move into the fewest transfers that respect `MIGRATION_SLOTS_MAX`, of nearly equal size."""
+    transfers = []
+    for (source, target), slots in sorted(moves.items()):
+        slots.sort()
+        parts = -(-len(slots) // MIGRATION_SLOTS_MAX)
+        for part in range(parts):
+            own = slots[part * len(slots) // parts : (part + 1) * len(slots) // parts]
+            transfers.append(Transfer(source, target, as_ranges(own)))
+    return tuple(transfers)
