@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from respkv.storage.batch import EXPIRED, Batch, Patch, State
+from respkv.keyspace.chains import ChainBatch
+from respkv.storage.batch import EXPIRED, Patch, State
 from respkv.storage.record import Record
 
 WRITTEN_BYTES_MAX: Final = 1 << 30
@@ -22,7 +23,7 @@ class Changes:
     """The records that a write transaction has written (`batch`), and the side effects that follow when they are
     applied."""
 
-    batch: Batch
+    batch: ChainBatch
     large_bytes: int = 0
     hits: int = 0  # counted by `Db.read_string`
     misses: int = 0

@@ -40,7 +40,7 @@ class Digest(NamedTuple):
 
 
 def digest(db: Db) -> Generator[None, None, Digest]:
-    """Computes the digest of all unexpired keys of a shard.
+    """Computes the digest of all unexpired keys of a shard, except those of hidden slots.
 
     This generator yields about every 1.5 ms, so that the event loop can run, and then returns the digest. It must not
     be called while the commands of a log entry are being executed. Raises `Damaged` if a record is corrupt.
@@ -49,7 +49,7 @@ def digest(db: Db) -> Generator[None, None, Digest]:
     applied = Applied(db.engine)
     total, count, cost = 0, 0, 0
     for key in db.engine:
-        record = db.engine.get(key)
+        record = None if db.hidden and db.hidden.covers(key) else db.engine.get(key)
         if record is None or 0 < record.expire_ms <= now_ms:
             continue
         record_type, value, cost_bytes = record.type & ~TREE_FLAG, record.value, _COST_BYTES

@@ -3,6 +3,7 @@
 The storage engine lists keys by *bucket*, which covers one hash slot in database 0 and 16 in the others. A *stored* key
 includes its database's prefix, and a *live* key has not expired. A key's *rank*, the top bits of its hash, orders it
 within its bucket for SCAN. The *open transaction* holds the writes of the Raft log entry that is being executed.
+Keys of *hidden* slots (`respkv.keyspace.slots`) are left out.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Final
 
@@ -25,6 +26,7 @@ from respkv.storage.engine import hash_of
 
 _RANDOM_TRIES_MAX: Final = 100
 _EXPIRIES_SAMPLED: Final = 1000
+_HIDDEN_SAMPLED: Final = 2000
 _KEYS_PER_CHECK: Final = 2000
 _BUCKET_COST: Final = 125  # in keys
 SCAN_PART_KEYS: Final = 512
@@ -46,14 +48,35 @@ class Keys:
     def __len__(self) -> int:
         db = self._db
         source = db.engine if db.batch is None else db.batch
-        return source.key_count(self._buckets) - self._count_expired(self._buckets)
+        return source.key_count(self._buckets) - self._count_hidden() - self._count_expired(self._buckets)
 
     def estimate_count(self) -> int:
         """Counts the live keys as of the last applied entry, in bounded time. The result is an estimate while many
-        expired keys await removal."""
+        expired keys await removal or, in a database other than 0, are hidden."""
         db = self._db
-        stored = db.engine.key_count(self._buckets)
-        return stored - db.deadlines.estimate_due(self._buckets, db.now_ms) if stored else 0
+        stored = self._estimate_visible(
+            db.engine.key_count, lambda buckets: map(itemgetter(1), db.engine.scan(buckets))
+        )
+        if not stored:
+            return 0
+        due = self._estimate_visible(
+            lambda buckets: db.deadlines.estimate_due(buckets, db.now_ms),
+            lambda buckets: db.deadlines.due_in(buckets, db.now_ms),
+        )
+        return max(0, stored - due)
+
+    def _estimate_visible(
+        self, count: Callable[[range], int], lists: Callable[[range], Iterable[Iterable[bytes]]]
+    ) -> int:
+        """Counts the keys of one kind outside hidden slots. `count` and `lists` count and list that kind in a range of
+        buckets. Buckets that hold both hidden and other slots are sampled if they are large."""
+        total, hidden = count(self._buckets), self._db.hidden
+        if not total or not hidden:
+            return total
+        whole, shared = hidden.buckets_in(self._number)
+        stride = 1 + sum(map(count, shared)) // _HIDDEN_SAMPLED
+        sampled = islice(chain.from_iterable(chain.from_iterable(map(lists, shared))), 0, None, stride)
+        return max(0, total - sum(map(count, whole)) - stride * sum(map(hidden.covers, sampled)))
 
     def __iter__(self) -> Iterator[bytes]:
         for _, keys in self._live(self._buckets):
@@ -66,7 +89,7 @@ class Keys:
             yield from keys if self._slots_per_bucket == 1 else [key for key in keys if slot_of(key) == slot]
 
     def count_in_slot(self, slot: int) -> int:
-        if self._slots_per_bucket > 1 or self._db.batch is not None:
+        if self._slots_per_bucket > 1 or self._db.batch is not None or slot in self._db.hidden.slots:
             return sum(1 for _ in self.in_slot(slot))
         bucket = self._buckets[slot]
         return self._db.engine.bucket_size(bucket) - self._count_expired(range(bucket, bucket + 1))
@@ -79,6 +102,8 @@ class Keys:
         counts = Counter(dict(enumerate(map(db.engine.bucket_size, self._buckets))))
         for keys in db.deadlines.due_in(self._buckets, db.now_ms):
             counts.subtract(map(slot_of, keys))
+        for slot in db.hidden.slots:
+            del counts[slot]
         return +counts
 
     def scan(self, cursor: int, count: int, may_split: Callable[[], bool] = lambda: True) -> tuple[int, list[bytes]]:
@@ -145,15 +170,15 @@ class Keys:
             else:
                 key = next(islice(changes, position - applied, None))
                 is_candidate = db.engine.bucket_of(key) in self._buckets
-            if is_candidate and db.exists(key):
+            if is_candidate and db.exists(key) and not db.hidden.covers(key):
                 return key[len(self._prefix) :]
-        left = list(self)  # nearly all keys have expired or were deleted
+        left = list(self)  # nearly all keys are expired, deleted or hidden
         return rng.choice(left) if left else None
 
     def expiry_figures(self) -> tuple[int, int]:
         """For INFO keyspace: the number of keys with an expiry, and the average time to live of a sample in ms."""
         engine, now_ms = self._db.engine, self._db.now_ms
-        count = engine.expiring_count_in(self._buckets)
+        count = self._estimate_visible(engine.expiring_count_in, lambda buckets: [engine.expiring(buckets)])
         if not count:
             return 0, 0
         deadlines = [at_ms for at_ms in self._expiries.get(count, now_ms, self._sample_expiries) if at_ms > now_ms]
@@ -161,17 +186,36 @@ class Keys:
 
     def _sample_expiries(self, size: int) -> list[int]:
         engine = self._db.engine
-        return [engine.expiry(key) or 0 for key in islice(engine.expiring(self._buckets), size)]
+        keys = self._db.hidden.exclude(list(islice(engine.expiring(self._buckets), size)))
+        return [engine.expiry(key) or 0 for key in keys]
 
     def _without_prefix(self, stored: Iterable[bytes]) -> list[bytes]:
         """Strips the database prefix from stored keys."""
         start = len(self._prefix)
         return [key[start:] for key in stored] if start else list(stored)
 
+    def _count_hidden(self) -> int:
+        """The number of stored keys in hidden slots, including the changes of the open transaction."""
+        engine, batch, hidden = self._db.engine, self._db.batch, self._db.hidden
+        if not hidden:
+            return 0
+        count, is_cleared = 0, batch is not None and batch.is_cleared(self._buckets.start)
+        if not is_cleared:
+            whole, shared = hidden.buckets_in(self._number)
+            count = sum(map(engine.key_count, whole))
+            for _, keys in chain.from_iterable(map(engine.scan, shared)):
+                count += sum(map(hidden.covers, keys))
+                self._db.suspender.check()
+        if batch is not None:
+            for key in filter(hidden.covers, batch.changes):
+                if engine.bucket_of(key) in self._buckets:
+                    count += batch.has(key) - (not is_cleared and key in engine)
+        return count
+
     def _count_expired(self, buckets: range) -> int:
-        """The number of keys in `buckets` that have expired but are still stored."""
+        """The number of keys in `buckets`, outside hidden slots, that have expired but are still stored."""
         db, count = self._db, 0
-        for keys in db.deadlines.due_in(buckets, db.now_ms):
+        for keys in map(db.hidden.exclude, db.deadlines.due_in(buckets, db.now_ms)):
             db.suspender.check()
             count += len(keys) if db.batch is None else sum(0 < db.batch.expire_of(key) <= db.now_ms for key in keys)
         return count
@@ -211,16 +255,19 @@ class Keys:
     def _applied(self, numbers: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, stored keys) as of the last applied entry, or nothing if the open transaction has flushed the
         database. Keys whose hash is below `first_hash` may be omitted."""
-        batch = self._db.batch
-        if batch is None or not batch.is_cleared(self._buckets.start):
-            yield from self._db.engine.scan(numbers, first_hash)
+        batch, hidden = self._db.batch, self._db.hidden
+        if batch is not None and batch.is_cleared(self._buckets.start):
+            return
+        for number, keys in self._db.engine.scan(numbers, first_hash):
+            if number not in hidden.whole_buckets:
+                yield number, hidden.exclude(list(keys)) if number in hidden.shared_buckets else keys
 
     def _written(self, numbers: range) -> defaultdict[int, list[bytes]]:
         """The keys in the buckets `numbers` that the open transaction has written and not deleted, by bucket."""
         engine, batch = self._db.engine, self._db.batch
         assert batch is not None
         written: defaultdict[int, list[bytes]] = defaultdict(list)
-        for key in filter(batch.has, batch.changes):
+        for key in self._db.hidden.exclude(list(filter(batch.has, batch.changes))):
             if (number := engine.bucket_of(key)) in numbers:
                 written[number].append(key)
         return written

@@ -14,6 +14,7 @@ stored unchanged, with one bucket per slot. Every other stored key either starts
 | 16384                   | `RESERVED`, 19, library name                | function libraries               |
 | 16384                   | `RESERVED`, 20                              | a prepared cross-shard write     |
 | 16384                   | `RESERVED`, 20, a shard's number            | cross-shard commit decisions     |
+| 16384                   | `RESERVED`, 21                              | the slot record (migrations)     |
 | 1024 per other database | `RESERVED`, database number, client's key   | 16 slots per bucket              |
 
 Buckets 16384 to 16386 are *hidden*: their keys are neither counted nor listed. The *pages* (B+ tree nodes) of a large
@@ -58,6 +59,7 @@ _SCRIPTS: Final = RESERVED + b"\x11"
 _TIMERS: Final = RESERVED + b"\x12"
 _LIBRARIES: Final = RESERVED + b"\x13"
 INTENT_KEY: Final = RESERVED + b"\x14"
+SLOT_RECORD_KEY: Final = RESERVED + b"\x15"
 FAMILY_BYTES: Final = 8
 _FIRST: Final = bytes(4)
 _VERSION_BYTES: Final = 8
@@ -155,7 +157,8 @@ def buckets_of(database: int) -> range:
 
 _FIRST_BUCKETS: Final = {prefix_of(database): buckets_of(database).start for database in range(1, DATABASES_MAX)}
 _HIDDEN_BUCKETS: Final = {_PARTS: PARTS_BUCKET, _SCRIPTS: RECORDS_BUCKET, _TIMERS: TIMERS_BUCKET,
-                         _LIBRARIES: RECORDS_BUCKET, INTENT_KEY: RECORDS_BUCKET}  # fmt: skip
+                         _LIBRARIES: RECORDS_BUCKET, INTENT_KEY: RECORDS_BUCKET,
+                         SLOT_RECORD_KEY: RECORDS_BUCKET}  # fmt: skip
 
 
 def bucket_of(key: bytes) -> int:

@@ -65,7 +65,7 @@ def victims(db: Db, policy: str, count: int, samples: int, rng: random.Random) -
     volatile, _, criterion = policy.partition("-")
     pool = count if criterion == "random" else max(samples, count * (samples + 1) // 2)
     choose = random_volatile if volatile == "volatile" else random_keys
-    candidates = list(dict.fromkeys(choose(db, pool, rng)))
+    candidates = db.hidden.exclude(list(dict.fromkeys(choose(db, pool, rng))))
     if criterion == "random" or len(candidates) <= count:
         return candidates[:count]
     scores = _scores(db, candidates, criterion)

@@ -15,11 +15,13 @@ from typing import Final
 
 from respkv import errors
 from respkv.keyspace.idle import IdleTimes
+from respkv.keyspace.slots import SlotRecord, SlotSet, decode_slot_record, load_slot_record
 from respkv.keyspace.strings import LargeStringCache
 from respkv.keyspace.suspension import Suspender
 from respkv.keyspace.system import (
     NONE,
     RECORDS_BUCKET,
+    SLOT_RECORD_KEY,
     SystemRecord,
     system_key,
     unpack,
@@ -70,6 +72,11 @@ class ReadView:
         self.batch: Batch | None = None
         """The changes of the open write transaction; None if there is none."""
         self._source: Engine | Batch = engine
+        self.slot_record = SlotRecord()
+        """The shard's migration state as of the last applied entry."""
+        self.hidden = SlotSet(frozenset())
+        """The slots whose keys are not listed, counted, expired or evicted (`respkv.keyspace.slots`)."""
+        self.use_slot_record(load_slot_record(engine))
 
     @property
     def deadlines(self) -> ExpiryIndex:
@@ -247,6 +254,16 @@ class ReadView:
         """The system record with this name; `NONE` (version 0, no content) if it was never written."""
         record = self._source.get(system_key(name))
         return NONE if record is None else unpack(record.value)
+
+    def use_slot_record(self, record: SlotRecord) -> None:
+        """Adopts the slot record that the last applied entry has written, and hides the slots that it names."""
+        self.slot_record = record
+        if record.hidden != self.hidden.slots:
+            self.hidden = SlotSet(record.hidden)
+
+    def read_slot_record(self) -> SlotRecord:
+        """The slot record, including a change by the open write transaction."""
+        return decode_slot_record(self.system_value(SLOT_RECORD_KEY))
 
     def system_value(self, key: bytes) -> bytes | None:
         """The value stored under an internal key, such as that of a script; None if it is absent."""

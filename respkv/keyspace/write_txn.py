@@ -10,12 +10,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
+from msgspec.structs import replace
+
+from respkv.keyspace.chains import ChainBatch
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.events import Observer
+from respkv.keyspace.slots import SlotRecord, encode_slot_record
 from respkv.keyspace.strings import RawStrings
 from respkv.keyspace.system import (
     RECORDS_BUCKET,
+    SLOT_RECORD_KEY,
     TIMERS_BUCKET,
     TYPE,
     SystemRecord,
@@ -28,7 +33,7 @@ from respkv.keyspace.system import (
 )
 from respkv.keyspace.usage import Frequency
 from respkv.keyspace.view import ReadView
-from respkv.storage.batch import CLEAR_FIELD, EXPIRED, Batch, Columns, Patch
+from respkv.storage.batch import CLEAR_FIELD, EXPIRED, Columns, Patch
 from respkv.storage.engine import Engine
 from respkv.storage.record import Record
 
@@ -54,7 +59,7 @@ class WriteTxn(ReadView):
         if self._changes is not None:
             raise RuntimeError("a write transaction is already open")
         self.pages.begin()
-        self._changes = Changes(Batch(self.engine))
+        self._changes = Changes(ChainBatch(self.engine))
         self.batch = self._source = self._changes.batch
 
     def end(self) -> Changes:
@@ -115,7 +120,7 @@ class WriteTxn(ReadView):
     # --- the open transaction
 
     @property
-    def written(self) -> Batch:
+    def written(self) -> ChainBatch:
         """The changes of the open write transaction. Raises RuntimeError if there is none."""
         return self._begin_write().batch
 
@@ -189,6 +194,15 @@ class WriteTxn(ReadView):
     def set_system_record(self, name: bytes, record: SystemRecord) -> None:
         self._begin_write().batch.put(system_key(name), pack(record), TYPE)
 
+    def set_slot_record(self, record: SlotRecord) -> None:
+        self.written.put(SLOT_RECORD_KEY, encode_slot_record(record), TYPE)
+
+    def stage_large_string(self, key: bytes, chunks: list[memoryview]) -> None:
+        """Writes a string of a hidden slot, without expiry or keyspace event, and without joining its chunks."""
+        changes = self._begin_write()
+        changes.large_bytes += sum(map(len, chunks))
+        changes.batch.put_long(0, key, chunks)
+
     def delete(self, key: bytes) -> bool:
         """Removes `key`. Returns whether it existed and had not expired."""
         batch = self._begin_write(key).batch
@@ -230,6 +244,7 @@ class WriteTxn(ReadView):
         if self.observer is not None:
             self.observer.flushing()
         self.ready.update(dict.fromkeys(key for key in self.awaited if client_key(key)[0] == number))
+        self._abort_import()
         batch.clear(prefix_of(number) or b"0")
 
     def flush_all(self) -> None:
@@ -237,9 +252,17 @@ class WriteTxn(ReadView):
         if self.observer is not None:
             self.observer.flushing()
         self.ready.update(dict.fromkeys(self.awaited))
+        self._abort_import()
         batch = self._begin_write().batch
         kept = [(key, batch.get(key)) for key in batch.keys_in(RECORDS_BUCKET)]
         batch.clear()
         for key, record in kept:
             assert record is not None
             batch.put(key, record.value, record.type)
+
+    def _abort_import(self) -> None:
+        """Ends the slot migration attempt that stages keys on this shard, if any, because a flush deletes them too."""
+        record = self.read_slot_record()
+        if record.importing:
+            following = replace(record.attempt, counter=record.attempt.counter + 1)
+            self.set_slot_record(record.with_import_aborted(following))

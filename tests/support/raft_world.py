@@ -97,6 +97,7 @@ class Recorder:
         self.db = SimpleNamespace()
         self.suspender = Suspender()
         self.locks = SimpleNamespace(are_held=False)
+        self.slot_epoch = 0
         self.watches = Watches()
         self.wait_queues = WaitQueues(0)
         self.cache = ReadCache(0)

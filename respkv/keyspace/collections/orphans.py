@@ -7,6 +7,8 @@ size. The leader later finds the remaining pages and removes them in separate Ra
 
 All page keys are scanned at startup and whenever a collection has disappeared. Otherwise only one *name part* per
 collection is checked: part 0, which holds the collection's key.
+
+The pages that a slot migration is staging are not orphans, even if their root is missing.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Final
 
 from respkv.keyspace.collections.pages import decode
 from respkv.keyspace.collections.values import CollectionOwner
+from respkv.keyspace.slots import load_slot_record, slot_of_stored
 from respkv.keyspace.system import PARTS_BUCKET, is_name, part_of
 from respkv.keyspace.values import TREE_FLAG
 from respkv.storage.engine import Engine
@@ -41,6 +44,7 @@ class Orphans:
         self._seen: dict[bytes, _Seen] = {}  # by name part
         self._has_names = False
         self._clean_at = -1  # the last applied index at which there were no orphans
+        self._importing: tuple[int, frozenset[int]] = (-1, frozenset())  # an applied index, and its staged slots
 
     def find(self) -> Iterator[list[bytes]]:
         """Yields lists, possibly empty, of the internal keys of orphaned pages. Finding each list takes at most about a
@@ -88,13 +92,19 @@ class Orphans:
         _, key, seen_base_version = seen
         base_version = engine.base_version(key)
         if base_version is None:
-            return None
+            return seen if self._is_staged(key) else None
         if base_version == seen_base_version:
             return seen
         base = engine.base(key, engine.bucket_of(key))
         if base is None or not base.type & TREE_FLAG or decode(base.value)[0] != part_of(name)[0]:
-            return None
+            return seen if self._is_staged(key) else None
         return version, key, base_version
+
+    def _is_staged(self, key: bytes) -> bool:
+        """Whether a migration is staging the slot of `key`. It may still write a root for the pages that name `key`."""
+        if self._importing[0] != self._engine.applied:
+            self._importing = self._engine.applied, load_slot_record(self._engine).importing
+        return slot_of_stored(key) in self._importing[1]
 
     def _all_parts(self) -> Iterator[list[bytes]]:
         for _, parts in self._engine.scan(range(PARTS_BUCKET, PARTS_BUCKET + 1)):

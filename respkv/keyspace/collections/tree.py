@@ -208,6 +208,18 @@ def items_in(page: Page) -> int:
     return page.items if isinstance(page, Node) else len(page)
 
 
+def family_and_last(records: list[Record]) -> tuple[bytes, int]:
+    """The id and the highest page number of a large collection, given the image and the deltas of its root."""
+    family, last, *_ = _decode_root(records[0].value)
+    newest = next((record.value for record in records[:0:-1] if record.value), None)
+    return family, last if newest is None else decode(newest)[0]
+
+
+def with_family(image: bytes, family: bytes) -> bytes:
+    """The image of a root with another id."""
+    return encode([family, *_decode_root(image)[1:]])
+
+
 class Root(Page):
     """The root page of a large collection.
 

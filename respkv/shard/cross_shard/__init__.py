@@ -25,6 +25,7 @@ rules that make this safe.
 | `coordinator` | begins and ends rounds, and tracks which shards can take part                 |
 | `round`       | one round on the coordinator: its requests, responses and timeouts            |
 | `pacer`       | delays the next round until the previous one is settled, for larger batches   |
+| `exclusive`   | executes a transaction in a round of its own, for the handover of slots       |
 | `participant` | executes, prepares and settles the rounds of one shard                        |
 | `messages`    | the messages between coordinator and participants                             |
 | `cuts`        | snapshots of all shards at one point in time, for `respkv export`             |

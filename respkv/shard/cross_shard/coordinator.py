@@ -28,6 +28,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.system import TYPE, decision_key
 from respkv.reply import RespError
 from respkv.scripting import Ended
+from respkv.shard.cross_shard.exclusive import ExclusiveRound
 from respkv.shard.cross_shard.messages import (
     Available,
     Executed,
@@ -63,7 +64,8 @@ class Coordinator:
     ) -> None:
         self._handles = handles
         self._home = handles[COORDINATOR_SHARD]
-        self.pacer = RoundPacer(self._home)
+        self.exclusive = ExclusiveRound(self._home)
+        self.pacer = RoundPacer(self._home, self.exclusive)
         self._send = send
         self._is_reachable = is_reachable
         self._stats = stats

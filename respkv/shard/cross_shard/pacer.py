@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from respkv.shard.cross_shard.exclusive import ExclusiveRound
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import CROSS_OP
 from respkv.shard.protocol.runs import Ops, command_of
@@ -22,14 +23,18 @@ from respkv.shard.protocol.runs import Ops, command_of
 class RoundPacer:
     """Holds back the writes of shard 0 between two rounds. `home` is this node's interface to shard 0.
 
-    Shard 0's leader calls `advance` before it proposes writes.
+    Shard 0's leader calls `advance` before it proposes writes. They are also held back while `exclusive` is active.
     """
 
-    is_active = False  # shard 0 is never a participant
-
-    def __init__(self, home: ShardHandle) -> None:
+    def __init__(self, home: ShardHandle, exclusive: ExclusiveRound) -> None:
         self._home = home
+        self._exclusive = exclusive
         self._settling: set[int] = set()  # the shards for which the next round waits
+
+    @property
+    def is_active(self) -> bool:
+        """Whether an exclusive round has reserved shard 0."""
+        return self._exclusive.is_active
 
     def on_committed(self, shards: Iterable[int]) -> None:
         """Starts the delay, if another transaction is waiting. `shards` took part in the round that has committed."""
@@ -46,10 +51,11 @@ class RoundPacer:
 
     def advance(self) -> bool:
         """Returns whether shard 0's writes are held back."""
-        return bool(self._settling)
+        return self._exclusive.advance() or bool(self._settling)
 
     def reset(self) -> None:
         """Ends the delay. Call it on every timer tick too, because a participant may be slow or may have failed."""
+        self._exclusive.review()
         if self._settling:
             self._settling.clear()
             self._home.wake()

@@ -22,6 +22,7 @@ from respkv.reply import RespError
 from respkv.shard.protocol import transaction
 from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, is_valid_block, is_valid_withdraw
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
+from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
 
@@ -131,6 +132,8 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
     EXPIRE_OP: Operation(),  # `key...`: removes those that have expired
     EVICT_OP: Operation(),  # `key...`: evicts them for `maxmemory`
     SWEEP_OP: Operation(),  # `key...`: removes orphaned records of large collections
+    STAGE_OP: Operation(is_valid=lambda args: len(args) == 2, growth=lambda _args: Growth.ADDS),
+    SLOTS_OP: Operation(is_valid=lambda args: len(args) == 2),
 }
 
 

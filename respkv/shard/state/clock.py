@@ -52,6 +52,13 @@ class ShardTime:
         self.poll()  # an entry has moved the time forward; it must advance from now, even if the next tick is late
         return logged_ms
 
+    def advance_to(self, at_ms: int) -> None:
+        """Moves the clock forward, if necessary, so that it never again reads less than `at_ms`."""
+        if self.now_ms() < at_ms:
+            self.poll()
+            self._logged_ms = max(self._logged_ms, at_ms + 2)  # `poll` takes a smaller lead for a rounding error
+            self.poll()
+
     def ahead_ms(self) -> int:
         """Returns how far the shard's time is ahead of the time of day, rounded to whole seconds. Normally 0."""
         return (self.now_ms() - self._unix_ms() + 500) // 1000 * 1000 if self._is_ahead else 0

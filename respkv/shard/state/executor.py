@@ -34,6 +34,7 @@ from respkv.scripting import Ended
 from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
 from respkv.shard.protocol.large_values import values_of
+from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.operations import (
     EVICT_OP,
     EXPIRE_OP,
@@ -48,6 +49,7 @@ from respkv.shard.protocol.operations import (
 from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, TENTATIVE, LargePut, Ops, Puts, Run, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
+from respkv.shard.state.migration import MigrationOps
 from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.reply_budget import Admit, bounded
 from respkv.shard.state.scripts import Scripts
@@ -118,6 +120,7 @@ class Executor:
         self.context = Context(seed=time.monotonic_ns())
         self.context.may_split_slots = lambda: settings.is_cluster_upgraded()  # noqa: PLW0108 - it is set later
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings)
+        self.migration = MigrationOps(db, self.scripts, settings)
         self.watches = watches
         self.recent_writes = RecentWrites(db.engine.applied)
         self._local = LocalShard(db, self.scripts.host, self.run_command)
@@ -144,9 +147,11 @@ class Executor:
             VALIDATE_OP: lambda args, _: int(self.recent_writes.are_unchanged(db, args[3:], *map(int, args[1:3]))),
             SYSTEM_OP: lambda args, _: self._set_system_record(*args[1:]),
             REFUSED_OP: lambda args, _: RespError(args[1].decode("utf-8", "surrogateescape")),
-            EXPIRE_OP: lambda args, _: expire_keys(db, args[1:]),
-            EVICT_OP: lambda args, _: evict_keys(db, args[1:]),
+            EXPIRE_OP: lambda args, _: expire_keys(db, db.hidden.exclude(args[1:])),
+            EVICT_OP: lambda args, _: evict_keys(db, db.hidden.exclude(args[1:])),
             SWEEP_OP: lambda args, _: remove_orphans(db, args[1:]),
+            STAGE_OP: lambda args, _: self.migration.stage(args[1]),
+            SLOTS_OP: lambda args, _: self.migration.run(args[1]),
         }
 
     # -- executing the commands of an entry
@@ -192,6 +197,20 @@ class Executor:
             self._counts, self._admit = self._lookups, None
         result.hits += result.changes.hits
         result.misses += result.changes.misses
+        return result
+
+    def run_alone(self, now_ms: int, body: Callable[[LocalShard], None]) -> Result:
+        """Works like `run` for an entry that holds only the writes of `body`. If `body` raises, they are discarded."""
+        db, result = self._db, Result()
+        db.now_ms = now_ms
+        db.begin()
+        self._wait_queues.roll_back()
+        try:
+            body(self._local)
+            result.changes = db.end()
+        except BaseException:
+            self.discard_run()
+            raise
         return result
 
     def _end(self, runs: Iterable[Run], count: int) -> Changes:

@@ -38,10 +38,14 @@ class LocalState:
             by `observe`, `track_usage` and `set_encodings` do not affect that run.
         get_plain, get_cached: the fast paths for GET, with and without disk access.
         on_change: called after `reader` or a fast path may have changed.
+        slot_epoch: the slot epoch that the replica has applied, or None without a replica.
+        on_slot_epoch: called after `slot_epoch` has changed, whether by an entry, a snapshot or `use`.
     """
 
     def __init__(self, machine: Machine | None) -> None:
         self.on_change: Callable[[], None] = lambda: None
+        self.slot_epoch: int | None = None
+        self.on_slot_epoch: Callable[[], None] = lambda: None
         self._observer: Observer | None = None
         self._usage: Usage | None = None
         self._encodings = Encodings()
@@ -53,7 +57,15 @@ class LocalState:
         self._avoids_plain_reads = False
         if machine is not None:
             machine.locks.on_change = lambda: self.read_from(self.reader)
+            machine.on_slot_epoch = self._follow_slot_epoch
         self.read_from(machine)
+        self._follow_slot_epoch()
+
+    def _follow_slot_epoch(self) -> None:
+        epoch = None if self.writer is None else self.writer.slot_epoch
+        if epoch != self.slot_epoch:
+            self.slot_epoch = epoch
+            self.on_slot_epoch()
 
     def read_from(self, machine: Machine | None) -> None:
         """Makes `machine` serve reads, and gives it the current settings."""

@@ -1,7 +1,8 @@
 """The locks of a shard that has prepared a cross-shard transaction and does not know its outcome yet.
 
 Such a shard stores an `Intent`: the writes to apply if the transaction commits. Other shards may have applied their
-part already, so a read of a key in the intent must wait until the intent is resolved.
+part already, so a read of a key in the intent must wait until the intent is resolved. An intent that
+flushes a database or hands over slots locks all keys.
 
 A *stored key* is a client's key with its database prefix. `ChangeInFlight` tells the caller to repeat a read later.
 """
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
 from respkv.keyspace.values import ChangeInFlight
 from respkv.raft.clock import Clock
 from respkv.shard.protocol.cross_shard import Intent, decode_intent
@@ -65,7 +66,12 @@ class Locks:
             return True
         if self._keys is None:
             self._keys = frozenset(writes.keys)
-        return key in self._keys or writes.fields[:1] == [CLEAR_FIELD]
+        return key in self._keys or writes.fields[:1] == [CLEAR_FIELD] or self._is_handover(self._keys)
+
+    @staticmethod
+    def _is_handover(written: frozenset[bytes]) -> bool:
+        """Whether the intent changes the shard's slots, whose new owner may be accepting writes already."""
+        return SLOT_RECORD_KEY in written
 
     def check_keys(self, keys: Iterable[bytes]) -> None:
         """Raises `ChangeInFlight` if a read of the stored keys `keys` must wait. Requires `are_held`."""

@@ -20,7 +20,8 @@ from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.memory import SLICE_BYTES
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, name_of, prefix_of
+from respkv.keyspace.slots import SlotSet, load_slot_record
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
 from respkv.keyspace.values import STRING
 from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
@@ -47,7 +48,12 @@ READER_PAGES_BYTES: Final = 16 << 20
 
 
 class Machine:
-    """Applies entries to a shard's keyspace and serves reads from it. `clock_ms` returns the time of day."""
+    """Applies entries to a shard's keyspace and serves reads from it. `clock_ms` returns the time of day.
+
+    Attributes:
+        slot_epoch: the topology epoch of the last slot handover that this replica has applied; 0 if there was none.
+        on_slot_epoch: called after `slot_epoch` has changed.
+    """
 
     can_run, can_read = staticmethod(operations.can_run), staticmethod(operations.can_read)
 
@@ -80,12 +86,17 @@ class Machine:
         self._executor = executor = Executor(self.db, self.wait_queues, self.watches, self.settings, self.lookups)
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
-        self.discard_run = executor.discard_run
+        self.run_alone, self.discard_run = executor.run_alone, executor.discard_run
+        self.migration = executor.migration
+        self.slot_epoch = self.db.slot_record.epoch
+        self.on_slot_epoch: Callable[[], None] = lambda: None
+        self._advance_clock()
 
     def successor(self, engine: Engine) -> Machine:
         """Returns a new state machine on `engine`, the storage engine that replaces ours after a snapshot or repair."""
         machine = type(self)(engine, self._clock_ms, self.settings, self.lookups)
         machine.time = self.time.for_engine(engine)
+        machine._advance_clock()
         return machine
 
     def reader(self) -> Machine:
@@ -164,6 +175,8 @@ class Machine:
         self.watches.clear()
         self.wait_queues.clear()
         self.scripts.invalidate()
+        self.migration.copy = None
+        self.migration.discard_chunks()
         self._reader = None
         self._forget_names()
         self.db.discard_transaction()
@@ -182,7 +195,8 @@ class Machine:
         if result is not None and result.observed is not None:
             observer.restore(result.observed)
         elif columns.fields or result is not None:  # commands ran elsewhere, or before the observer was set
-            observer.before_apply(columns.keys, flushed=bool(columns.fields) and columns.fields[0] == CLEAR_FIELD)
+            is_flush = bool(columns.fields) and columns.fields[0] == CLEAR_FIELD
+            observer.before_apply(self.db.hidden.exclude(columns.keys), flushed=is_flush)
         else:
             observer.before_encoded_puts(self.db, columns.keys)
 
@@ -196,6 +210,8 @@ class Machine:
             self.watches.applied(columns.keys, None if result is None else result.changes)
         if self.settings.cross_shard is not None:
             self._executor.recent_writes.note(self.engine.applied, columns)
+        if self.migration.copy is not None:
+            self.migration.copy.note(columns)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
             self._internal_records_applied(columns, result)
         if self.db.observer is not None:
@@ -204,10 +220,13 @@ class Machine:
     def _internal_records_applied(self, columns: Columns, result: Result | None) -> None:
         """Refreshes in-memory state after an entry has written internal keys.
 
-        Those keys hold scripts, function libraries, cluster-wide state and prepared cross-shard transactions.
+        Those keys hold scripts, function libraries, cluster-wide state, prepared cross-shard transactions and the
+        slot record.
         """
         keys = [key for bucket, key in zip(columns.buckets, columns.keys, strict=True) if bucket == RECORDS_BUCKET]
-        if not all(key.startswith(INTENT_KEY) for key in keys):
+        if SLOT_RECORD_KEY in keys:
+            self._slot_record_applied()
+        if not all(key.startswith((INTENT_KEY, SLOT_RECORD_KEY)) for key in keys):
             self._reader = None
             if result is None or INTENT_KEY in keys:  # the caches were not updated by the last run
                 self.scripts.invalidate()
@@ -216,6 +235,35 @@ class Machine:
         for key in keys:
             if not key.startswith(RESERVED):
                 self.settings.on_system(name_of(key), self.db.system_record(name_of(key)))
+
+    def _slot_record_applied(self) -> None:
+        before, record = self.db.slot_record, load_slot_record(self.engine)
+        self.db.use_slot_record(record)
+        if (record.importing, record.dropping) == (before.importing, before.dropping):
+            return  # only the progress of an import has changed
+        self._reader = None
+        if record.importing != before.importing:
+            self.migration.discard_chunks()
+            self._forget_names()  # staged collections are not among the new names
+        if before.dropping and not record.dropping:
+            self.engine.reclaim()
+        if record.epoch != before.epoch:
+            self.migration.copy = None
+            self._advance_clock()
+            self._forget_moved_keys(SlotSet(record.hidden ^ before.hidden))
+            self.slot_epoch = record.epoch
+            self.on_slot_epoch()
+
+    def _advance_clock(self) -> None:
+        """Keeps the keys that had expired on the source of a slot migration expired on this shard."""
+        if self.db.slot_record.clock_ms > self.engine.clock_ms:
+            self.time.advance_to(self.db.slot_record.clock_ms)
+
+    def _forget_moved_keys(self, moved: SlotSet) -> None:
+        """Discards what the leader knows about keys whose owner has changed, as it does not see the other's writes."""
+        self.watches.invalidate(moved.covers)
+        self.wait_queues.drop_keys(moved.covers)
+        self._executor.recent_writes.forget(self.engine.applied)
 
     # -- reading
 
@@ -349,4 +397,4 @@ class Machine:
 
     def due(self, limit: int) -> list[bytes]:
         """Returns up to `limit` expired keys, for the leader to propose their removal."""
-        return self.db.deadlines.due(self.time.now_ms(), limit)
+        return self.db.hidden.due_outside(self.db.deadlines, self.time.now_ms(), limit)

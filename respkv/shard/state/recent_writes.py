@@ -28,12 +28,16 @@ class RecentWrites:
         """Records the keys that the applied entry `index` wrote. `columns` holds its writes as parallel lists."""
         entries, fields = self._entries, columns.fields
         if len(columns.keys) > KEYS_MAX or (fields and fields[0] == CLEAR_FIELD):
-            self._known_after = index
-            entries.clear()
+            self.forget(index)
             return
         entries.append((index, columns.keys))
         if len(entries) > ENTRIES_MAX:
             self._known_after = entries.popleft()[0]
+
+    def forget(self, index: int) -> None:
+        """Counts the applied entry `index` as writing all keys."""
+        self._known_after = index
+        self._entries.clear()
 
     def are_unchanged(self, db: Db, keys: list[bytes], index: int, read_at_ms: int) -> bool:
         """Whether `keys` (with database prefix) are as a read saw them at log index `index` and time `read_at_ms`.

@@ -220,6 +220,13 @@ class WaitQueues:
 
     def lose(self, node: str) -> None:
         """Drops the waiters of a node whose peer connection has broken. That node will register them again."""
-        for waiter in [waiter for name, waiter in self._waiters.items() if name[0] == node]:
+        self._drop(lambda waiter: waiter.name[0] == node)
+
+    def drop_keys(self, is_moved: Callable[[bytes], bool]) -> None:
+        """Drops the waiters that wait for any key that `is_moved` selects, because another shard now owns it."""
+        self._drop(lambda waiter: any(map(is_moved, waiter.conditions)))
+
+    def _drop(self, is_dropped: Callable[[Waiter], bool]) -> None:
+        for waiter in list(filter(is_dropped, self._waiters.values())):
             self._dequeue(waiter)
-        self._undo_log = [(waiter, added) for waiter, added in self._undo_log if waiter.name[0] != node]
+        self._undo_log = [(waiter, added) for waiter, added in self._undo_log if not is_dropped(waiter)]

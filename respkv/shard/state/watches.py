@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from respkv.keyspace.changes import Changes
@@ -39,6 +39,11 @@ class Watches:
     def clear(self) -> None:
         """Invalidates all versions. Call it when another leader may have written."""
         self.watch_versions.clear()
+
+    def invalidate(self, is_affected: Callable[[bytes], bool]) -> None:
+        """Invalidates the versions of the keys that `is_affected` selects."""
+        for key in list(filter(is_affected, self.watch_versions)):
+            del self.watch_versions[key]
 
     def issue(self, db: Db, keys: list[bytes]) -> list[Any]:
         """Executes WATCH: returns the fingerprint (content checksum) and the version of each key, in one flat list."""

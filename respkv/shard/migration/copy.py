@@ -1,0 +1,215 @@
+"""Tracks what one attempt has yet to copy, and builds its parts, each in a few milliseconds.
+
+The slots are scanned once. Then the *dirty* keys, which were written after the attempt began, are copied in passes. The
+pages of a large collection are copied, and tracked, from the moment when its root is first read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import copy
+from itertools import compress
+from typing import Final
+
+from respkv.keyspace.slots import Attempt, SlotSet
+from respkv.keyspace.system import PARTS_BUCKET, is_name, part_key, part_of
+from respkv.shard.migration.rows import RowReader, StringStream
+from respkv.shard.protocol.migration import Row, Stage
+from respkv.shard.state.migration import SLOW_PART_BYTES
+from respkv.storage.engine import Engine
+from respkv.storage.record import CLEAR_FIELD, Columns
+
+PART_ROWS = 512
+PART_BYTES = 256 << 10
+LARGE_BYTES = 1 << 20
+"""A larger key gets a part of its own or, if it is a string, one part per chunk."""
+FINAL_ROWS = 4096
+FINAL_BYTES = 4 << 20
+"""A handover is refused if more than about this much remains to be copied."""
+PASSES_MAX: Final = 10
+"""After this many passes, an attempt is ready even if writes outpace it. It catches up when they are paused."""
+PROBED_PAGES_MAX = 1024
+"""Page numbers up to this one are looked up one by one. Collections with higher ones need a scan of all pages."""
+
+
+class SlotCopy:
+    """One attempt to copy `slots` from `engine`. The caller passes every entry that is applied to `note`.
+
+    `announce_stall` is called one part before a read that may block the event loop.
+
+    Attributes:
+        parts: the number of parts that the target has acknowledged.
+        copied_keys, copied_bytes: what has been read, including pages and keys that were read again.
+        is_ready: the copy has caught up with the writes at least once.
+        is_void: the attempt cannot be completed.
+    """
+
+    def __init__(
+        self, engine: Engine, attempt: Attempt, slots: frozenset[int], announce_stall: Callable[[], None]
+    ) -> None:
+        self.attempt = attempt
+        self.slots = slots
+        self.parts = self.copied_keys = self.copied_bytes = 0
+        self.is_ready = self.is_void = False
+        self._engine = engine
+        self._announce_stall = announce_stall
+        self._slot_set = SlotSet(slots)
+        self._buckets = self._slot_set.whole_buckets | self._slot_set.shared_buckets | {PARTS_BUCKET}
+        self._reader = RowReader(engine, attempt)
+        self._scan: Iterator[list[bytes]] | None = self._slot_set.scan(engine)
+        self._unscanned: set[bytes] = set()  # ids of collections whose pages need a scan
+        self._queue: dict[bytes, None] = {}  # the keys of the current scan step or pass
+        self._dirty: dict[bytes, None] = {}  # the keys of the next pass
+        self._passes = 0
+        self._large: bytes | None = None  # the key that the next parts copy
+        self._is_stall_announced = False
+        self._stream: StringStream | None = None
+        self._unacknowledged: list[Row] = []
+
+    def close(self) -> None:
+        self.is_void = True
+        if self._stream is not None:
+            self._stream.close()
+
+    # -- tracking writes
+
+    def note(self, columns: Columns) -> None:
+        """Takes the records of an entry that was just applied."""
+        if columns.fields and columns.fields[0] == CLEAR_FIELD:
+            self._on_flush()
+        is_relevant = map(self._buckets.__contains__, columns.buckets)
+        for bucket, key in compress(zip(columns.buckets, columns.keys, strict=True), is_relevant):
+            self._mark_dirty(bucket, key)
+
+    def _on_flush(self) -> None:
+        """Rule 7: a flush does not name the keys that it deletes."""
+        self.is_void = True
+
+    def _mark_dirty(self, bucket: int, key: bytes) -> None:
+        """Rule 6: a written key, timer or page is copied again."""
+        if bucket == PARTS_BUCKET:
+            is_copied = part_of(key)[0] in self._reader.families and not is_name(key)
+        else:
+            is_copied = bucket in self._slot_set.whole_buckets or self._slot_set.covers(key)
+        if is_copied:
+            self._dirty[key] = None
+
+    @property
+    def _is_scanning(self) -> bool:
+        return self._scan is not None or bool(self._unscanned)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the next part should follow at once."""
+        return self._is_scanning or self._large is not None or bool(self._queue) or len(self._dirty) >= PART_ROWS
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether anything remains to be copied."""
+        return self.has_backlog or bool(self._dirty)
+
+    # -- building parts
+
+    def next_part(self) -> Stage:
+        """Builds the next part, which may be empty. Call `acknowledge` before the next call.
+
+        Raises `Damaged` if a record is corrupt, and OSError if a file cannot be opened.
+        """
+        part = Stage(self.attempt, self.parts, [])
+        if self._large is not None:
+            self._read_large(self._large, part)
+        else:
+            if len(self._queue) < PART_ROWS:
+                self._refill()
+            part.rows = self._read_queue(PART_ROWS, PART_BYTES, LARGE_BYTES)
+        if not self._is_scanning and (not self.has_backlog or self._passes >= PASSES_MAX):
+            self.is_ready = True
+        self._unacknowledged = part.rows
+        return part
+
+    def acknowledge(self) -> None:
+        """Records that the target has written the last part."""
+        self.parts, self._unacknowledged = self.parts + 1, []
+        stream = self._stream
+        if stream is not None and stream.is_exhausted:
+            stream.close()
+            self._reader.note_streamed(stream)
+            self._queue[stream.key] = self._large = self._stream = None
+
+    def final_rows(self) -> list[Row] | None:
+        """Rule 9: returns all records that the acknowledged parts lack, or None if they are too many for a handover.
+
+        The attempt's state does not change, because the handover may still be aborted.
+        """
+        if self.is_void or self._is_scanning or len(self._queue) + len(self._dirty) > FINAL_ROWS:
+            return None
+        if sum(len(row[3]) for row in self._unacknowledged) > FINAL_BYTES:
+            return None
+        rest = copy(self)
+        rest._reader, rest._unscanned = self._reader.clone(), set()
+        rest._queue, rest._dirty, rest._large = self._queue | self._dirty, {}, None
+        if self._large is not None:
+            rest._queue[self._large] = None
+        rows = rest._read_queue(FINAL_ROWS, FINAL_BYTES, FINAL_BYTES)
+        return None if rest.has_changes else self._unacknowledged + rows
+
+    def _refill(self) -> None:
+        """Queues the keys of the next scan step or, if no scan is left, begins the next pass."""
+        if self._scan is None and self._unscanned:
+            self._scan, self._unscanned = self._scan_pages(self._unscanned), set()
+        if self._scan is not None and (keys := next(self._scan, None)) is not None:
+            self._queue.update(dict.fromkeys(keys))
+            return
+        self._scan = None
+        self._dirty.update(self._queue)
+        self._queue, self._dirty = self._dirty, {}
+        self._passes += 1
+
+    def _scan_pages(self, families: set[bytes]) -> Iterator[list[bytes]]:
+        for _, keys in self._engine.scan(range(PARTS_BUCKET, PARTS_BUCKET + 1)):
+            yield [key for key in keys if part_of(key)[0] in families and not is_name(key)]
+
+    def _read_queue(self, rows_max: int, bytes_max: int, large_bytes: int) -> list[Row]:
+        """Reads queued keys until a limit is reached, or until one exceeds `large_bytes` and becomes `_large`."""
+        rows: list[Row] = []
+        queue, size_of, until_bytes = self._queue, self._reader.size_of, self.copied_bytes + bytes_max
+        while queue and len(rows) < rows_max and self.copied_bytes < until_bytes:
+            key = queue.popitem()[0]
+            if size_of(key) > large_bytes:
+                self._large = key
+                break
+            rows += self._read(key)
+        return rows
+
+    def _read(self, key: bytes) -> list[Row]:
+        self._dirty.pop(key, None)
+        rows = self._reader.read(key)
+        self.copied_keys += 1
+        for row in rows:
+            self.copied_bytes += len(row[0]) + len(row[3])
+        if self._reader.new_families:
+            self._queue_pages(*self._reader.new_families.pop())
+        return rows
+
+    def _queue_pages(self, family: bytes, last: int) -> None:
+        """Schedules the pages of a collection whose root has been read for the first time."""
+        if last > PROBED_PAGES_MAX:
+            self._unscanned.add(family)
+            return
+        keys = (part_key(family, number) for number in range(1, last + 1))
+        self._queue.update((key, None) for key in keys if self._engine.has(key, PARTS_BUCKET))
+
+    def _read_large(self, key: bytes, part: Stage) -> None:
+        """Fills `part` with the next chunk of a large string, or with all records of another large key."""
+        if self._stream is None:
+            self._dirty.pop(key, None)
+            self._stream = self._reader.open_stream(key)
+        if self._stream is not None:
+            part.chunk = self._stream.next_chunk()
+            self.copied_bytes += len(part.chunk.data)
+        elif self._reader.size_of(key) >= SLOW_PART_BYTES and not self._is_stall_announced:
+            self._is_stall_announced = True
+            self._announce_stall()
+        else:
+            part.rows = self._read(key)
+            self._large, self._is_stall_announced = None, False

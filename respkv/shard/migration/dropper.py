@@ -1,0 +1,81 @@
+"""Deletes the keys, timers and pages of the slots that a shard's slot record lists as `dropping`.
+
+It needs nothing but that record, so any leader continues the work of the previous one. One request is in flight at a
+time, and each is built in a few milliseconds. Empty requests pace the searches that find nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from respkv.keyspace.collections.orphans import Orphans
+from respkv.keyspace.slots import SlotRecord, SlotSet
+from respkv.reply import Reply, RespError
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args
+from respkv.shard.protocol.operations import SWEEP_OP
+from respkv.storage.engine import Engine
+from respkv.storage.errors import Damaged
+
+DROP_KEYS = 512
+"""The maximum number of keys that one request deletes."""
+_SWEEP_STEPS: Final = 4  # steps of the search for orphans per request
+
+Requests = Iterator[list[bytes]]
+
+
+def _requests(engine: Engine, record: SlotRecord) -> Requests:
+    """Yields the operations that complete the drop. Each must be committed before the next one is built."""
+    for keys in SlotSet(record.dropping).scan(engine):
+        for start in range(0, max(1, len(keys)), DROP_KEYS):
+            yield request_args(DropKeys(keys[start : start + DROP_KEYS]))
+    yield request_args(DropKeys([]))  # it executes only after the last deletion is applied
+    steps = Orphans(engine, set()).find()
+    while found := list(islice(steps, _SWEEP_STEPS)):
+        yield [SWEEP_OP, *(key for keys in found for key in keys)]
+    yield request_args(FinishDrop(record.drop_id))
+
+
+class Dropper:
+    """Drops the keys of one shard while this node leads it. `handle` is this node's interface to the shard."""
+
+    def __init__(self, handle: ShardHandle) -> None:
+        self._handle = handle
+        self._requests: Requests | None = None
+        self._started_for: tuple[Engine, int, int] | None = None
+
+    def _due(self) -> tuple[Engine, int, int] | None:
+        """Identifies the drop that this node should run now, by engine, term and drop id. None if there is none."""
+        group, machine = self._handle.group, self._handle.state.writer
+        if group is None or machine is None or not group.readable or machine.engine.closed:
+            return None
+        record = machine.db.slot_record
+        return (machine.engine, group.term, record.drop_id) if record.dropping else None
+
+    def tick(self) -> None:
+        due = self._due()
+        if due == self._started_for:
+            return
+        self._started_for, self._requests = due, None
+        if due is not None:
+            assert self._handle.state.writer is not None
+            self._requests = _requests(due[0], self._handle.state.writer.db.slot_record)
+            self._continue(self._requests, None)
+
+    def _continue(self, requests: Requests, reply: Reply) -> None:
+        """Sends the next request. After an error or the last request, the next tick starts again if it must."""
+        if requests is not self._requests:
+            return
+        try:
+            args = None if isinstance(reply, RespError) or self._due() != self._started_for else next(requests, None)
+        except Damaged:  # the engine has reported it to the replica
+            args = None
+        if args is None:
+            self._started_for = self._requests = None
+            return
+        on_outcome = partial(self._continue, requests)
+        self._handle.write(SingleCaller(None, on_outcome, on_outcome), 0, args)

@@ -1,0 +1,160 @@
+"""`Mover`: does one shard's part in slot migrations while this node leads it, and reports the status."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from typing import NamedTuple
+
+from respkv.keyspace.slots import Attempt
+from respkv.reply import Reply
+from respkv.shard.handle import ShardHandle
+from respkv.shard.migration.dropper import Dropper
+from respkv.shard.migration.sender import Sender
+from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.protocol.migration import Cancel, request_args
+from respkv.shard.state.machine import Machine
+
+
+class Move(NamedTuple):
+    """The migration `id`, which moves `slots` from the shard `source` to the shard `target`.
+
+    Ids are positive and increase from one migration to the next.
+    """
+
+    id: int
+    source: int
+    target: int
+    slots: frozenset[int]
+
+
+class Phase(Enum):
+    COPYING = "copying"
+    READY = "ready"
+    """The copy has caught up, so the handover can be tried."""
+    DROPPING = "dropping"
+    DONE = "done"
+    """The source has dropped the keys after the handover, or the target has dropped them after a cancellation."""
+
+
+class Status(NamedTuple):
+    """How far a shard has got with the migration whose id is `migration`.
+
+    Attributes:
+        copied_keys, copied_bytes: what the current attempt has read, including pages and keys that were read again.
+        problem: why the copy is not advancing, for the operator; empty if it is.
+        is_target_full: the problem is that the target is out of memory or disk space.
+    """
+
+    migration: int
+    phase: Phase
+    copied_keys: int = 0
+    copied_bytes: int = 0
+    problem: str = ""
+    is_target_full: bool = False
+
+
+class Mover:
+    """Copies and drops the slots of one shard. It is idle unless this node leads the shard.
+
+    `handle` is this node's interface to the shard. `handle_of` returns its interface to another shard, or None.
+    """
+
+    def __init__(self, handle: ShardHandle, handle_of: Callable[[int], ShardHandle | None]) -> None:
+        self._handle = handle
+        self._handle_of = handle_of
+        self._dropper = Dropper(handle)
+        self._sender: Sender | None = None
+        self._sender_for: tuple[Move, Machine] | None = None
+        self._move: Move | None = None
+        self._ended_id = 0
+        self._attempts = 0
+        self._is_cancelling = False
+
+    def follow(self, move: Move | None, ended_id: int) -> None:
+        """Takes the migration in this node's cluster map, if any.
+
+        No migration with an id up to `ended_id` will be handed over any more. That includes `move` if it is cancelled.
+        """
+        self._move, self._ended_id = move, ended_id
+        if self._sender_for != self._outgoing():
+            self.close()
+
+    def close(self) -> None:
+        """Ends the attempt in progress, if any, and closes the file that it may hold open."""
+        if self._sender is not None:
+            self._sender.close()
+            self._sender = self._sender_for = None
+
+    def tick(self) -> None:
+        """Starts and retries work. Call it about every 0.1 s."""
+        self._dropper.tick()
+        outgoing = self._outgoing()
+        if self._sender_for != outgoing:
+            self.close()
+        if outgoing is not None:
+            self._send(*outgoing)
+        self._cancel_ended()
+
+    def status(self) -> Status | None:
+        """Returns the status of the map's migration, or None unless this node leads the shard that must act next.
+
+        That is the source, or the target if the migration is cancelled.
+        """
+        move, machine = self._move, self._leading()
+        if move is None or machine is None:
+            return None
+        record, shard = machine.db.slot_record, self._handle.shard
+        if record.handed_over >= move.id:
+            return Status(move.id, Phase.DROPPING if record.dropping else Phase.DONE) if shard == move.source else None
+        if move.id <= self._ended_id:
+            is_done = record.attempt.migration > move.id and not record.hidden
+            return Status(move.id, Phase.DONE if is_done else Phase.DROPPING) if shard == move.target else None
+        if shard != move.source:
+            return None
+        sender = self._sender
+        if sender is None:
+            return Status(move.id, Phase.COPYING)
+        keys, size = (0, 0) if sender.copy is None else (sender.copy.copied_keys, sender.copy.copied_bytes)
+        phase = Phase.READY if sender.is_ready else Phase.COPYING
+        return Status(move.id, phase, keys, size, sender.problem, sender.is_target_full)
+
+    def _leading(self) -> Machine | None:
+        """Returns the shard's state machine if this node leads it and has applied an entry of its term."""
+        group = self._handle.group
+        return self._handle.state.writer if group is not None and group.readable else None
+
+    def _outgoing(self) -> tuple[Move, Machine] | None:
+        """Returns the migration that this node should copy now, and the state machine to copy from."""
+        move, machine = self._move, self._leading()
+        if move is None or machine is None or move.source != self._handle.shard:
+            return None
+        return (move, machine) if move.id > max(self._ended_id, machine.db.slot_record.handed_over) else None
+
+    def _send(self, move: Move, machine: Machine) -> None:
+        if self._sender is None:
+            target, new_attempt = partial(self._handle_of, move.target), partial(self._new_attempt, move.id)
+            announce_stall = self._handle.leadership.extend_election_timeout
+            self._sender = Sender(machine, move.slots, target, new_attempt, announce_stall)
+            self._sender_for = move, machine
+        self._sender.tick()
+
+    def _new_attempt(self, migration: int) -> Attempt:
+        self._attempts += 1
+        return Attempt(migration, self._handle.leadership.term, self._attempts)
+
+    def _cancel_ended(self) -> None:
+        """Cancels the attempts of ended migrations, including those whose `Import` may still arrive."""
+        move, machine = self._move, self._leading()
+        if machine is None or self._is_cancelling:
+            return
+        record = machine.db.slot_record
+        is_cancelled_target = move is not None and move.target == self._handle.shard and move.id <= self._ended_id
+        if (record.importing or is_cancelled_target) and record.attempt.migration <= self._ended_id:
+            self._is_cancelling = True
+            caller = SingleCaller(None, self._on_cancel_outcome, self._on_cancel_outcome)
+            self._handle.write(caller, 0, request_args(Cancel(self._ended_id)))
+
+    def _on_cancel_outcome(self, _reply: Reply) -> None:
+        self._is_cancelling = False

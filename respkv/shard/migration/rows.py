@@ -1,0 +1,130 @@
+"""Reads the stored records of single keys for an attempt, as the rows or chunks that the target writes.
+
+Values are not decoded, except for the root of a large collection, which holds the id (`family`) of its pages. The
+target gets those pages under another id, and the collection's name part (page 0) together with each copy of its root.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from hashlib import blake2b
+
+from respkv.keyspace.collections.tree import family_and_last, with_family
+from respkv.keyspace.slots import Attempt
+from respkv.keyspace.system import FAMILY_BYTES, PARTS_BUCKET, TYPE, part_key, part_of
+from respkv.keyspace.values import STRING, TREE_FLAG
+from respkv.shard.protocol.migration import Chunk, Row
+from respkv.storage import delta
+from respkv.storage.engine import Engine, LargeValueReader
+from respkv.storage.record import TOMBSTONE, Record
+
+
+class StringStream:
+    """Reads a large string in chunks, as it was when its base record had the version `base_version`."""
+
+    def __init__(self, key: bytes, value: LargeValueReader, base_version: int | None) -> None:
+        self.key = key
+        self.base_version = base_version
+        self.close = value.close
+        self._chunks = enumerate(value)
+        self._remaining_bytes = value.value_bytes
+
+    @property
+    def is_exhausted(self) -> bool:
+        return not self._remaining_bytes
+
+    def next_chunk(self) -> Chunk:
+        """Raises `Damaged` if the value is corrupt."""
+        index, data = next(self._chunks)
+        self._remaining_bytes -= len(data)
+        return Chunk(self.key, index, self.is_exhausted, data)
+
+
+class RowReader:
+    """Reads the applied state of `engine` for `attempt`. Its methods raise `Damaged` if a record is corrupt.
+
+    Attributes:
+        families: the target's id for each large collection whose root has been read, by the source's id.
+        new_families: the id and highest page number of those whose pages the caller has yet to look up.
+    """
+
+    def __init__(self, engine: Engine, attempt: Attempt) -> None:
+        self.families: dict[bytes, bytes] = {}
+        self.new_families: list[tuple[bytes, int]] = []
+        self._engine = engine
+        self._salt = b"%d %d %d" % (attempt.migration, attempt.term, attempt.counter)
+        self._streamed: dict[bytes, int | None] = {}  # the base version of each large string that the target has
+
+    def clone(self) -> RowReader:
+        """Returns a reader in the same state, whose reads do not affect this one."""
+        clone = copy(self)
+        clone.families, clone.new_families, clone._streamed = dict(self.families), [], dict(self._streamed)
+        return clone
+
+    def size_of(self, key: bytes) -> int:
+        """Returns about how many bytes `read` would load for `key`, or 0 if that is less than 4 KiB."""
+        if self._engine.is_short(key):
+            return 0
+        return sum(self._engine.sizes_of_deltas(key)) if self._is_streamed(key) else self._engine.stored_bytes(key)
+
+    def read(self, key: bytes) -> list[Row]:
+        """Returns the rows that bring the target's copy of the stored key, timer or page `key` up to date."""
+        if self._streamed:
+            if self._is_streamed(key):
+                return [self._string_delta(key)]
+            self._streamed.pop(key, None)
+        engine = self._engine
+        bucket = engine.bucket_of(key)
+        records = [] if engine.is_short(key) else engine.versions(key, bucket)
+        if not records:
+            records = [engine.get(key, bucket) or Record(TOMBSTONE, 0, b"")]
+        if bucket == PARTS_BUCKET:
+            family, number = part_of(key)
+            key = part_key(self.families[family], number)
+        elif records[0].type & TREE_FLAG and records[0].type != TYPE:
+            return self._root_rows(key, records)
+        return [(key, *record) for record in records]
+
+    # -- large collections
+
+    def _root_rows(self, key: bytes, records: list[Record]) -> list[Row]:
+        family, last = family_and_last(records)
+        if family not in self.families:
+            self.families[family] = self._staged_family(family)
+            self.new_families.append((family, last))
+        staged, (base, *deltas) = self.families[family], records
+        base = base._replace(value=with_family(base.value, staged))
+        return [(part_key(staged, 0), TYPE, 0, key), *[(key, *record) for record in (base, *deltas)]]
+
+    def _staged_family(self, family: bytes) -> bytes:
+        """Rule 15: the target may still be sweeping pages that it got under the same id in an earlier migration."""
+        return blake2b(family + self._salt, digest_size=FAMILY_BYTES).digest()
+
+    # -- large strings
+
+    def open_stream(self, key: bytes) -> StringStream | None:
+        """Starts reading a large string in chunks. Returns None if `key` must be read with `read`. Raises OSError."""
+        engine = self._engine
+        value = None if self._is_streamed(key) else engine.read_long(key, engine.bucket_of(key), 1)
+        if value is None:
+            return None
+        if value.type != STRING or value.expire_ms > delta.EXPIRY_MAX:
+            value.close()
+            return None
+        return StringStream(key, value, engine.base_version(key))
+
+    def note_streamed(self, stream: StringStream) -> None:
+        """Records that the target has written the string. The next `read` returns its expiry and later changes."""
+        self._streamed[stream.key] = stream.base_version
+
+    def _is_streamed(self, key: bytes) -> bool:
+        """Whether the target has a large string that differs from the current one only by deltas."""
+        return key in self._streamed and self._streamed[key] == self._engine.base_version(key)
+
+    def _string_delta(self, key: bytes) -> Row:
+        """Joins all deltas of a string. Applying those that the target's copy already includes changes nothing."""
+        expire_ms = self._engine.stored_expiry(key) or 0
+        length, pieces = delta.combine(0, self._engine.deltas_of(key))
+        if not length:
+            return key, STRING, delta.flagged(expire_ms, empty=True), b""
+        return key, STRING, delta.flagged(expire_ms, joined=True), delta.encode(length, pieces)

@@ -1,0 +1,131 @@
+"""Runs the attempts of one migration on the source's leader.
+
+One request is in flight at a time. While there is a backlog, each acknowledgment triggers the next part, so the copy
+advances at the target's commit rate, and clients of both shards are served between two parts. Otherwise a part is sent
+per tick. A request that fails is sent again unchanged, which is safe whether or not it was applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from respkv import errors
+from respkv.keyspace.slots import Attempt
+from respkv.reply import Reply, RespError
+from respkv.shard.handle import ShardHandle
+from respkv.shard.migration.copy import SlotCopy
+from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.protocol.migration import ACCEPTED, NOT_YET, STAGE_OP, Import, request_args
+from respkv.shard.state.machine import Machine
+from respkv.storage.errors import Damaged
+
+IDLE_TICKS: Final = 10
+"""An idle source sends an empty part this often, to learn whether the target still holds the attempt."""
+BACKOFF_TICKS: Final = 10
+"""The delay before another request, after the target has run out of space or the source could not read its data."""
+
+
+class Sender:
+    """Copies `slots` from `machine`, the state machine of the source's leader, until it is closed.
+
+    `target` returns this node's interface to the target shard, or None if it has none yet. `new_attempt` returns an
+    attempt above all earlier ones.
+
+    Attributes:
+        copy: the current attempt, if any.
+        problem: why the copy is not advancing; empty if it is.
+        is_target_full: the problem is that the target is out of memory or disk space.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        slots: frozenset[int],
+        target: Callable[[], ShardHandle | None],
+        new_attempt: Callable[[], Attempt],
+        announce_stall: Callable[[], None],
+    ) -> None:
+        self.copy: SlotCopy | None = None
+        self.problem = ""
+        self.is_target_full = False
+        self._machine = machine
+        self._slots = slots
+        self._target = target
+        self._new_attempt = new_attempt
+        self._announce_stall = announce_stall
+        self._request: list[bytes] | None = None  # not acknowledged yet
+        self._is_in_flight = False
+        self._idle_ticks = self._backoff_ticks = 0
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a handover is likely to succeed."""
+        return self.copy is not None and self._is_current(self.copy) and self.copy.is_ready and not self.problem
+
+    def _is_current(self, copy: SlotCopy) -> bool:
+        return self._machine.migration.copy is copy and not copy.is_void and not self._machine.engine.closed
+
+    def close(self) -> None:
+        """Ends the current attempt. The next `tick` would start another."""
+        copy, self.copy = self.copy, None
+        if copy is not None:
+            copy.close()
+            if self._machine.migration.copy is copy:
+                self._machine.migration.copy = None
+
+    def tick(self) -> None:
+        if self._backoff_ticks:
+            self._backoff_ticks -= 1
+            return
+        copy = self.copy
+        if copy is None or not self._is_current(copy):
+            self.close()
+            copy = SlotCopy(self._machine.engine, self._new_attempt(), self._slots, self._announce_stall)
+            self.copy = self._machine.migration.copy = copy
+            self._request, self._is_in_flight = request_args(Import(copy.attempt, self._slots)), False
+        self._idle_ticks += 1
+        if not self._is_in_flight and (self._request or copy.has_changes or self._idle_ticks >= IDLE_TICKS):
+            self._send(copy)
+
+    def _send(self, copy: SlotCopy) -> None:
+        target = self._target()
+        if target is None:
+            self.problem = "this node does not know the target shard yet"
+            return
+        if self._request is None:
+            try:
+                self._request = request_args(copy.next_part())
+            except (Damaged, OSError) as error:
+                self.close()
+                self.problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS
+                return
+        self._is_in_flight, self._idle_ticks = True, 0
+        on_outcome = partial(self._on_outcome, copy, self._request[0] == STAGE_OP)
+        caller = SingleCaller(None, on_outcome, on_outcome)
+        caller.size = len(self._request[1])
+        target.write(caller, 0, self._request)
+
+    def _on_outcome(self, copy: SlotCopy, is_part: bool, reply: Reply) -> None:
+        if not self._is_current(copy):
+            return
+        self._is_in_flight, self.problem, self.is_target_full = False, "", False
+        if isinstance(reply, RespError):
+            self._on_error(reply)
+        elif reply == ACCEPTED:
+            self._request = None
+            if is_part:
+                copy.acknowledge()
+            if copy.has_backlog:
+                self._send(copy)
+        elif reply != NOT_YET:
+            self.close()
+            self.problem = "the target shard has ended the attempt, so the copy starts again"
+
+    def _on_error(self, error: RespError) -> None:
+        self.is_target_full = errors.is_misconf(error) or error.text.startswith("OOM ")
+        if self.is_target_full:
+            self.problem, self._backoff_ticks = f"the target shard has no room: {error.text}", BACKOFF_TICKS
+        else:
+            self.problem = f"the target shard is unavailable: {error.text}"

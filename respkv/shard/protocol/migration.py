@@ -1,0 +1,114 @@
+"""The internal operations of slot migration (`respkv.shard.migration`). They need cluster version 2.
+
+`STAGE_OP` takes an encoded `Stage`, and `SLOTS_OP` any other encoded request. They are separate operations because only
+the former adds data, and is subject to admission control.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+
+from respkv.cluster.slots import SLOTS
+from respkv.keyspace.slots import Attempt
+
+STAGE_OP: Final = b"\0stage"
+SLOTS_OP: Final = b"\0slots"
+
+ACCEPTED: Final = 1
+NOT_YET: Final = 0
+"""The reply to `Import` while the target is dropping keys. The source repeats the request."""
+REFUSED: Final = -1
+"""The reply to `Import` or `Stage` if the attempt cannot continue. The source starts a new one."""
+
+Slots = frozenset[Annotated[int, msgspec.Meta(ge=0, lt=SLOTS)]]
+Row = tuple[bytes, int, int, bytes]
+"""A storage record: stored key, type (0 for a deletion), `expire_ms` field (negative in a delta) and value."""
+
+
+class _Struct(msgspec.Struct, array_like=True, tag=True):
+    pass
+
+
+class Chunk(_Struct):
+    """The piece at `index` of a large string. The target's leader holds the pieces in memory until the last one."""
+
+    key: bytes
+    index: int
+    is_last: bool
+    data: bytes
+
+
+class Stage(_Struct):
+    """To the target: writes the part `number`, counted from 0, of the attempt. A part has `rows` or a `chunk`."""
+
+    attempt: Attempt
+    number: int
+    rows: list[Row]
+    chunk: Chunk | None = None
+
+
+class Import(_Struct):
+    """To the target: supersedes older attempts, and opens this one once the keys that they staged are dropped."""
+
+    attempt: Attempt
+    slots: Slots
+
+
+class Cancel(_Struct):
+    """To the target: ends all attempts of the migrations up to this id. What they have staged is dropped."""
+
+    migration: int
+
+
+class DropKeys(_Struct):
+    """Deletes those of the stored keys whose slots are being dropped."""
+
+    keys: list[bytes]
+
+
+class FinishDrop(_Struct):
+    """Records that no key is left in the slots that were being dropped when the slot record had this `drop_id`."""
+
+    drop_id: int
+
+
+class Release(_Struct):
+    """To the source, in the handover: gives up the slots at the slot epoch `epoch`. Replies with an `Acquire`."""
+
+    migration: int
+    slots: Slots
+    epoch: int
+
+
+class Acquire(_Struct):
+    """To the target, in the handover: takes over the slots at the slot epoch `epoch`.
+
+    Attributes:
+        parts: the number of parts that the target has acknowledged.
+        rows: everything that those parts lack.
+        code: the stored key and source code of each of the source's scripts and function libraries.
+        clock_ms, ahead_ms: the source's clock, and how far it is ahead of the time of day.
+    """
+
+    attempt: Attempt
+    epoch: int
+    parts: int
+    rows: list[Row]
+    code: dict[bytes, bytes]
+    clock_ms: int
+    ahead_ms: int
+
+
+Request = Import | Cancel | DropKeys | FinishDrop | Release | Acquire
+
+encode_request: Final = msgspec.msgpack.Encoder().encode
+decode_request: Final[Callable[[bytes], Request]] = msgspec.msgpack.Decoder(Request).decode
+decode_stage: Final = msgspec.msgpack.Decoder(Stage).decode
+
+
+def request_args(request: Request | Stage) -> list[bytes]:
+    """Builds the operation that executes `request`."""
+    return [STAGE_OP if isinstance(request, Stage) else SLOTS_OP, encode_request(request)]

@@ -1,0 +1,260 @@
+"""Executes the internal operations of slot migration (`respkv.shard.protocol.migration`) on a shard's leader.
+
+They write directly to the entry's batch, so they raise no keyspace events, invalidate no client caches and wake no
+blocked clients. Raising `Ended` aborts the handover on all shards. The rule numbers refer to `respkv.shard.migration`.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from respkv import errors
+from respkv.commands.core.table import Growth
+from respkv.keyspace.db import Db
+from respkv.keyspace.slots import Attempt, SlotRecord, slot_of_stored
+from respkv.keyspace.system import DATABASES_MAX, TYPE, library_key, script_key
+from respkv.reply import Reply, RespError
+from respkv.scripting import Ended
+from respkv.shard.protocol.migration import (
+    ACCEPTED,
+    NOT_YET,
+    REFUSED,
+    Acquire,
+    Cancel,
+    Chunk,
+    DropKeys,
+    FinishDrop,
+    Import,
+    Release,
+    Row,
+    decode_request,
+    decode_stage,
+    encode_request,
+)
+from respkv.shard.state.scripts import Scripts
+from respkv.shard.state.settings import MachineSettings
+from respkv.storage.record import TOMBSTONE, Columns, make_record
+
+CLOCK_SKEW_MS_MAX: Final = 1000
+"""A handover waits while it would make keys expire earlier by more than this."""
+SLOW_PART_BYTES: Final = 16 << 20
+"""Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
+
+
+class OutgoingCopy(Protocol):
+    """The attempt that this node runs as the source's leader. `parts` counts the parts that were acknowledged."""
+
+    attempt: Attempt
+    slots: frozenset[int]
+    parts: int
+
+    def note(self, columns: Columns) -> None:
+        """Takes the records of an entry that was just applied."""
+
+    def final_rows(self) -> list[Row] | None:
+        """Returns all records that the acknowledged parts lack, or None if they are too many for a handover."""
+
+
+def _is_superseded(record: SlotRecord, attempt: Attempt) -> bool:
+    """Rule 1: an attempt that was superseded, cancelled or handed over is never opened again."""
+    return attempt < record.attempt
+
+
+def _may_open(record: SlotRecord) -> bool:
+    """Rule 2: an attempt begins with empty slots."""
+    return not record.dropping
+
+
+def _is_open(record: SlotRecord, attempt: Attempt) -> bool:
+    """Rule 3: only the open attempt stages keys and is handed over."""
+    return bool(record.importing) and record.attempt == attempt
+
+
+def _is_duplicate(record: SlotRecord, number: int) -> bool:
+    """Rule 4: a part is written only once."""
+    return number < record.parts
+
+
+def _lacks_parts(record: SlotRecord, count: int) -> bool:
+    """Rule 5: a part, or the handover, needs all `count` earlier parts."""
+    return record.parts < count
+
+
+def _cancels(record: SlotRecord, migration: int) -> bool:
+    """Rule 16: a cancellation does not affect later migrations."""
+    return record.attempt.migration <= migration
+
+
+def _is_dropping(record: SlotRecord, key: bytes) -> bool:
+    """Rule 17: a key is deleted only if its slot is being dropped when the request executes."""
+    return slot_of_stored(key) in record.dropping
+
+
+def _is_same_drop(record: SlotRecord, drop_id: int) -> bool:
+    """Rule 18: a drop is finished only by a scan that began after its last slots were added."""
+    return record.drop_id == drop_id
+
+
+def _abort(reason: str) -> Ended:
+    return Ended(errors.generic(reason))
+
+
+class MigrationOps:
+    """The handlers of the migration operations for the shard that `db` belongs to.
+
+    Attributes:
+        copy: the attempt that this node runs as the source's leader, if any.
+    """
+
+    def __init__(self, db: Db, scripts: Scripts, settings: MachineSettings) -> None:
+        self.copy: OutgoingCopy | None = None
+        self._db = db
+        self._scripts = scripts
+        self._settings = settings
+        self._chunks: list[bytes] = []
+        self._chunks_of: tuple[Attempt, int] | None = None  # the attempt, and the part with the first chunk
+
+    def discard_chunks(self) -> None:
+        """Frees the chunks of a large string that was being received."""
+        self._chunks, self._chunks_of = [], None
+
+    def run(self, encoded: bytes) -> Reply:
+        """Executes `SLOTS_OP`."""
+        record = self._db.read_slot_record()
+        match request := decode_request(encoded):
+            case Import():
+                return self._import(record, request)
+            case Release():
+                return self._release(record, request)
+            case Acquire():
+                self._acquire(record, request)
+            case Cancel() if _cancels(record, request.migration):
+                self._db.set_slot_record(record.with_import_aborted(Attempt(request.migration + 1)))
+            case DropKeys():
+                self._drop(record, request.keys)
+            case FinishDrop() if _is_same_drop(record, request.drop_id):
+                self._db.set_slot_record(replace(record, dropping=frozenset()))
+        return ACCEPTED
+
+    def _drop(self, record: SlotRecord, keys: list[bytes]) -> None:
+        batch, pages = self._db.written, self._db.pages
+        for key in keys:
+            if _is_dropping(record, key) and batch.delete(key):
+                pages.drop(key)
+
+    # -- the target
+
+    def _import(self, record: SlotRecord, request: Import) -> Reply:
+        if _is_superseded(record, request.attempt):
+            return REFUSED
+        if record.attempt != request.attempt:
+            record = record.with_import_aborted(request.attempt)
+        if _may_open(record):
+            record = replace(record, importing=request.slots)
+        self._db.set_slot_record(record)
+        return ACCEPTED if record.importing else NOT_YET
+
+    def stage(self, encoded: bytes) -> Reply:
+        """Executes `STAGE_OP`. Replies with the admission error if the shard is out of memory or disk space."""
+        if len(encoded) >= SLOW_PART_BYTES:
+            self._db.suspender.before_slow_step()
+        record, part = self._db.read_slot_record(), decode_stage(encoded)
+        if not _is_open(record, part.attempt) or _lacks_parts(record, part.number):
+            return REFUSED
+        if _is_duplicate(record, part.number):
+            return ACCEPTED
+        restriction = self._settings.restriction()
+        if restriction is not None and restriction.least <= Growth.ADDS and (part.rows or part.chunk):
+            return RespError(restriction.error.text)
+        if part.chunk is not None and not self._add_chunk(part.chunk, (part.attempt, part.number - part.chunk.index)):
+            return REFUSED
+        self._write_rows(part.rows)
+        self._db.set_slot_record(replace(record, parts=record.parts + 1))
+        return ACCEPTED
+
+    def _write_rows(self, rows: list[Row]) -> None:
+        batch = self._db.written
+        for key, record_type, field, value in rows:
+            if record_type == TOMBSTONE:
+                batch.delete(key)
+            elif field < 0:
+                batch.put_delta(key, make_record((record_type, field, value)))
+            else:
+                batch.put_record(key, make_record((record_type, field, value)))
+
+    def _add_chunk(self, chunk: Chunk, string: tuple[Attempt, int]) -> bool:
+        """Collects a chunk, and writes the string after its last one. False if another leader got earlier chunks."""
+        if string != self._chunks_of:
+            self._chunks, self._chunks_of = [], string
+        if len(self._chunks) < chunk.index:
+            return False
+        self._chunks[chunk.index :] = [chunk.data]  # the operation may be executed again
+        if chunk.is_last:
+            self._db.stage_large_string(chunk.key, [memoryview(data) for data in self._chunks])
+            self._db.when_applied(self.discard_chunks)
+        return True
+
+    def _acquire(self, record: SlotRecord, request: Acquire) -> None:
+        if not _is_open(record, request.attempt) or _lacks_parts(record, request.parts):
+            raise _abort("the target shard does not hold the keys that the source has copied")
+        _check_epoch(record, request.epoch)
+        self._check_clocks(request)
+        self._write_rows(request.rows)
+        self._install_code(request.code)
+        migration = request.attempt.migration
+        record = replace(record, attempt=Attempt(migration + 1), importing=frozenset(), parts=0)
+        clock_ms = max(record.clock_ms, request.clock_ms)
+        self._db.set_slot_record(replace(record, epoch=request.epoch, handed_over=migration, clock_ms=clock_ms))
+
+    def _check_clocks(self, request: Acquire) -> None:
+        """Raises `Ended` if the moved keys, or the target's own, would expire early on the later of the two clocks."""
+        db = self._db
+        if (skew_ms := db.ahead_ms - request.ahead_ms) > CLOCK_SKEW_MS_MAX:
+            raise _abort(f"the target shard's clock is {skew_ms} ms ahead of the source's; wait until they agree")
+        if (skew_ms := request.clock_ms - db.now_ms) > CLOCK_SKEW_MS_MAX and any(
+            db.database(number).keys.estimate_count() for number in range(DATABASES_MAX)
+        ):
+            raise _abort(f"the source shard's clock is {skew_ms} ms ahead of the target's; wait until they agree")
+
+    def _install_code(self, code: dict[bytes, bytes]) -> None:
+        """Adds the source's scripts, and replaces the function libraries with the source's."""
+        db = self._db
+        for key in db.system_keys(library_key(b"")):
+            if key not in code:
+                db.written.delete(key)
+        for key, source in code.items():
+            db.suspender.check()
+            if db.system_value(key) != source:
+                db.written.put(key, source, TYPE)
+        self._scripts.invalidate()
+
+    # -- the source
+
+    def _release(self, record: SlotRecord, request: Release) -> Reply:
+        db, copy = self._db, self.copy
+        if copy is None or (copy.attempt.migration, copy.slots) != (request.migration, request.slots):
+            raise _abort("the source shard's leader is not copying these slots")
+        if not request.slots.isdisjoint(record.hidden):
+            raise _abort("the source shard does not own these slots")
+        _check_epoch(record, request.epoch)
+        parts, rows = copy.parts, copy.final_rows()
+        if rows is None:
+            raise _abort("the source shard has not copied enough of its keys yet")
+        acquire = Acquire(copy.attempt, request.epoch, parts, rows, self._read_code(), db.now_ms, db.ahead_ms)
+        record = record.with_dropping(request.slots)
+        db.set_slot_record(replace(record, epoch=request.epoch, handed_over=request.migration))
+        return encode_request(acquire)
+
+    def _read_code(self) -> dict[bytes, bytes]:
+        db, code = self._db, {}
+        for key in db.system_keys(script_key(b"")) + db.system_keys(library_key(b"")):
+            db.suspender.check()
+            code[key] = db.system_value(key) or b""
+        return code
+
+
+def _check_epoch(record: SlotRecord, epoch: int) -> None:
+    if epoch <= record.epoch:
+        raise _abort(f"the new slot epoch {epoch} is not above the shard's, which is {record.epoch}")
