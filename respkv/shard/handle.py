@@ -256,6 +256,15 @@ class ShardHandle:
 
     # -- commands
 
+    def route(self, slot_epoch: int) -> None:
+        """Declares that later requests are routed by a cluster map in which this shard has the epoch `slot_epoch`.
+
+        Call it at startup and for every new map, in the same loop iteration as the slot table is switched.
+        """
+        if slot_epoch != self.batcher.slot_epoch:
+            self.inflight.close(self.batcher)
+            self.batcher.slot_epoch = slot_epoch
+
     def _bind_read_path(self) -> None:
         self.machine, self.get_plain, self.get_cached = self.state.reader, self.state.get_plain, self.state.get_cached
 

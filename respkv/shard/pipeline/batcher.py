@@ -252,6 +252,7 @@ class Batcher:
         self.values: list[bytes] = []
         self.caller: Caller | None = None  # the caller that joined last
         self.timeout_s = 5.0
+        self.slot_epoch = 0  # of this shard, in the map by which this node routes commands
         self.size = 0  # of the open batch, in bytes
         self.now = now
         self._runs: list[Run] = []
