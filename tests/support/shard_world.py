@@ -182,7 +182,7 @@ class ShardWorld:
         self.now_ms = T
         self.skew_ms = [0] * SHARDS
         self.owners = [owner] * SLOTS
-        self.ownership = Ownership(self.owners, SHARDS)
+        self.ownership = Ownership(self.owners, tuple(range(SHARDS)), tuple(range(SHARDS)))
         self.move: Move | None = None
         self.ended_id = self.revision = 0
         self.are_movers_running = True
