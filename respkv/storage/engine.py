@@ -17,23 +17,25 @@ Terms:
   compaction of data files), and it is meaningless to any other engine object.
 
 An engine never reads a clock and never removes a key by itself: expired keys are returned like any other. Every method
-that reads a value raises `Damaged` if the value is corrupt. An engine is used by one thread, except where a docstring
-says otherwise.
+that reads a value raises `Damaged` if the value is corrupt. In an engine that keeps its keys on disk, so does every
+method that looks up or lists keys, including `append`. An engine is used by one thread, except where a docstring says
+otherwise.
 
-`tests/contract/test_engine.py` checks these rules for every implementation.
+The tests in `tests/contract` check these rules for every implementation.
 """
 
 from __future__ import annotations
 
 import os
 import random
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Literal, NamedTuple, Protocol, Self
+from typing import Final, Literal, NamedTuple, Protocol, Self, TypedDict
 
 from xxhash import xxh3_64_intdigest
 
+from respkv.fileio.disk import Disk
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, LargeRecord, Record
@@ -52,6 +54,31 @@ hash_of: Final[Callable[[bytes], int]] = xxh3_64_intdigest
 
 SCAN cursors depend on it, so it must never change.
 """
+
+
+class BucketLayout(TypedDict):
+    """`bucket_of` assigns each key to one of `buckets` partitions, such as hash slots. The `hidden` ones hold internal
+    keys, and each of `groups` is a range of them that can be deleted at once, as by FLUSHDB."""
+
+    buckets: int
+    bucket_of: Callable[[bytes], int]
+    hidden: range
+    groups: Sequence[range]
+
+
+class EngineOptions(BucketLayout, total=False):
+    """The arguments with which an engine is opened.
+
+    `disk` performs the file operations. `segment_bytes` is the target size of a data file, and data is compacted when
+    more than `merge_dead_ratio` of it is overwritten or deleted. `cache_bytes` is the memory for read caches. `pause`
+    is called periodically while the data is loaded, and may sleep to limit the CPU usage.
+    """
+
+    disk: Disk | None
+    segment_bytes: int
+    merge_dead_ratio: float
+    cache_bytes: int
+    pause: Callable[[], None]
 
 
 class Measure(NamedTuple):
@@ -118,6 +145,17 @@ class FrozenKey(NamedTuple):
     chunks: Iterable[bytes]
 
 
+class StoredRecord(NamedTuple):
+    """A base or a delta as it was written. `field` is its `expire_ms` field, which is negative for a delta, and its
+    value is the concatenation of `chunks`."""
+
+    key: bytes
+    type: int
+    field: int
+    value_bytes: int
+    chunks: Iterable[bytes]
+
+
 class FrozenView(Protocol):
     """A range of buckets as it was at one Raft index. Later writes, merges and closing the engine do not affect it."""
 
@@ -161,7 +199,7 @@ class ExpiryIndex(Protocol):
         have an expiry."""
 
     def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
-        """`sample_size` distinct keys that have an expiry, or all if there are fewer. Every key is equally likely."""
+        """`sample_size` distinct keys that have an expiry, or all if there are fewer. See `Engine.sample`."""
 
 
 class Engine(Protocol):
@@ -293,23 +331,30 @@ class Engine(Protocol):
 
     def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields the number and the keys of each of `buckets` that is not empty, in order. A large bucket is yielded in
-        several parts of at most `SCAN_KEYS_MAX` keys, which are ascending ranges of key hashes (`hash_of`). Parts that
-        lie entirely below `first_hash` are skipped.
+        several parts of at most `SCAN_KEYS_MAX` keys, which are ascending ranges of key hashes (`hash_of`). Keys whose
+        hash is below `first_hash` may be skipped, so that a scan of one large bucket resumes without starting over.
 
         The keys are valid until the next write. The scan may continue after a write: a key that is stored throughout is
         yielded exactly once.
         """
 
     def key_at(self, buckets: range, position: int) -> bytes:
-        """The key at `position`, from 0 to `key_count(buckets) - 1`, in an order that holds until the next write."""
+        """The key at `position`, from 0 to `key_count(buckets) - 1`, in an order that holds until the next write.
+
+        In a bucket of more than `SCAN_KEYS_MAX` keys, positions may be approximate: a few keys then have two, or none.
+        """
 
     def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
-        """`sample_size` distinct keys of `buckets`, or all if there are fewer. Every key is equally likely, however the
-        keys are distributed over the buckets."""
+        """`sample_size` distinct keys of `buckets`, or all if there are fewer. Every key is about equally likely,
+        however the keys are distributed over the buckets."""
 
     def freeze(self, buckets: range) -> FrozenView:
         """A view of the current keys of `buckets`, including hidden and expired ones. It reads no values yet, and
         copies the in-memory index entries of at most `SCAN_KEYS_MAX` keys per bucket. Raises `OSError`."""
+
+    def export(self) -> Iterator[StoredRecord]:
+        """Yields the records of all keys, including hidden and expired ones: each base, followed by its deltas.
+        Appending them to an empty engine reproduces the data. The iterator is valid until the next write."""
 
     def disk_order(self, key: bytes) -> int:
         """A sort key: reading keys in this order reads the disk sequentially."""
@@ -331,6 +376,9 @@ class Engine(Protocol):
         """Yields the keys of `buckets` that have an expiry. The iterator is valid until the next write."""
 
     # --- writing
+
+    is_loading: bool
+    """Set by the caller while it fills a new engine from `export`: an entry may then repeat the index `applied`."""
 
     def append(
         self, index: int, term: int, clock_ms: int, columns: Columns, written: Mapping[bytes, object] = ...

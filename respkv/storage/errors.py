@@ -34,11 +34,30 @@ class NewerFormat(StorageError):
 
 
 class Locked(StorageError):
-    """Another `Bitcask`, in this or another process, has the directory open."""
+    """Another engine, in this or another process, has the directory open."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(f"{path} is in use by another process")
         self.path = path
+
+
+class WrongEngine(StorageError):
+    """The directory holds the data of the engine `found`, not of the requested one. Nothing was changed."""
+
+    def __init__(self, path: Path, found: str, requested: str) -> None:
+        super().__init__(
+            f"{path} holds data of the {found} engine, not of {requested}. Nothing was changed:"
+            f" start with `--engine {found}`, or convert the stopped node with `respkv convert`"
+        )
+        self.path = path
+        self.found = found
+
+
+class EngineUnavailable(StorageError):
+    """The library that an optional engine needs is not installed."""
+
+    def __init__(self, engine: str, library: str) -> None:
+        super().__init__(f"the {engine} engine needs the package {library}: run `pip install 'respkv[{engine}]'`")
 
 
 class Failed(StorageError):

@@ -1,56 +1,121 @@
-"""Opens a shard's storage engine. This is the only module that selects an implementation."""
+"""Opens and checks a shard's data directory. This is the only module that selects an engine.
+
+An optional engine's library is imported only when a directory needs it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Final, Unpack
 
-from respkv.fileio.disk import Disk
-from respkv.storage.bitcask import formats
+from respkv.fileio.finding import Finding
+from respkv.storage.bitcask import check as bitcask_check
+from respkv.storage.bitcask import formats as bitcask_formats
 from respkv.storage.bitcask.bitcask import Bitcask
-from respkv.storage.engine import Engine
+from respkv.storage.directory import BITCASK, ROCKSDB, engine_of, require_engine
+from respkv.storage.engine import BucketLayout, Engine, EngineOptions
+from respkv.storage.errors import EngineUnavailable
+from respkv.storage.rocksdb import files as rocksdb_files
+from respkv.storage.rocksdb.rows import Layout
+
+__all__ = [
+    "DEFAULT_ENGINE",
+    "ENGINES",
+    "check_directory",
+    "engine_of",
+    "last_index",
+    "open_engine",
+    "refuse_newer",
+    "require_available",
+    "require_engine",
+    "unsupported_settings",
+]
+
+ENGINES: Final = (BITCASK, ROCKSDB)
+DEFAULT_ENGINE: Final = BITCASK
+
+_LIBRARIES: Final = {ROCKSDB: "rocksdict"}
+_UNSUPPORTED_SETTINGS: Final[Mapping[str, Mapping[str, str]]] = {
+    ROCKSDB: {
+        "maxmemory": "the rocksdb engine keeps no keys in memory; limit the data with max-data-bytes instead",
+        "maxmemory-policy": "the rocksdb engine does not evict keys; use noeviction, or the bitcask engine",
+    },
+}
 
 
-def open_engine(
-    path: Path,
-    *,
-    buckets: int,
-    bucket_of: Callable[[bytes], int],
-    hidden: range,
-    groups: Sequence[range],
-    disk: Disk | None = None,
-    segment_bytes: int = 128 << 20,
-    merge_dead_ratio: float = 0.5,
-    cache_bytes: int = 0,
-    pause: Callable[[], None] = lambda: None,
-) -> Engine:
+def require_available(engine: str) -> None:
+    """Raises `ValueError` if there is no engine with this name, and `EngineUnavailable` if its library is missing."""
+    if engine not in ENGINES:
+        raise ValueError(f"unknown storage engine {engine!r}; choose {' or '.join(ENGINES)}")
+    if engine in _LIBRARIES and find_spec(_LIBRARIES[engine]) is None:
+        raise EngineUnavailable(engine, _LIBRARIES[engine])
+
+
+def unsupported_settings(engine: str) -> Mapping[str, str]:
+    """The names of the settings that must keep their defaults on `engine`, each with the reason and the remedy."""
+    return _UNSUPPORTED_SETTINGS.get(engine, {})
+
+
+def open_engine(path: Path, engine: str | None = None, **options: Unpack[EngineOptions]) -> Engine:
     """Opens the data in the directory `path`, which is created if it is missing.
 
-    `bucket_of` assigns each key to one of `buckets` partitions, such as hash slots. The `hidden` ones hold internal
-    keys, and each of `groups` is a range of them that can be deleted at once, as by FLUSHDB. `disk` performs the file
-    operations. A new data file is started every `segment_bytes`, and a file is compacted when more than
-    `merge_dead_ratio` of it is overwritten or deleted. `cache_bytes` is the memory for read caches. `pause` is called
-    periodically while the data is loaded, and may sleep to limit the CPU usage.
+    `engine` is one of `ENGINES`. None selects the engine that wrote the directory, or `DEFAULT_ENGINE` for a new one.
 
     Raises:
         Locked: the directory is already open.
+        WrongEngine: another engine wrote the directory.
+        EngineUnavailable: the engine's library is not installed.
+        NewerFormat: a newer version of respkv wrote the directory.
         Damaged: the data is corrupt.
         OSError: the files cannot be read or written.
     """
-    return Bitcask(
-        path,
-        buckets=buckets,
-        bucket_of=bucket_of,
-        hidden=hidden,
-        groups=groups,
-        disk=disk,
-        segment_bytes=segment_bytes,
-        merge_dead_ratio=merge_dead_ratio,
-        cache_bytes=cache_bytes,
-        pause=pause,
-    )
+    if _select(path, engine) == ROCKSDB:
+        from respkv.storage.rocksdb.rocksdb import RocksDB
+
+        return RocksDB(path, **options)
+    return Bitcask(path, **options)
+
+
+def check_directory(
+    path: Path, progress: Callable[[int, int], None] = lambda _done, _total: None, **layout: Unpack[BucketLayout]
+) -> list[Finding]:
+    """Verifies all data in the directory `path` without modifying it. Returns no findings if it is intact.
+
+    `progress` receives the work done and its total, in a unit that depends on the engine. Raises `Locked`,
+    `EngineUnavailable` or `NewerFormat`.
+    """
+    if _select(path) == ROCKSDB:
+        from respkv.storage.rocksdb.check import check
+
+        return check(path, Layout(**layout), progress)
+    sizes = {file: file.stat().st_size for file in path.glob("*.data")}
+    total_bytes = sum(sizes.values())
+
+    def seen(file: Path) -> None:
+        sizes.pop(file, None)
+        progress(total_bytes - sum(sizes.values()), total_bytes)
+
+    return bitcask_check.check(path, **layout, seen=seen)
+
+
+def last_index(path: Path) -> int:
+    """The index at which the directory `path` would open; 0 if it has no data. Changes nothing. Raises `Damaged`."""
+    if _select(path) == ROCKSDB:
+        from respkv.storage.rocksdb import check
+
+        return check.last_index(path)
+    return bitcask_check.last_index(path)
 
 
 def refuse_newer(path: Path) -> None:
     """Raises `NewerFormat` if a newer version of respkv wrote the data in the directory `path`. Changes nothing."""
-    formats.refuse_newer(path)
+    bitcask_formats.refuse_newer(path)
+    rocksdb_files.refuse_newer(path)
+
+
+def _select(path: Path, engine: str | None = None) -> str:
+    engine = engine or engine_of(path) or DEFAULT_ENGINE
+    require_available(engine)
+    return engine

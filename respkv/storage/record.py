@@ -102,6 +102,19 @@ def encode(record_type: int, expire_ms: int, key: bytes, value: bytes) -> bytes:
 CLEAR_RECORD = encode(CLEAR, 0, b"", b"")
 
 
+def encode_in_parts(
+    record_type: int, expire_ms: int, key: bytes, value_bytes: int, chunks: Iterable[bytes]
+) -> Iterator[bytes]:
+    """Encodes one record whose value is the concatenation of `chunks`. The last part is the checksum."""
+    head = _HEADER.pack(record_type, expire_ms, len(key), value_bytes) + key
+    crc = crc32(head)
+    yield head
+    for chunk in chunks:
+        crc = crc32(chunk, crc)
+        yield chunk
+    yield _CRC.pack(crc)
+
+
 def encode_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> tuple[list[int], bytes]:
     """Encodes records that set each of `keys` to the corresponding string in `values`, without expiry.
 
@@ -237,6 +250,11 @@ def fingerprint_at(buffer: Contents | bytes, offset: int) -> bytes:
 def fingerprint_of(key: bytes, found: Record | None) -> bytes:
     """Returns the fingerprint (header and checksum) that `found` has when stored under `key`, or b"" for None."""
     return b"" if found is None else fingerprint_at(encode(found.type, found.expire_ms, key, found.value), 0)
+
+
+def fingerprint_with(record_type: int, expire_ms: int, key: bytes, value_bytes: int, crc: int) -> bytes:
+    """Returns the fingerprint of a record whose checksum `crc` is already known."""
+    return _HEADER.pack(record_type, expire_ms, len(key), value_bytes) + _CRC.pack(crc)
 
 
 def intact(buffer: Contents | bytes, offset: int, size: int) -> bool:

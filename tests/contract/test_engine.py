@@ -19,22 +19,23 @@ import pytest
 
 from respkv.storage.batch import Batch
 from respkv.storage.delta import flagged
-from respkv.storage.engine import LARGE_BYTES, SCAN_KEYS_MAX, Engine, FrozenView, Measure, hash_of
+from respkv.storage.engine import LARGE_BYTES, SCAN_KEYS_MAX, Engine, FrozenView, Measure, Snapshot, hash_of
 from respkv.storage.errors import Damaged, Failed, Locked
-from respkv.storage.opening import open_engine
+from respkv.storage.opening import ENGINES, open_engine
 from respkv.storage.record import STRING, Record
-
-ENGINES: dict[str, Callable[..., Engine]] = {"bitcask": open_engine}
 
 HASH = 5
 FIRST, SECOND, HIDDEN = range(4), range(4, 8), range(8, 9)
 ALL = range(9)
-LARGE = bytes(range(256)) * 32
+LARGE = random.Random(0).randbytes(8192)  # incompressible, so that it can be found in the files
 
 
 def bucket_of(key: bytes) -> int:
     """A key starts with the number of its bucket."""
     return int(key[:1] or 0)
+
+
+LAYOUT: Any = {"buckets": 9, "bucket_of": bucket_of, "hidden": HIDDEN, "groups": [FIRST, SECOND]}
 
 
 class ProtocolOnly:
@@ -70,8 +71,7 @@ def open_at(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
     opened: list[Engine] = []
 
     def open_at(name: str = "data") -> Any:
-        layout = {"buckets": 9, "bucket_of": bucket_of, "hidden": HIDDEN, "groups": [FIRST, SECOND]}
-        opened.append(ENGINES[request.param](tmp_path / name, **layout, segment_bytes=1 << 15, cache_bytes=1 << 16))
+        opened.append(open_engine(tmp_path / name, request.param, **LAYOUT, segment_bytes=1 << 15, cache_bytes=1 << 16))
         return ProtocolOnly(opened[-1])
 
     yield open_at
@@ -109,6 +109,12 @@ def all_due(engine: Engine, now_ms: int) -> list[bytes]:
 
 def contents(engine: Engine) -> dict[bytes, tuple[Record | None, bytes]]:
     return {key: (engine.get(key), engine.fingerprint(key)) for key in engine}
+
+
+def copy_snapshot(snapshot: Snapshot, path: Path) -> None:
+    path.mkdir()
+    for file in snapshot.files:
+        (path / file.name).write_bytes(os.pread(file.fd, file.length, 0))
 
 
 def put_every_kind(engine: Engine) -> None:
@@ -287,7 +293,8 @@ def test_the_parts_of_a_large_bucket_are_ascending_ranges_of_hashes(engine: Engi
     fill_large_bucket(engine)
     parts = [sorted(map(hash_of, keys)) for _, keys in engine.scan(FIRST)]
     assert sorted(chain(*parts)) == list(chain(*parts))
-    assert [sorted(map(hash_of, keys)) for _, keys in engine.scan(FIRST, parts[2][-1])] == parts[2:]
+    resumed = [hashed for _, keys in engine.scan(FIRST, parts[2][-1]) for hashed in sorted(map(hash_of, keys))]
+    assert resumed in (list(chain(*parts[2:])), list(chain(parts[2][-1:], *parts[3:])))
 
 
 def test_samples_are_uniform_when_one_bucket_holds_most_keys(engine: Engine) -> None:
@@ -376,6 +383,20 @@ def test_a_sliced_append_becomes_visible_only_at_its_end(engine: Engine) -> None
     assert (engine.get(b"0large"), engine.deadlines.due(7, 9)) == (Record(STRING, 0, LARGE * 3), [b"1expiring"])
 
 
+def test_a_sliced_append_of_many_slices_may_clear_and_patch(engine: Engine, open_at: Open) -> None:
+    put(engine, b"0cleared", b"4patched", value=LARGE * 300)
+    batch = Batch(engine)
+    batch.clear(b"0")
+    batch.put_long(0, b"0large", [memoryview(LARGE * 1100)])
+    batch.patch(b"4patched").write(5, LARGE * 40)
+    expected = {key: batch.get(key) for key in (b"0large", b"4patched")}
+    run(engine.append_in_slices(2, 1, 0, *batch.in_parts()))
+    with engine.snapshot() as snapshot:
+        copy_snapshot(snapshot, engine.path.with_name("copy"))
+    for each in (engine, open_at("copy")):
+        assert {key: each.get(key) for key in each} == expected
+
+
 def test_a_sync_covers_the_entries_before_its_sync_point(engine: Engine) -> None:
     put(engine, b"0a")
     point = engine.sync_point()
@@ -407,13 +428,11 @@ def test_a_failed_engine_refuses_writes_and_serves_reads(engine: Engine) -> None
 def test_a_snapshot_is_isolated_and_replaces_the_target(engine: Engine, open_at: Open, tmp_path: Path) -> None:
     put_every_kind(engine)
     expected, incoming = (contents(engine), engine.applied), tmp_path / "incoming"
-    incoming.mkdir()
     with engine.snapshot() as snapshot:
         for _ in range(20):
             put(engine, b"2large", value=LARGE[::-1])
         run(engine.maintain())
-        for file in snapshot.files:
-            (incoming / file.name).write_bytes(os.pread(file.fd, file.length, 0))
+        copy_snapshot(snapshot, incoming)
     target = open_at("target")
     put(target, b"7replaced")
     target.close()
@@ -488,6 +507,7 @@ def test_measured_data_is_exact_despite_writes_during_the_count(engine: Engine) 
     assert engine.measure_data() == stored_bytes()
 
 
+@pytest.mark.parametrize("open_at", ["bitcask"], indirect=True)  # the engines that keep their keys in memory
 def test_memory_statistics_grow_with_keys_and_expiries(engine: Engine) -> None:
     first, second, expiries = engine.index_bytes(FIRST), engine.index_bytes(SECOND), engine.expiry_index_bytes
     put(engine, *[b"0:%d" % number for number in range(100)], expire_ms=5)
@@ -504,7 +524,7 @@ def test_corruption_is_reported_and_never_returned(engine: Engine) -> None:
     engine.synced_to(point)
     run(engine.verify())
     for path in filter(Path.is_file, engine.path.rglob("*")):
-        if (offset := path.read_bytes().find(LARGE)) >= 0:
+        if (offset := path.read_bytes().find(LARGE[4000:4032])) >= 0:
             with path.open("r+b") as file:
                 os.pwrite(file.fileno(), b"corrupt", offset)
     reported: list[Damaged] = []

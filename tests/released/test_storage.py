@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from respkv.storage import Bitcask, check
+from respkv.storage.opening import open_engine
+from tests.contract.test_engine import LAYOUT, copy_snapshot
 from tests.released.version import VERSIONS, Version
 from tests.released.workload import text, value_text
 
@@ -40,3 +42,16 @@ def test_the_shards_of_a_node_hold_all_its_keys(version: Version, tmp_path: Path
         found |= held(shard)
     keys = version.json("contents")["stopped"]["keys"]
     assert {key: found.get(key) for key in keys} == {key: [value, max(0, at)] for key, (value, at) in keys.items()}
+
+
+def test_a_released_version_refuses_the_directory_and_the_snapshot_of_rocksdb(version: Version, tmp_path: Path) -> None:
+    with open_engine(tmp_path / "data", "rocksdb", **LAYOUT) as engine, engine.snapshot() as snapshot:
+        copy_snapshot(snapshot, tmp_path / "snapshot")
+    script = (
+        "import sys, respkv.storage\n"
+        "for path in sys.argv[1:]:\n"
+        "    try: respkv.storage.Bitcask(path)\n"
+        "    except Exception as error: print(type(error).__name__)"
+    )
+    output = version.program(tmp_path / "program").python("-c", script, f"{tmp_path}/data", f"{tmp_path}/snapshot")
+    assert output.split() == ["IsADirectoryError", "Damaged"]  # a node would quarantine a `Damaged` directory

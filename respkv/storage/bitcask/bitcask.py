@@ -40,12 +40,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from respkv.fileio.disk import DIRECTORY_MODE, Disk
+from respkv.fileio.disk import Disk
+from respkv.storage import directory
 from respkv.storage.batch import Batch
 from respkv.storage.bitcask import chain, snapshot
 from respkv.storage.bitcask.chain import CHAIN_MIN, newest
 from respkv.storage.bitcask.data_meter import DataMeter
-from respkv.storage.bitcask.datafile import LOCK_NAME, DataFile, lock
+from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
 from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, FILES_MAX, Keydir, locate, locate_all
 from respkv.storage.bitcask.maintenance import Maintenance
@@ -86,7 +87,8 @@ class Bitcask(KeydirQueries):
             the newest bytes of the log (`respkv.storage.bitcask.tail`).
         pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
 
-    Raises `Locked` if the directory is already open, `Damaged` if its data is corrupt, and `OSError` if I/O fails.
+    Raises `Locked` if the directory is already open, `WrongEngine` if another engine wrote it, `Damaged` if its data is
+    corrupt, and `OSError` if I/O fails.
     """
 
     def __init__(
@@ -122,10 +124,10 @@ class Bitcask(KeydirQueries):
         """Set during `append_in_slices`, while the active file must not change."""
         self.is_busy = False
         """Set under heavy write load: maintenance skips the newest sealed file, most of which may soon be dead."""
-        self.path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
-        self._lock_fd = lock(self.path)
+        self.is_loading = False
+        """Set while a conversion fills a new directory: a commit may then repeat the index `applied`."""
+        self._lock_fd = directory.acquire(self.path, directory.BITCASK, disk)
         try:
-            snapshot.finish_install(self.path, disk)
             recovery = Recovery(self.path, self._keydir, segment_bytes, disk, pause)
             recovery.run()
             self._start(recovery)
@@ -341,7 +343,7 @@ class Bitcask(KeydirQueries):
 
     def _check_next(self, index: int) -> None:
         self._check_writable()
-        if index <= self.applied:
+        if index <= self.applied and not (self.is_loading and index == self.applied):
             raise ValueError(f"index {index} is not above {self.applied}")
 
     def _file_for(self, frame_bytes: int) -> DataFile:
@@ -548,9 +550,9 @@ class Bitcask(KeydirQueries):
     def move_to(self, path: Path) -> None:
         """Moves this directory's files to `path`, replacing the data there like `install`. The engine stays open. Call
         it before any maintenance."""
-        (self.path / LOCK_NAME).unlink()
+        (self.path / directory.LOCK_NAME).unlink()
         snapshot.install(path, self.path, self.disk)
-        old_lock_fd, self._lock_fd = self._lock_fd, lock(path)
+        old_lock_fd, self._lock_fd = self._lock_fd, directory.lock(path)
         os.close(old_lock_fd)
         self.path = path
         for file in self.files:

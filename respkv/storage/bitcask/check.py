@@ -10,7 +10,6 @@ empty frame that ends a full file. A *finding* reports one problem: its file, of
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -29,7 +28,8 @@ from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, offset_of
 from respkv.storage.bitcask.reading import Reader
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.columns import read_all
-from respkv.storage.errors import Damaged, Locked, UnknownGroup
+from respkv.storage.directory import BITCASK, require_engine, shared_lock
+from respkv.storage.errors import Damaged, UnknownGroup
 
 
 def check(
@@ -52,20 +52,18 @@ def check(
             checked if the log clears a range that is not listed here.
         seen: called with each data file after it was read.
 
-    Raises `Locked` if the directory is open, and `NewerFormat` if a later version of respkv wrote one of its files.
+    Raises `Locked` if the directory is open, `WrongEngine` if another engine wrote it, and `NewerFormat` if a later
+    version of respkv wrote one of its files.
     """
     path = Path(path)
     refuse_newer(path)
-    lock_fd = _lock(path)
-    try:
+    require_engine(path, BITCASK)
+    with shared_lock(path):
         findings = _classify_torn_tails(path, _check(path, seen))
         if not any(finding.is_damage for finding in findings):
             with suppress(UnknownGroup):
                 findings += _check_chains(path, _OrphanTrackingKeydir(buckets, bucket_of, hidden, groups))
         return findings
-    finally:
-        if lock_fd >= 0:
-            os.close(lock_fd)
 
 
 class _ReadOnlyDisk(Disk):
@@ -152,19 +150,6 @@ def _check_chains(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
             except Damaged as corruption:
                 findings.append(Finding(corruption.file, corruption.offset, "damage", corruption.reason))
     return findings
-
-
-def _lock(path: Path) -> int:
-    try:
-        fd = os.open(path / "lock", os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return -1
-    try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(fd)
-        raise Locked(path) from None
-    return fd
 
 
 def _check(path: Path, seen: Callable[[Path], None]) -> list[Finding]:

@@ -9,15 +9,13 @@ There is no manifest; the file names define the *log*, which is the sequence of 
 | `000012.0.hint`        | the keys of the data file with the same name, for fast startup; can be rebuilt        |
 | `000012.0.data.tmp`    | an incomplete data file (likewise for hints), removed when the directory is opened    |
 | `lock`                 | locked while a `Bitcask` has the directory open                                       |
-| `installed`, `moving`  | directories of a snapshot that is being installed (see the module `snapshot`)         |
+| `installed`, `moving`  | directories of a snapshot that is being installed (see `respkv.storage.directory`)    |
 
 A file's *id* is the sequence number in its name. Ids start at 1 and have no gaps, so a missing file is detected.
 """
 
 from __future__ import annotations
 
-import fcntl
-import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -26,12 +24,11 @@ from typing import NamedTuple
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead
-from respkv.storage.errors import Damaged, Locked
+from respkv.storage.errors import Damaged
 
 DATA_SUFFIX = ".data"
 HINT_SUFFIX = ".hint"
 TEMPORARY_SUFFIX = ".tmp"
-LOCK_NAME = "lock"
 
 _NAME = re.compile(r"(\d{6,})(?:-(\d{6,}))?\.(\d+)\.(data|hint)")
 
@@ -215,17 +212,3 @@ class DataFile:
         if self.fd >= 0:
             self.disk.close(self.fd)
             self.fd = -1
-
-
-def lock(path: Path) -> int:
-    """Takes the lock of a directory and returns the descriptor that holds it.
-
-    Raises `Locked` if the lock is already held.
-    """
-    fd = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(fd)
-        raise Locked(path) from None
-    return fd

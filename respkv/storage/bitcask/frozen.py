@@ -21,7 +21,7 @@ from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
 from respkv.storage.bitcask.table import FrozenValues
 from respkv.storage.columns import SIZE_MASK
-from respkv.storage.engine import FrozenKey
+from respkv.storage.engine import FrozenKey, StoredRecord
 from respkv.storage.errors import Damaged
 from respkv.storage.record import CRC_RESIDUE, HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES
 
@@ -68,6 +68,18 @@ class FrozenView:
     def __iter__(self) -> Iterator[FrozenKey]:
         for entry in self._entries:
             yield self._record(entry) if entry < CHAIN_MIN else self._chain(entry)
+
+    def records(self) -> Iterator[StoredRecord]:
+        """Yields each base, followed by its deltas, as they were written. Use it instead of iterating over the view."""
+        for entry in self._entries:
+            for location in reversed(links(entry)):
+                key, record_type, field, chunks = self._record(location)
+                if location & SIZE_MASK < SIZE_MASK:
+                    value_bytes = (location & SIZE_MASK) - OVERHEAD_BYTES - len(key)
+                else:
+                    header = self._read(self._files[location >> NUMBER_SHIFT].fd, HEADER_BYTES, offset_of(location))
+                    value_bytes = record.header_at(header, 0)[3]
+                yield StoredRecord(key, record_type, field, value_bytes, chunks)
 
     def _record(self, location: int) -> FrozenKey:
         """Returns the record at `location`, with its `expire_ms` field as stored (negative for a delta). A large record

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import closing
 from itertools import chain, compress
 from pathlib import Path
 from sys import getsizeof
@@ -21,6 +22,7 @@ from respkv.storage.bitcask.frozen import FrozenView
 from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.bitcask.reading import Reader
 from respkv.storage.bitcask.table import Positions, walk
+from respkv.storage.engine import StoredRecord
 
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
 
@@ -116,6 +118,11 @@ class KeydirQueries(Reader):
     def freeze(self, buckets: range) -> FrozenView:
         """A point-in-time view of `buckets`. It holds up to 8 bytes per key and a descriptor per data file."""
         return FrozenView(self._keydir.freeze(buckets), filter(None, self.numbered), self._read, self._corruption_at)
+
+    def export(self) -> Iterator[StoredRecord]:
+        """Yields the live records of all keys: each base, followed by its deltas."""
+        with closing(self.freeze(range(self.bucket_count))) as view:
+            yield from view.records()
 
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position` in the concatenation of `buckets`."""

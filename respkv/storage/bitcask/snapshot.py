@@ -3,15 +3,7 @@
 A snapshot consists of all data files, each up to its current length, and their existing hint files. It holds its own
 descriptors, so later merges and writes do not change what it reads.
 
-Installation replaces the data in the directory `path` with the snapshot files in the directory `incoming`. It proceeds
-by renames, so a crash leaves either the old data or the new, never a mixture:
-
-1. `incoming` is synced and renamed to `path/installed`. This commits the installation.
-2. The old files are removed.
-3. `path/installed` is renamed to `path/moving`, which records that the old files are gone.
-4. Its files are moved into `path`, and the empty directory is removed.
-
-After a crash, the next opening completes the remaining steps.
+`respkv.storage.directory` describes how installation replaces the data atomically.
 """
 
 from __future__ import annotations
@@ -19,13 +11,11 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from respkv.fileio.disk import DIRECTORY_MODE, Disk
-from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, Name, list_directory, lock
+from respkv.fileio.disk import Disk
+from respkv.storage import directory
+from respkv.storage.bitcask.datafile import Name, list_directory
 from respkv.storage.bitcask.log import Log
 from respkv.storage.engine import Snapshot, SnapshotFile
-
-_INSTALLED = "installed"
-_MOVING = "moving"
 
 
 def take(cask: Log) -> Snapshot:
@@ -57,38 +47,4 @@ def install(path: Path, incoming: Path, disk: Disk) -> None:
     unexpected = [name for name in names if Name.parse(name) is None]
     if unexpected or not list_directory(incoming).names:
         raise ValueError(f"{incoming} does not hold a snapshot but {unexpected or 'nothing'}")
-    path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
-    lock_fd = lock(path)
-    try:
-        finish_install(path, disk)
-        for name in names:
-            fd = disk.open(incoming / name)
-            try:
-                disk.sync(fd)
-            finally:
-                disk.close(fd)
-        disk.sync_dir(incoming)
-        disk.rename(incoming, path / _INSTALLED)
-        disk.sync_dir(path)
-        finish_install(path, disk)
-    finally:
-        os.close(lock_fd)
-
-
-def finish_install(path: Path, disk: Disk) -> None:
-    """Completes an interrupted installation, if there is one. The caller must hold the directory's lock."""
-    installed, moving = path / _INSTALLED, path / _MOVING
-    if installed.exists():
-        for entry in sorted(path.iterdir()):
-            if entry.suffix in (DATA_SUFFIX, HINT_SUFFIX):
-                disk.unlink(entry)
-        disk.sync_dir(path)
-        disk.rename(installed, moving)
-        disk.sync_dir(path)
-    if moving.exists():
-        for entry in sorted(moving.iterdir()):
-            disk.rename(entry, path / entry.name)
-        disk.sync_dir(path)
-        disk.sync_dir(moving)
-        disk.remove_dir(moving)
-        disk.sync_dir(path)
+    directory.install(path, incoming, disk)

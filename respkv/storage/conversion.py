@@ -1,0 +1,160 @@
+"""Converts a data directory or a received snapshot from one storage engine to another.
+
+Every record is copied as it was written, so chains, fingerprints and replica checksums stay equal. The copy is built in
+a subdirectory and then installed atomically (`respkv.storage.directory`). Whenever the conversion is interrupted, the
+directory therefore opens with all its data, in either the old or the new engine.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Unpack
+
+from respkv.fileio.disk import Disk
+from respkv.storage import directory, record
+from respkv.storage.engine import Engine, EngineOptions, StoredRecord
+from respkv.storage.errors import Damaged, StorageError
+from respkv.storage.opening import open_engine, require_available
+from respkv.storage.record import OVERHEAD_BYTES, Columns
+
+Progress = Callable[[int, int], None]
+"""Receives the number of keys that were copied, and their total."""
+
+_BATCH_RECORDS: Final = 256  # about 2 ms of work
+_BATCH_BYTES: Final = 1 << 20
+_SYNC_BYTES: Final = 32 << 20
+
+
+def convert(
+    path: Path, engine: str, progress: Progress = lambda _done, _total: None, **options: Unpack[EngineOptions]
+) -> bool:
+    """Converts the data in the directory `path`, which must not be open, to `engine`. Needs disk space for a copy.
+
+    Returns False, and changes nothing, if the data already belongs to `engine`. Files that belong to no engine are
+    kept. `progress` or the option `pause` may raise an exception to cancel the conversion.
+
+    Raises `StorageError` if the directory holds no data, and otherwise like `open_engine`.
+    """
+    require_available(engine)
+    found = directory.engine_of(path)
+    if found is None:
+        raise StorageError(f"{path} holds no data to convert")
+    if found == engine:
+        return False
+    pause, output = options.get("pause", lambda: None), path / directory.CONVERTING
+    with open_engine(path, **options) as source:
+        try:
+            target = open_engine(output, engine, **options)
+            try:
+                _copy(source, target, progress, pause)
+            except BaseException:
+                target.fail()
+                raise
+            finally:
+                target.close()
+        except BaseException:
+            shutil.rmtree(output, ignore_errors=True)
+            raise
+    (output / directory.LOCK_NAME).unlink()
+    directory.install(path, output, options.get("disk") or Disk())
+    for closed in (source, target):
+        for _ in closed.free_index():
+            pause()
+    return True
+
+
+def open_snapshot(path: Path, engine: str, **options: Unpack[EngineOptions]) -> Engine:
+    """Opens the received snapshot in the directory `path` with `engine`, after converting it if another one took it.
+
+    It may run in a background thread, and calls the option `pause` every few milliseconds. Raises like `open_engine`.
+    """
+    if directory.engine_of(path) is None:
+        raise Damaged(path, 0, "the snapshot has no data files")
+    convert(path, engine, **options)
+    return open_engine(path, engine, **options)
+
+
+def _copy(source: Engine, target: Engine, progress: Progress, pause: Callable[[], None]) -> None:
+    everything = range(source.bucket_count)
+    loader, done, total = _Loader(source, target, pause), 0, source.key_count(everything)
+    for stored in source.export():
+        if stored.field >= 0:
+            if done % _BATCH_RECORDS == 0:
+                progress(done, total)
+            done += 1
+        loader.add(stored)
+    loader.finish()
+    copied = target.key_count(everything), target.expiring_count
+    if copied != (total, source.expiring_count):
+        raise Damaged(source.path, 0, f"it counts {total} keys, {source.expiring_count} expiring, but holds {copied}")
+    progress(total, total)
+
+
+class _Loader:
+    """Appends records to the new engine `target` in batches, and finally gives it the index of `source`.
+
+    Only that final, empty entry has the source's index, so a copy that has lost data never passes for a complete one.
+    """
+
+    def __init__(self, source: Engine, target: Engine, pause: Callable[[], None]) -> None:
+        self._source = source
+        self._target = target
+        self._pause = pause
+        self._batch: list[tuple[bytes, int, int, bytes]] = []
+        self._batch_bytes = self._synced_bytes = 0
+        target.is_loading = True
+
+    def add(self, stored: StoredRecord) -> None:
+        key, record_type, field, value_bytes, chunks = stored
+        if value_bytes < _BATCH_BYTES:
+            self._batch.append((key, record_type, field, b"".join(chunks)))
+            self._batch_bytes += len(key) + value_bytes
+            if len(self._batch) >= _BATCH_RECORDS or self._batch_bytes >= _BATCH_BYTES:
+                self._write_batch()
+            return
+        self._write_batch()
+        columns = Columns([self._target.bucket_of(key)], [key], [OVERHEAD_BYTES + len(key) + value_bytes], b"", [field])
+        body = record.encode_in_parts(record_type, field, key, value_bytes, chunks)
+        for job in self._target.append_in_slices(*self._next_entry(), columns, body):
+            job()
+            self._pause()
+        self._sync_if_due()
+
+    def finish(self) -> None:
+        self._write_batch()
+        source, target = self._source, self._target
+        target.is_loading = False
+        if source.applied:
+            target.append(source.applied, source.applied_term, source.clock_ms, Columns([], [], [], b""))
+        self._sync()
+
+    def _next_entry(self) -> tuple[int, int, int]:
+        source = self._source
+        return min(self._target.applied + 1, source.applied - 1), source.applied_term, source.clock_ms
+
+    def _write_batch(self) -> None:
+        if not self._batch:
+            return
+        keys, types, fields, values = zip(*self._batch, strict=True)
+        self._batch, self._batch_bytes = [], 0
+        buckets = list(map(self._target.bucket_of, keys))
+        columns = Columns(buckets, list(keys), *record.encode_all(keys, types, fields, values), fields)
+        self._target.append(*self._next_entry(), columns)
+        self._pause()
+        self._sync_if_due()
+
+    def _sync_if_due(self) -> None:
+        if self._target.written_bytes - self._synced_bytes >= _SYNC_BYTES:
+            self._sync()
+
+    def _sync(self) -> None:
+        target = self._target
+        point, self._synced_bytes = target.sync_point(), target.written_bytes
+        point.run()
+        target.synced_to(point)
+        for job in target.maintain():
+            if job is not None:
+                job()
+            self._pause()

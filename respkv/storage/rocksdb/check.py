@@ -1,0 +1,113 @@
+"""Offline verification of the RocksDB engine's data. It modifies nothing."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final
+
+from respkv.fileio.finding import Finding
+from respkv.storage import record
+from respkv.storage.directory import shared_lock
+from respkv.storage.errors import Damaged
+from respkv.storage.rocksdb import files, maintenance, rows
+from respkv.storage.rocksdb.database import Database
+from respkv.storage.rocksdb.metadata import Metadata, stored_index
+from respkv.storage.rocksdb.rows import Head, Layout
+from respkv.storage.rocksdb.values import FrozenView, Values
+
+_PROGRESS_KEYS: Final = 10_000
+
+
+def check(path: Path, layout: Layout, progress: Callable[[int, int], None]) -> list[Finding]:
+    """Verifies the checksums of all rows, and that heads, values, indexes and counts agree.
+
+    It stops at the first corruption, because RocksDB cannot read past a corrupt block. `progress` receives the number
+    of keys checked and their total. Raises `Locked` or `NewerFormat`.
+    """
+    with shared_lock(path):
+        try:
+            with _read_only(path) as database:
+                if database is not None:
+                    for _ in maintenance.verify(database):
+                        pass
+                    _check_keys(database, layout, progress)
+        except Damaged as corruption:
+            return [Finding(corruption.file, corruption.offset, "damage", corruption.reason)]
+    return []
+
+
+def last_index(path: Path) -> int:
+    """The index at which the data directory `path` would open. Raises `Damaged` or `NewerFormat`."""
+    with _read_only(path) as database:
+        return 0 if database is None else stored_index(database)
+
+
+def require_synced(database: Database, store: Path, synced: int) -> None:
+    """Raises `Damaged` unless `database`, which is in `store`, includes the entry `synced`."""
+    index = stored_index(database)
+    if index < synced:
+        raise Damaged(store, 0, f"it ends at index {index}, but index {synced} had been synced")
+
+
+@contextmanager
+def _read_only(path: Path) -> Iterator[Database | None]:
+    """Opens the database of the data directory `path`; None if it has not been created yet.
+
+    Even a read-only `Rdict` writes a configuration file, so it is given a temporary directory of symbolic links.
+    """
+    if files.is_new(path):
+        yield None
+        return
+    store, synced = files.read_state(path)
+    if not synced and not (store / "CURRENT").exists():
+        yield None
+        return
+    with tempfile.TemporaryDirectory(prefix="respkv-check-") as links:
+        for pattern in ("*.sst", "MANIFEST-*", "CURRENT"):
+            for file in store.glob(pattern):
+                Path(links, file.name).symlink_to(file.absolute())
+        with closing(Database(Path(links), read_only=True, reported_path=store)) as database:
+            require_synced(database, store, synced)
+            yield database
+
+
+def _check_keys(database: Database, layout: Layout, progress: Callable[[int, int], None]) -> None:
+    metadata = Metadata(database, layout)
+    keys, expiring, data_bytes = [0] * layout.bucket_count, [0] * layout.bucket_count, 0
+    with closing(FrozenView(database, range(layout.bucket_count))) as view:
+        for count, (key, head) in enumerate(view.heads()):
+            if count % _PROGRESS_KEYS == 0:
+                progress(count, metadata.keys.total)
+            bucket = layout.bucket_of(key)
+            keys[bucket] += 1
+            data_bytes += head.stored_bytes(key)
+            if head.expire_ms:
+                expiring[bucket] += 1
+                deadline = rows.deadline_row(layout.section_of[bucket], head.expire_ms, bucket, key)
+                if None in database.get_all([deadline, rows.expiring_row(rows.head_row(bucket, key))]):
+                    raise database.corruption(f"key {key!r:.60} is missing from the expiry index")
+            if not _is_consistent(view.values, key, head):
+                raise database.corruption(f"the value of key {key!r:.60} does not match its length or checksum")
+    counted = metadata.keys.by_bucket, metadata.expiring.by_bucket, sum(metadata.last.data_bytes)
+    if (keys, expiring, data_bytes) != counted:
+        raise database.corruption("the stored counts do not match the keys")
+    for table in (rows.EXPIRING, rows.DEADLINES):
+        with database.cursor(table + rows.END + rows.END) as cursor:
+            if sum(1 for _ in cursor.rows(table)) != metadata.expiring.total:
+                raise database.corruption("the expiry index lists keys that have no expiry")
+    progress(metadata.keys.total, metadata.keys.total)
+
+
+def _is_consistent(values: Values, key: bytes, head: Head) -> bool:
+    chain = head.chain
+    if chain is None:
+        return True
+    if chain.has_deltas:
+        length = sum(map(len, values.contents(key, head)))
+        return head.type != record.STRING or length == chain.length
+    parts = record.encode_in_parts(head.type, head.expire_ms, key, chain.base_bytes, values.base(head))
+    return int.from_bytes(deque(parts, maxlen=1)[0], "little") == chain.base_crc

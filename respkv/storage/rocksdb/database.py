@@ -1,0 +1,319 @@
+"""A thin wrapper of `rocksdict` that configures RocksDB and translates its errors. No other module imports it.
+
+It avoids these pitfalls of the library:
+
+- `items()` and `keys()` end silently at a corrupt block, so only raw iterators are used, and their status is checked.
+- The iterator of a `Snapshot` sees later writes; a plain iterator does not.
+- An iterator borrows its upper bound without keeping it alive, and keeps the whole database open until it is freed.
+- Unless `column_families` is passed, a reopened database takes its options from its files and gets an 8 MiB cache.
+- Writes, point reads, iterators, opening and checkpoints hold the GIL. RocksDB's write stalls are therefore configured
+  out of reach (see `throttle`), and checkpoints are not used (see `snapshot`).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol, Self
+
+import rocksdict
+
+from respkv.storage.errors import Damaged, Failed, Locked, StorageError
+
+MEMTABLE_BYTES: Final = 32 << 20
+_MULTI_GET_MIN: Final = 8
+_FILE_NAME: Final = re.compile(r"\d+\.sst|MANIFEST-\d+|CURRENT")
+_OFFSET: Final = re.compile(r"offset (\d+)")
+
+
+class WriteBatch(Protocol):
+    """Row changes that are applied atomically, in order."""
+
+    def put(self, key: bytes, value: bytes, /) -> None: ...
+
+    def delete(self, key: bytes, /) -> None: ...
+
+    def delete_range(self, start: bytes, stop: bytes, /) -> None: ...
+
+
+class TableFile(NamedTuple):
+    """A live SST file, with its lowest and highest row key."""
+
+    name: str
+    size_bytes: int
+    level: int
+    first: bytes
+    last: bytes
+
+
+def new_batch() -> WriteBatch:
+    batch: WriteBatch = rocksdict.WriteBatch(raw_mode=True)
+    return batch
+
+
+def _options(cache: Any, file_bytes: int, create: bool) -> Any:
+    table = rocksdict.BlockBasedOptions()
+    table.set_block_cache(cache)
+    table.set_bloom_filter(10, False)
+    # Indexes and filters are partitioned and count toward the cache; otherwise memory would grow with the keys.
+    table.set_cache_index_and_filter_blocks(True)
+    table.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
+    table.set_pin_top_level_index_and_filter(True)
+    options = rocksdict.Options(raw_mode=True)  # any other mode unpickles values
+    options.set_block_based_table_factory(table)
+    options.create_if_missing(create)
+    options.set_compression_type(rocksdict.DBCompressionType.lz4())
+    options.set_write_buffer_size(MEMTABLE_BYTES)
+    options.set_memtable_prefix_bloom_ratio(0.02)
+    options.set_memtable_whole_key_filtering(True)
+    options.set_target_file_size_base(file_bytes)
+    options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_max_bytes_for_level_base(128 << 20)
+    options.set_level_zero_file_num_compaction_trigger(6)
+    options.add_compact_on_deletion_collector_factory(50_000, 25_000, 0.0)  # iterators must step over tombstones
+    options.set_max_write_buffer_number(12)
+    options.set_level_zero_slowdown_writes_trigger(400)
+    options.set_level_zero_stop_writes_trigger(400)
+    options.set_soft_pending_compaction_bytes_limit(0)
+    options.set_hard_pending_compaction_bytes_limit(0)
+    options.set_max_background_jobs(3)  # one flush and two compactions
+    options.set_max_file_opening_threads(1)
+    options.set_avoid_unnecessary_blocking_io(True)
+    options.set_bytes_per_sync(1 << 20)  # so that journal syncs do not wait for a burst of writeback
+    options.set_max_manifest_file_size(1 << 20)
+    options.set_manifest_preallocation_size(64 << 10)
+    options.set_max_log_file_size(1 << 20)
+    options.set_keep_log_file_num(2)
+    options.set_stats_dump_period_sec(0)
+    return options
+
+
+class Database:
+    """An open RocksDB database in the directory `path`, without a write-ahead log: writes are durable after `flush`.
+
+    `get`, `keys`, `cursor` and `corruption` pass corruption to `on_damage`. The other methods only raise it, and may
+    run in any thread. Errors name files as if they were in `reported_path`, if that is given.
+
+    Raises `Damaged` if a file is missing, truncated or corrupt, `Locked`, or `OSError`.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        cache_bytes: int = 8 << 20,
+        file_bytes: int = 64 << 20,
+        create: bool = False,
+        read_only: bool = False,
+        reported_path: Path | None = None,
+    ) -> None:
+        self.on_damage: Callable[[Damaged], None] = lambda _: None
+        self._cache_bytes = cache_bytes
+        self._cache = rocksdict.Cache(cache_bytes)
+        self._options = _options(self._cache, file_bytes, create)
+        self._access = rocksdict.AccessType.read_only(False) if read_only else rocksdict.AccessType.read_write()
+        self._reported_path = reported_path
+        self.closed = True
+        self.open(path)
+
+    def open(self, path: Path) -> None:
+        """Opens the database again after `close`; its files may have been moved to `path` meanwhile."""
+        self.path = path
+        try:
+            self._db = rocksdict.Rdict(str(path), self._options, {"default": self._options}, self._access)
+        except Exception as error:  # noqa: BLE001 - rocksdict raises plain `Exception`
+            raise self._translate(error) from None
+        options = rocksdict.WriteOptions()
+        options.disable_wal = True
+        self._db.set_write_options(options)
+        self.closed = False
+
+    def stop_background_work(self) -> None:
+        """Aborts compactions and waits for them. Only reads and `close` are allowed afterwards."""
+        self._db.cancel_all_background(True)
+
+    def close(self) -> None:
+        """Closes the database without reporting errors, so call `flush` first. Open cursors remain usable."""
+        if not self.closed:
+            self.closed = True
+            self.stop_background_work()
+            with suppress(Exception):  # it tries to flush, which fails once background work has stopped
+                self._db.close()
+
+    # --- reading
+
+    def get(self, row_key: bytes) -> bytes | None:
+        try:
+            value: bytes | None = self._db.get(row_key)
+        except Exception as error:  # noqa: BLE001
+            raise self.report(self.read_error(error)) from None
+        return value
+
+    def get_all(self, row_keys: list[bytes]) -> list[bytes | None]:
+        try:
+            values: list[bytes | None] = (
+                self._db.get(row_keys) if len(row_keys) >= _MULTI_GET_MIN else list(map(self._db.get, row_keys))
+            )
+        except Exception as error:  # noqa: BLE001
+            raise self.read_error(error) from None
+        return values
+
+    def cursor(self, stop: bytes, *, fill_cache: bool = False) -> Cursor:
+        """A point-in-time view of the rows below `stop`. It must be closed."""
+        if self.closed:
+            raise Failed(f"{self.path} is closed")
+        options = rocksdict.ReadOptions()
+        options.set_iterate_upper_bound(stop)
+        options.fill_cache(fill_cache)
+        return Cursor(self, self._db.iter(options), stop)
+
+    def keys(self, start: bytes, stop: bytes, limit: int) -> list[bytes]:
+        """The first `limit` row keys from `start` up to, but excluding, `stop`."""
+        with self.cursor(stop, fill_cache=True) as cursor:
+            return cursor.keys(start, limit)
+
+    def drop_cache(self) -> None:
+        """Evicts all cached blocks, so that later reads verify the files again."""
+        self._cache.set_capacity(0)
+        self._cache.set_capacity(self._cache_bytes)
+
+    def verify_manifest(self) -> None:
+        """Verifies the checksums in RocksDB's MANIFEST file, which it otherwise reads only when opening."""
+        current = self.path / "CURRENT"
+        while True:
+            try:
+                before = current.read_bytes()
+            except FileNotFoundError:
+                raise Damaged(current, 0, "it is missing") from None
+            try:
+                rocksdict.Rdict.list_cf(str(self.path), self._options)
+            except Exception as error:  # noqa: BLE001
+                if current.read_bytes() == before:  # otherwise RocksDB has just replaced the MANIFEST
+                    raise self._translate(error) from None
+            else:
+                return
+
+    # --- writing
+
+    def write(self, batch: WriteBatch) -> None:
+        try:
+            self._db.write(batch)
+        except Exception as error:  # noqa: BLE001
+            raise self._translate(error) from None
+
+    def flush(self) -> None:
+        """Blocks until all earlier writes are durable."""
+        try:
+            self._db.flush(True)
+        except Exception as error:  # noqa: BLE001
+            raise self._translate(error) from None
+
+    def compact(self, first: bytes | None, last: bytes | None) -> None:
+        """Blocks until the rows from `first` to `last` are compacted. Errors surface in later writes."""
+        options = rocksdict.CompactOptions()
+        options.set_exclusive_manual_compaction(False)
+        options.set_bottommost_level_compaction(rocksdict.BottommostLevelCompaction.force_optimized())
+        self._db.compact_range(first, last, options)
+
+    # --- statistics and errors
+
+    def statistic(self, name: str) -> int:
+        """The integer property `rocksdb.<name>`; 0 once the database is closed."""
+        return 0 if self.closed else self._db.property_int_value(f"rocksdb.{name}") or 0
+
+    def table_files(self) -> list[TableFile]:
+        return [
+            TableFile(file["name"].lstrip("/"), file["size"], file["level"], file["start_key"], file["end_key"])
+            for file in (() if self.closed else self._db.live_files())
+        ]
+
+    def corruption(self, reason: str) -> StorageError:
+        """Reports and returns the error for rows that contradict each other."""
+        return self.report(Damaged(self._reported_path or self.path, 0, reason))
+
+    def report(self, error: StorageError) -> StorageError:
+        """Passes `error` to `on_damage` if it is corruption of an open database, and returns it."""
+        if isinstance(error, Damaged) and not self.closed:
+            self.on_damage(error)
+        return error
+
+    def read_error(self, error: Exception) -> StorageError:
+        """Translates the error of a read. As in Bitcask, data that cannot be read counts as corrupt."""
+        if isinstance(error, rocksdict.DbClosedError):
+            return Failed(f"{self.path} is closed")
+        return self._damaged(str(error))
+
+    def _translate(self, error: Exception) -> StorageError | OSError:
+        """Translates an error that may be due to corruption or to the operating system."""
+        text = str(error)
+        if isinstance(error, rocksdict.DbClosedError):
+            return Failed(f"{self.path} is closed")
+        if "lock hold by current process" in text or "While lock file" in text:
+            return Locked(self.path)
+        matches = [code for code in errno.errorcode if os.strerror(code) in text]
+        code = max(matches, key=lambda each: len(os.strerror(each)), default=0)
+        if code == errno.ENOENT or not (code or text.startswith("IO error")):
+            return self._damaged(text)
+        return OSError(code or errno.EIO, text, str(self.path))
+
+    def _damaged(self, text: str) -> Damaged:
+        directory = self._reported_path or self.path
+        name, offset = _FILE_NAME.search(text), _OFFSET.search(text)
+        reason = text.replace(str(self.path), str(directory))
+        return Damaged(directory / name[0] if name else directory, int(offset[1]) if offset else 0, reason)
+
+
+class Cursor:
+    """A point-in-time view of rows. Later writes, compactions and closing the database do not affect it."""
+
+    def __init__(self, database: Database, iterator: Any, stop: bytes) -> None:
+        self._database = database
+        self._iterator = iterator  # never copied to a local variable, which a traceback could keep alive
+        self._stop = stop  # the iterator points into this object
+
+    def get(self, row_key: bytes) -> bytes | None:
+        self._iterator.seek(row_key)
+        value: bytes | None = self._iterator.value() if self._iterator.key() == row_key else None
+        self._check()
+        return value
+
+    def keys(self, start: bytes, limit: int) -> list[bytes]:
+        """The first `limit` row keys from `start` on. `limit` must be positive."""
+        found: list[bytes] = []
+        self._iterator.seek(start)
+        while (key := self._iterator.key()) is not None:
+            found.append(key)
+            if len(found) == limit:
+                break
+            self._iterator.next()
+        self._check()
+        return found
+
+    def rows(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the key and value of each row from `start` on. The cursor must not be used otherwise meanwhile."""
+        self._iterator.seek(start)
+        while (key := self._iterator.key()) is not None:
+            yield key, self._iterator.value()
+            self._iterator.next()
+        self._check()
+
+    def _check(self) -> None:
+        try:
+            self._iterator.status()
+        except Exception as error:  # noqa: BLE001
+            raise self._database.report(self._database.read_error(error)) from None
+
+    def close(self) -> None:
+        """Releases the view. May run in any thread."""
+        self._iterator = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()

@@ -1,0 +1,102 @@
+"""The files of the RocksDB engine in a data directory.
+
+| name                     | meaning                                                                          |
+| ------------------------ | -------------------------------------------------------------------------------- |
+| `rocksdb-<random>/`      | the *store*: RocksDB's own files                                                 |
+| `rocksdb-<random>/state` | the format version, and the last index that is known to be durable               |
+| `000001.0.data/`         | an empty directory that stops older versions (`respkv.storage.directory`)        |
+
+RocksDB takes a truncated MANIFEST for an interrupted write and silently opens an older state; `state` exposes that.
+
+The name of the store is random because a frozen view keeps a closed database alive. When that is finally released,
+RocksDB deletes the files that it does not know in its directory, which must not hold a newer database by then.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from respkv.fileio import checkedfile
+from respkv.fileio.disk import DIRECTORY_MODE, Disk
+from respkv.storage.directory import GUARD_NAME, INSTALLED, MOVING, ROCKSDB_PREFIX
+from respkv.storage.errors import Damaged, NewerFormat
+from respkv.storage.formats import refuse_newer_file
+
+FORMAT: Final = 1
+SNAPSHOT_MAGIC: Final = b"RKVROCK1"
+STATE_NAME: Final = "state"
+
+
+class _State(msgspec.Struct):
+    format: int
+    synced: int = 0
+
+
+def find_store(path: Path) -> Path | None:
+    """The store that the data directory `path` has once any interrupted installation is complete; None if it has none.
+
+    Raises `Damaged` if it has several.
+    """
+    parents = [path / INSTALLED] if (path / INSTALLED).exists() else [path, path / MOVING]
+    found = sorted(store for parent in parents for store in parent.glob(f"{ROCKSDB_PREFIX}*"))
+    if len(found) > 1:
+        raise Damaged(path, 0, f"it holds more than one RocksDB directory: {', '.join(each.name for each in found)}")
+    return found[0] if found else None
+
+
+def make_store(path: Path, disk: Disk) -> Path:
+    """Returns the store of the data directory `path`, after creating an empty one if there is none."""
+    store = find_store(path)
+    if store is None:
+        store = path / f"{ROCKSDB_PREFIX}{os.urandom(6).hex()}"
+        store.mkdir(DIRECTORY_MODE)
+        disk.sync_dir(path)
+    return store
+
+
+def is_new(path: Path) -> bool:
+    """Whether no database was ever created in the data directory `path`. The guard is created before the database."""
+    store = find_store(path)
+    return not (path / GUARD_NAME).exists() and not (store and any(store.glob("[0-9CM]*")))
+
+
+def add_guard(path: Path, disk: Disk) -> None:
+    if not (path / GUARD_NAME).exists():
+        (path / GUARD_NAME).mkdir(DIRECTORY_MODE)
+        disk.sync_dir(path)
+
+
+def read_state(path: Path) -> tuple[Path, int]:
+    """Returns the store of the data directory `path` and the last index that is known to be durable in it.
+
+    Raises `Damaged` or `NewerFormat`.
+    """
+    store = find_store(path)
+    if store is None:
+        raise Damaged(path, 0, f"its directory {ROCKSDB_PREFIX}* is missing")
+    state = _read(store)
+    if state is None:
+        raise Damaged(store / STATE_NAME, 0, "it is missing or has a wrong checksum")
+    return store, state.synced
+
+
+def write_state(store: Path, synced: int, disk: Disk) -> None:
+    checkedfile.write(store / STATE_NAME, _State(FORMAT, synced), disk, mode=0o644)
+
+
+def refuse_newer(path: Path) -> None:
+    """Raises `NewerFormat` if a newer version wrote the data or snapshot in the directory `path`. Changes nothing."""
+    refuse_newer_file(path / GUARD_NAME, SNAPSHOT_MAGIC, lambda _head: False)
+    for store in path.glob(f"{ROCKSDB_PREFIX}*"):
+        _read(store)
+
+
+def _read(store: Path) -> _State | None:
+    state = checkedfile.read(store / STATE_NAME, _State)
+    if state is not None and state.format > FORMAT:
+        raise NewerFormat(store / STATE_NAME, str(state.format), str(FORMAT))
+    return state

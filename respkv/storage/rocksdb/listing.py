@@ -1,0 +1,178 @@
+"""Lists and samples keys by bucket, and finds the keys that are due to expire."""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from itertools import accumulate, groupby
+from typing import Final
+
+from respkv.storage.engine import SCAN_KEYS_MAX
+from respkv.storage.rocksdb import rows
+from respkv.storage.rocksdb.database import Database
+from respkv.storage.rocksdb.metadata import Counts, Metadata
+from respkv.storage.rocksdb.rows import DEADLINE_KEY_AT, KEY_AT, Layout
+
+_READ_MIN: Final = 64
+_READ_MAX: Final = 1024  # rows; reading them takes about a millisecond
+_SAMPLE_WINDOW: Final = 64
+_ESTIMATE_SAMPLES: Final = 100
+_HASHES: Final = 1 << 64
+
+
+class KeyTable:
+    """The keys in `table`, which is `HEADS` or `EXPIRING`, ordered by bucket and hash. `counts` counts them.
+
+    No cursor stays open across a yield, because a suspended caller would keep the database and its files alive.
+    """
+
+    def __init__(self, database: Database, metadata: Metadata, table: bytes, counts: Counts) -> None:
+        self._database = database
+        self._metadata = metadata
+        self._table = table
+        self._counts = counts
+        self._ends: tuple[int, range, list[int]] = (-1, range(0), [])  # sequence, buckets and their cumulative counts
+
+    def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, list[bytes]]]:
+        """Implements `Engine.scan`."""
+        if not self._counts.within(buckets):
+            return
+        first = next(filter(self._counts.by_bucket.__getitem__, buckets))
+        start, stop = rows.position(self._table, first, first_hash), rows.position(self._table, buckets.stop)
+        limit, is_complete = _READ_MIN, False
+        while not is_complete:
+            read_at, found = self._metadata.last, self._database.keys(start, stop, limit)
+            parts = [(bucket, list(part)) for bucket, part in groupby(found, rows.bucket_in)]
+            is_complete, limit = len(found) < limit, min(2 * limit, _READ_MAX)
+            if not is_complete and len(parts) > 1:
+                parts.pop()  # the next read may return this bucket whole
+            for bucket, part in parts:
+                if self._metadata.last is not read_at:  # a write has outdated the remaining parts
+                    limit, is_complete = _READ_MIN, False
+                    break
+                start = part[-1] + b"\0"
+                yield bucket, [row_key[KEY_AT:] for row_key in part]
+
+    def keys(self, buckets: range) -> Iterator[bytes]:
+        for _, keys in self.scan(buckets):
+            yield from keys
+
+    def key_at(self, buckets: range, position: int) -> bytes:
+        """Implements `Engine.key_at`. In a large bucket it estimates where the position lies from the uniform
+        distribution of hashes, instead of counting keys."""
+        bucket, offset = self._locate(buckets, position)
+        size = self._counts.by_bucket[bucket]
+        skipped = offset if size <= SCAN_KEYS_MAX else offset % _READ_MAX
+        return self._key_after(bucket, (offset - skipped) * _HASHES // size, skipped)
+
+    def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
+        """Implements `Engine.sample`.
+
+        The first key after a random hash would favor keys that follow a large gap. Skipping a random number of keys
+        averages that bias over `_SAMPLE_WINDOW` gaps.
+        """
+        count = self._counts.within(buckets)
+        if count <= 2 * sample_size:
+            keys = list(self.keys(buckets))
+            return rng.sample(keys, min(sample_size, len(keys)))
+        found: dict[bytes, None] = {}
+        while len(found) < sample_size:
+            bucket, offset = self._locate(buckets, rng.randrange(count))
+            if self._counts.by_bucket[bucket] <= _SAMPLE_WINDOW:
+                found[self._key_after(bucket, 0, offset)] = None
+            else:
+                found[self._key_after(bucket, rng.randrange(_HASHES), rng.randrange(_SAMPLE_WINDOW))] = None
+        return list(found)
+
+    def _locate(self, buckets: range, position: int) -> tuple[int, int]:
+        """The bucket that holds the key at `position` of `buckets`, and the key's position in that bucket."""
+        sequence = self._metadata.last.sequence
+        if self._ends[:2] != (sequence, buckets):
+            self._ends = sequence, buckets, list(accumulate(self._counts.by_bucket[buckets.start : buckets.stop]))
+        ends = self._ends[2]
+        number = bisect_right(ends, position)
+        return buckets[number], position - (ends[number - 1] if number else 0)
+
+    def _key_after(self, bucket: int, first_hash: int, skipped: int) -> bytes:
+        """The key that is `skipped` keys after `first_hash`, wrapping around at the end of the bucket."""
+        with self._database.cursor(rows.position(self._table, bucket + 1), fill_cache=True) as cursor:
+            found = cursor.keys(rows.position(self._table, bucket, first_hash), skipped + 1)
+            if len(found) <= skipped and first_hash:
+                found += cursor.keys(rows.position(self._table, bucket), skipped + 1 - len(found))
+        if len(found) <= skipped:
+            raise self._database.corruption(f"bucket {bucket} has fewer keys than were counted")
+        return found[skipped][KEY_AT:]
+
+
+class Deadlines:
+    """Implements `respkv.storage.engine.ExpiryIndex`. `expiry` looks up the expiry of a key.
+
+    Removed keys leave tombstones at the start of the index until they are compacted. Each section therefore has a
+    *floor*, a row key below which it has no rows, and searches start there.
+    """
+
+    def __init__(
+        self, database: Database, layout: Layout, metadata: Metadata, expiry: Callable[[bytes], int | None]
+    ) -> None:
+        self.table = KeyTable(database, metadata, rows.EXPIRING, metadata.expiring)
+        self._database = database
+        self._layout = layout
+        self._counts = metadata.expiring
+        self._expiry = expiry
+        self._floors = [rows.deadline_row(section) for section in range(len(layout.sections))]
+        self._first_section = 0
+
+    def added(self, row_keys: Iterable[bytes]) -> None:
+        """Lowers the floors for rows that were added to the index."""
+        floors = self._floors
+        for row_key in row_keys:
+            floors[row_key[1]] = min(row_key, floors[row_key[1]])
+
+    def raise_floors(self, now_ms: int) -> None:
+        """Skips the tombstones up to `now_ms`, so that they do not accumulate on a replica that never calls `due`."""
+        for section in range(len(self._floors)):
+            self._first_due(section, now_ms, 1)
+
+    def due(self, now_ms: int, limit: int) -> list[bytes]:
+        found: list[bytes] = []
+        count = len(self._floors)
+        self._first_section += 1  # so that a busy section does not starve the others
+        for section in range(self._first_section, self._first_section + count):
+            if len(found) < limit:
+                found += self._first_due(section % count, now_ms, limit - len(found))
+        return [row_key[DEADLINE_KEY_AT:] for row_key in found]
+
+    def due_in(self, buckets: range, now_ms: int) -> Iterator[list[bytes]]:
+        for section in self._layout.sections_of(buckets):
+            found = self._first_due(section, now_ms, _READ_MAX)
+            while found:
+                yield [row_key[DEADLINE_KEY_AT:] for row_key in found if rows.bucket_in_deadline(row_key) in buckets]
+                if len(found) < _READ_MAX:
+                    break
+                found = self._database.keys(found[-1] + b"\0", rows.deadline_row(section, now_ms + 1), _READ_MAX)
+
+    def estimate_due(self, buckets: range, now_ms: int) -> int:
+        counted = 0
+        for section in self._layout.sections_of(buckets):
+            found = self._first_due(section, now_ms, _READ_MAX)
+            counted += sum(rows.bucket_in_deadline(row_key) in buckets for row_key in found)
+            if len(found) == _READ_MAX:
+                sample = self.table.sample(buckets, _ESTIMATE_SAMPLES, random.Random(now_ms))
+                due = sum((self._expiry(key) or 0) <= now_ms for key in sample)
+                return max(counted, self._counts.within(buckets) * due // max(1, len(sample)))
+        return counted
+
+    def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
+        return self.table.sample(range(self._layout.bucket_count), sample_size, rng)
+
+    def _first_due(self, section: int, now_ms: int, limit: int) -> list[bytes]:
+        """The first `limit` row keys of `section` that are due. Raises its floor."""
+        if not self._counts.by_section[section]:
+            return []
+        stop = rows.deadline_row(section, now_ms + 1)
+        if self._floors[section] >= stop:
+            return []
+        found = self._database.keys(self._floors[section], stop, limit)
+        self._floors[section] = found[0] if found else stop
+        return found

@@ -1,0 +1,100 @@
+"""Manual compaction and verification. RocksDB runs its regular flushes and compactions in its own threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import pairwise
+from typing import Final
+
+from respkv.storage.errors import Damaged
+from respkv.storage.rocksdb import rows
+from respkv.storage.rocksdb.database import Database, TableFile
+
+_WAIT_S: Final = 0.02
+_VERIFY_SLICE_BYTES: Final = 512 << 10
+_ROW_COST_BYTES: Final = 200  # the bytes that take as long to read as stepping to the next row
+
+_Range = tuple[bytes | None, bytes | None]
+
+
+class Compaction:
+    """A manual compaction of the whole database, one file of its last level at a time to limit the space needed.
+
+    A step can take seconds, so it runs in a thread of its own. The caller's jobs only wait for it briefly, which leaves
+    the caller free to sync or close the engine.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        files = database.table_files()
+        last_level = max((file.level for file in files), default=0)
+        ends = sorted(file.last for file in files if file.level == last_level and last_level)[:-1]
+        self._ranges: list[_Range] = list(pairwise([None, *ends, None]))[::-1]
+        self._thread: threading.Thread | None = None
+
+    def run(self, has_room: Callable[[int], bool]) -> Iterator[Callable[[], None]]:
+        """Yields jobs until the compaction is complete; a later call continues a dropped one. A range is skipped unless
+        `has_room` for the size of its files."""
+        while True:
+            while self._thread is not None and self._thread.is_alive():
+                yield partial(self._thread.join, _WAIT_S)
+            if not self._ranges:
+                return
+            first, last = self._ranges.pop()
+            if has_room(sum(file.size_bytes for file in self._database.table_files() if _overlaps(file, first, last))):
+                self._thread = threading.Thread(
+                    target=self._database.compact, args=(first, last), name="compaction", daemon=True
+                )
+                self._thread.start()
+
+    def wait(self) -> None:
+        """Blocks until the running step has ended."""
+        if self._thread is not None:
+            self._thread.join()
+
+
+def _overlaps(file: TableFile, first: bytes | None, last: bytes | None) -> bool:
+    return (first is None or file.last >= first) and (last is None or file.first <= last)
+
+
+def verify(database: Database) -> Iterator[None]:
+    """Reads all rows from disk, in slices of about 2 ms. Reports and raises `Damaged` if a file is missing, truncated
+    or corrupt."""
+    try:
+        _verify_sizes(database)
+        database.verify_manifest()
+    except Damaged as corruption:
+        database.report(corruption)
+        raise
+    database.drop_cache()
+    start: bytes | None = b""
+    while start is not None:
+        yield
+        start = _verify_slice(database, start)
+
+
+def _verify_sizes(database: Database) -> None:
+    """RocksDB keeps its files open, so reads would not notice that one was deleted."""
+    for file in database.table_files():
+        path = database.path / file.name
+        try:
+            size_bytes = path.stat().st_size
+        except FileNotFoundError:
+            if any(other.name == file.name for other in database.table_files()):  # not just compacted
+                raise Damaged(path, 0, "it is missing") from None
+        else:
+            if size_bytes != file.size_bytes:
+                raise Damaged(path, size_bytes, f"it was written with {file.size_bytes} bytes")
+
+
+def _verify_slice(database: Database, start: bytes) -> bytes | None:
+    """Reads some rows from `start` on, and returns where to continue; None at the end."""
+    cost = 0
+    with database.cursor(rows.END) as cursor:
+        for row_key, value in cursor.rows(start):
+            cost += _ROW_COST_BYTES + len(value)
+            if cost >= _VERIFY_SLICE_BYTES:
+                return row_key + b"\0"
+    return None

@@ -1,0 +1,249 @@
+"""The read-only members of `respkv.storage.engine.Engine`, on RocksDB. The protocol documents each of them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import closing
+from typing import Final, Literal
+
+from respkv.storage import record
+from respkv.storage.cache import ReadCache
+from respkv.storage.engine import LARGE_BYTES, Measure, StoredRecord, hash_of
+from respkv.storage.record import STRING, Record, make_record
+from respkv.storage.rocksdb import rows
+from respkv.storage.rocksdb.database import Database
+from respkv.storage.rocksdb.listing import Deadlines, KeyTable
+from respkv.storage.rocksdb.metadata import Metadata
+from respkv.storage.rocksdb.rows import Head, Layout
+from respkv.storage.rocksdb.values import FrozenView, LargeValueReader, Values
+
+_HEADS_MAX: Final = 256
+
+
+class Reader:
+    """The read path. The most recently read heads are cached until the next write, because one command asks several
+    questions about the same key."""
+
+    def __init__(self, database: Database, layout: Layout, cache_bytes: int) -> None:
+        self._database = database
+        self._layout = layout
+        self._metadata = metadata = Metadata(database, layout)
+        self._keys = KeyTable(database, metadata, rows.HEADS, metadata.keys)
+        self._values = Values(database)
+        self._heads: dict[bytes, Head | None] = {}
+        self.bucket_of = layout.bucket_of
+        self.group_of = layout.group_of
+        self.bucket_count = layout.bucket_count
+        self.hidden = layout.hidden
+        self.cache = ReadCache(cache_bytes)
+        self.expiry: Callable[[bytes], int | None] = self._expiry
+        self.deadlines = Deadlines(database, layout, metadata, self._expiry)
+
+    def _head(self, key: bytes, bucket: int | None = None) -> Head | None:
+        heads = self._heads
+        if key in heads:
+            return heads[key]
+        if bucket is None:
+            bucket = self.bucket_of(key)
+        if not self._metadata.keys.by_bucket[bucket]:
+            return None
+        stored = self._database.get(rows.head_row(bucket, key))
+        if len(heads) >= _HEADS_MAX:
+            heads.clear()
+        head = heads[key] = None if stored is None else rows.decode_head(stored)
+        return head
+
+    # --- one key
+
+    def __contains__(self, key: bytes) -> bool:
+        return self.cache.get_cached(key) is not None or self._head(key) is not None
+
+    def has(self, key: bytes, bucket: int) -> bool:
+        return self.cache.get_cached(key) is not None or self._head(key, bucket) is not None
+
+    def is_live(self, key: bytes, now_ms: int) -> bool:
+        expire_ms = self.stored_expiry(key)
+        return expire_ms is not None and not 0 < expire_ms <= now_ms
+
+    def stored_expiry(self, key: bytes) -> int | None:
+        cached = self.cache.get_cached(key)
+        if cached is not None:
+            return 0 if isinstance(cached, bytes) else cached[0]
+        head = self._head(key)
+        return None if head is None else head.expire_ms
+
+    def _expiry(self, key: bytes) -> int | None:
+        return (self.stored_expiry(key) or None) if self._metadata.expiring.total else None
+
+    def type_of(self, key: bytes) -> int:
+        head = self._head(key)
+        return 0 if head is None else head.type
+
+    def get(self, key: bytes, bucket: int | None = None) -> Record | None:
+        head = self._head(key, bucket)
+        if head is None:
+            return None
+        if head.chain is None:
+            value = head.value
+        elif head.chain.base_bytes > rows.CHUNK_BYTES and head.type == STRING:  # bypasses the block cache
+            value = b"".join(LargeValueReader(self._database, key, head, head.chain.length))
+        else:
+            value = b"".join(self._values.contents(key, head) if head.type == STRING else self._values.base(head))
+        return make_record((head.type, head.expire_ms, value))
+
+    def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
+        cached = self.cache.get_cached(key)
+        if cached is not None:
+            return cached if isinstance(cached, bytes) else False
+        head = self._head(key, bucket)
+        if head is None:
+            return None
+        if head.type != STRING or head.expire_ms or head.chain is not None:
+            return False
+        self.cache.add(key, head.value)
+        return head.value
+
+    def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
+        """Never calls `before_read`, because the head holds the metadata of a large value."""
+        cached = self.cache.get_cached(key)
+        if cached is not None:
+            return cached if isinstance(cached, bytes) else make_record((STRING, cached[0], cached[1]))
+        head = self._head(key)
+        if head is None:
+            return None
+        if head.chain is not None and head.chain.base_id:
+            return self.measure(key, self.bucket_of(key)) or self.get(key)
+        if head.type == STRING:
+            self.cache.add(key, (head.expire_ms, head.value) if head.expire_ms else head.value)
+            if not head.expire_ms:
+                return head.value
+        return make_record((head.type, head.expire_ms, head.value))
+
+    def measure(self, key: bytes, bucket: int) -> Measure | None:
+        head = self._head(key, bucket)
+        if head is None:
+            return None
+        length = len(head.value) if head.chain is None else head.chain.length
+        return Measure(head.type, head.expire_ms, length) if length >= LARGE_BYTES else None
+
+    def is_short(self, key: bytes) -> bool:
+        head = self._head(key)
+        return head is not None and head.chain is None
+
+    def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
+        head = self._head(key, bucket)
+        if head is None or head.chain is None or head.chain.length < value_bytes_min:
+            return None
+        if head.type != STRING and head.chain.has_deltas:
+            return None
+        return LargeValueReader(self._database, key, head, head.chain.length)
+
+    def base(self, key: bytes, bucket: int) -> Record | None:
+        head = self._head(key, bucket)
+        return None if head is None else _joined(next(self._values.records(key, head)))
+
+    def versions(self, key: bytes, bucket: int) -> list[Record]:
+        head = self._head(key, bucket)
+        return [] if head is None or head.type == STRING else list(map(_joined, self._values.records(key, head)))
+
+    def deltas_of(self, key: bytes) -> list[bytes]:
+        return [b"".join(each.chunks) for each in self._deltas(key)]
+
+    def sizes_of_deltas(self, key: bytes) -> list[int]:
+        return [each.value_bytes for each in self._deltas(key)][::-1]
+
+    def _deltas(self, key: bytes) -> Iterable[StoredRecord]:
+        head = self._head(key)
+        return () if head is None else self._values.deltas(key, head)
+
+    def fingerprint(self, key: bytes) -> bytes:
+        head = self._head(key)
+        if head is None:
+            return b""
+        chain = head.chain
+        if chain is not None and not chain.has_deltas:
+            return record.fingerprint_with(head.type, head.expire_ms, key, chain.base_bytes, chain.base_crc)
+        return record.fingerprint_of(key, Record(head.type, head.expire_ms, b"".join(self._values.contents(key, head))))
+
+    def stored_bytes(self, key: bytes) -> int:
+        head = self._head(key)
+        return 0 if head is None else head.stored_bytes(key)
+
+    # --- detecting changes
+
+    def record_version(self, key: bytes) -> int | None:
+        head = self._head(key)
+        return None if head is None else head.version
+
+    def value_version(self, key: bytes) -> int | None:
+        head = self._head(key)
+        return None if head is None else head.version if head.chain is None else head.chain.value_version
+
+    def base_version(self, key: bytes) -> int | None:
+        head = self._head(key)
+        return None if head is None else head.version if head.chain is None else head.chain.base_version
+
+    def appended_versions(self) -> Container[int]:
+        return (self._metadata.last.sequence,)
+
+    def mark_time(self) -> None:
+        """Does nothing: each head holds the exact time of its write."""
+
+    def written_ms(self, keys: Iterable[bytes]) -> list[int]:
+        return [self._metadata.last.clock_ms if head is None else head.written_ms for head in map(self._head, keys)]
+
+    # --- counting, listing and sampling
+
+    def __len__(self) -> int:
+        return self.key_count()
+
+    def __iter__(self) -> Iterator[bytes]:
+        yield from self._keys.keys(range(self.hidden.start))
+        yield from self._keys.keys(range(self.hidden.stop, self.bucket_count))
+
+    def key_count(self, buckets: range | None = None) -> int:
+        counts = self._metadata.keys
+        return counts.total - counts.within(self.hidden) if buckets is None else counts.within(buckets)
+
+    def bucket_size(self, bucket: int) -> int:
+        return self._metadata.keys.by_bucket[bucket]
+
+    def keys_in(self, bucket: int) -> list[bytes]:
+        return list(self._keys.keys(range(bucket, bucket + 1)))
+
+    def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, list[bytes]]]:
+        return self._keys.scan(buckets, first_hash)
+
+    def key_at(self, buckets: range, position: int) -> bytes:
+        return self._keys.key_at(buckets, position)
+
+    def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
+        return self._keys.sample(buckets, sample_size, rng)
+
+    def freeze(self, buckets: range) -> FrozenView:
+        return FrozenView(self._database, buckets)
+
+    def export(self) -> Iterator[StoredRecord]:
+        with closing(self.freeze(range(self.bucket_count))) as view:
+            for key, head in view.heads():
+                yield from view.values.records(key, head)
+
+    def disk_order(self, key: bytes) -> int:
+        return self.bucket_of(key) << 64 | hash_of(key)
+
+    # --- expiries
+
+    @property
+    def expiring_count(self) -> int:
+        return self._metadata.expiring.total
+
+    def expiring_count_in(self, buckets: range) -> int:
+        return self._metadata.expiring.within(buckets)
+
+    def expiring(self, buckets: range) -> Iterator[bytes]:
+        return self.deadlines.table.keys(buckets)
+
+
+def _joined(stored: StoredRecord) -> Record:
+    return Record(stored.type, stored.field, b"".join(stored.chunks))

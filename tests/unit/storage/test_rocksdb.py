@@ -1,0 +1,120 @@
+"""What is specific to the RocksDB engine. `tests/contract` covers the behavior that all engines share."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.fileio import checkedfile
+from respkv.fileio.disk import Disk
+from respkv.storage.batch import Batch
+from respkv.storage.errors import Damaged, NewerFormat
+from respkv.storage.opening import check_directory, open_engine, refuse_newer, unsupported_settings
+from respkv.storage.rocksdb import metadata, rows
+from respkv.storage.rocksdb.throttle import DELAY_MAX_S, STEP_BYTES, STEP_DELAY_S, Throttle
+from tests.contract.test_engine import ALL, FIRST, LARGE, LAYOUT, entry, fill_large_bucket, put, put_every_kind, run
+
+
+def open_rocksdb(path: Path) -> Any:
+    return open_engine(path, "rocksdb", **LAYOUT)
+
+
+def written_store(path: Path) -> Path:
+    with open_rocksdb(path) as engine:
+        put_every_kind(engine)
+    return next(path.glob("rocksdb-*"))
+
+
+def files_in(path: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
+
+
+@pytest.mark.parametrize("fault", ["MANIFEST", "CURRENT", "state", "store"])
+def test_lost_metadata_is_corruption_and_nothing_is_deleted(tmp_path: Path, fault: str) -> None:
+    store = written_store(tmp_path)
+    if fault == "MANIFEST":  # RocksDB alone would open the state before the last flush
+        manifest = next(store.glob("MANIFEST-*"))
+        os.truncate(manifest, manifest.stat().st_size - 20)
+    elif fault == "store":
+        shutil.rmtree(store)
+    else:
+        (store / fault).unlink()
+    before = files_in(tmp_path)
+    assert [finding.kind for finding in check_directory(tmp_path, **LAYOUT)] == ["damage"]
+    with pytest.raises(Damaged):
+        open_rocksdb(tmp_path)
+    assert files_in(tmp_path) == before
+
+
+def test_verification_notices_a_file_that_was_deleted_while_open(tmp_path: Path) -> None:
+    store = written_store(tmp_path)
+    with open_rocksdb(tmp_path) as engine:
+        next(store.glob("*.sst")).unlink()
+        with pytest.raises(Damaged, match="missing"):
+            run(engine.verify())
+
+
+def test_a_newer_format_is_refused(tmp_path: Path) -> None:
+    checkedfile.write(written_store(tmp_path) / "state", {"format": 2}, Disk())
+    for use in (refuse_newer, open_rocksdb):
+        with pytest.raises(NewerFormat):
+            use(tmp_path)
+
+
+def test_counts_are_restored_from_any_position_among_the_summaries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metadata, "SUMMARIES_MAX", 3)
+    for index in range(7):
+        with open_rocksdb(tmp_path) as engine:
+            assert (engine.applied, engine.key_count(ALL), engine.expiring_count) == (index, index, index // 2)
+            put(engine, b"%d" % index, expire_ms=index % 2)
+    assert check_directory(tmp_path, **LAYOUT) == []
+
+
+def test_deleted_cleared_and_uncommitted_values_leave_no_rows(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        put_every_kind(engine)
+        with entry(engine) as batch:
+            batch.clear(b"4")
+            for key in (b"0plain", b"2large", b"3patched"):
+                batch.delete(key)
+        batch = Batch(engine)
+        batch.put_long(0, b"0interrupted", [memoryview(LARGE)])
+        next(engine.append_in_slices(engine.applied + 1, 1, 0, *batch.in_parts()))()
+    with open_rocksdb(tmp_path) as engine:
+        assert {row_key[:1] for row_key in engine._database.keys(b"", rows.END, 99)} == {rows.COUNTS, rows.SUMMARIES}
+
+
+def test_a_snapshot_does_not_flush(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        put_every_kind(engine)
+        engine.snapshot().close()
+        assert not list(tmp_path.rglob("*.sst"))
+
+
+def test_estimates_in_a_large_bucket_are_close(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        keys = fill_large_bucket(engine, expire_ms=5)
+        put(engine, *keys[::2], expire_ms=9)
+        assert engine.deadlines.estimate_due(FIRST, 5) == pytest.approx(len(keys) / 2, rel=0.3)
+        assert len({engine.key_at(FIRST, position) for position in range(0, len(keys), 100)}) > len(keys) // 110
+
+
+def test_writes_are_delayed_in_proportion_to_the_backlog_and_never_for_long() -> None:
+    statistics, delays = Counter[str](), list[float]()
+    throttle = Throttle(statistics.__getitem__, delays.append)
+    for files in (20, 40, 400):
+        statistics["num-files-at-level0"] = files
+        throttle.wrote(STEP_BYTES)
+    assert delays == [STEP_DELAY_S, DELAY_MAX_S]
+
+
+def test_only_rocksdb_has_unsupported_settings() -> None:
+    assert not unsupported_settings("bitcask")
+    assert set(unsupported_settings("rocksdb")) == {"maxmemory", "maxmemory-policy"}
