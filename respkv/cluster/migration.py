@@ -5,7 +5,7 @@ A *migration* is the step of a change that moves a set of slots from a source sh
 | state         | entered by                             | ends when                                          |
 | ------------- | -------------------------------------- | -------------------------------------------------- |
 | `copying`     | the coordinator (`begin`)              | it is handed over or aborted                       |
-| `handed_over` | the handover (`after_handover`)        | the source reports that it has dropped the keys    |
+| `handed_over` | the handover (`after_handover`)        | both have applied it, and the source has no copies |
 | `aborted`     | the operator, by cancelling the change | the target reports that it has dropped its copies  |
 
 The *handover* is the cross-shard transaction that makes the target the owner. Every state change is a compare-and-set
@@ -56,15 +56,18 @@ def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterV
     slots = counted(len(migration.slots), "slot")
     if migration.state == "copying":
         return f"copying {slots} from shard {migration.source} to shard {migration.target}"
-    shard = migration.source if migration.state == "handed_over" else migration.target
-    if shard not in view.leaders:
-        return f"shard {shard} has no leader"
-    leader, report = view.leaders[shard]
-    # A report from before the handover or the cancellation can show no hidden slots too.
-    has_map = view.reports[leader].revision >= cluster_map.revision
-    if has_map and report.slot_epoch >= cluster_map.topology.shards[shard].slot_epoch and not report.hidden_slots:
-        return ""
-    return f"shard {shard} is deleting the keys of {slots} that it does not own"
+    shards = (migration.source, migration.target) if migration.state == "handed_over" else (migration.target,)
+    for shard in shards:
+        if shard not in view.leaders:
+            return f"shard {shard} has no leader"
+        leader, report = view.leaders[shard]
+        # A report from before the handover or the cancellation can show no hidden slots too.
+        has_map = view.reports[leader].revision >= cluster_map.revision
+        if not has_map or report.slot_epoch < cluster_map.topology.shards[shard].slot_epoch:
+            return f"shard {shard} has not applied the new cluster map yet"
+        if report.hidden_slots:
+            return f"shard {shard} is deleting the keys of {slots} that it does not own"
+    return ""
 
 
 def percent_done(migration: Migration, view: ClusterView) -> int:

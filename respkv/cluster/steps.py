@@ -103,8 +103,10 @@ def blocked_by(cluster_map: ClusterMap, view: ClusterView) -> str:
 
 
 def _migration_obstacle(cluster_map: ClusterMap, current: Migration, view: ClusterView) -> str:
-    if current.state != "copying":
-        return _outage(cluster_map, view, 0, current.source if current.state == "handed_over" else current.target)
+    if current.state == "aborted":
+        return _outage(cluster_map, view, 0, current.target)
+    if current.state == "handed_over":
+        return _outage(cluster_map, view, 0, current.source, current.target)
     if reason := _copy_obstacle(cluster_map, view, current.source, current.target):
         return reason
     _, report = view.leaders[current.source]

@@ -172,9 +172,11 @@ def test_a_handover_raises_the_slot_epochs_and_ends_when_the_source_has_dropped_
     assert [slot for slot in range(SLOTS) if topology.slots[slot] == 2] == list(current.slots)
     with pytest.raises(ValueError, match="not being copied"):
         migration.after_handover(cluster.map, current.id)
-    for stale in ({"slot_epoch": 0}, {"hidden_slots": 1}):
-        cluster.shard_fields[0] = stale
-        assert "shard 0 is deleting the keys" in str(cluster.step())
+    for shard in (0, 2):
+        cluster.shard_fields = {shard: {"slot_epoch": 0}}
+        assert f"shard {shard} has not applied" in str(cluster.step())
+    cluster.shard_fields = {0: {"hidden_slots": 1}}
+    assert "shard 0 is deleting the keys" in str(cluster.step())
     cluster.shard_fields.clear()
     assert cluster.step() is None
     assert cluster.until_copying().id > current.id
@@ -198,7 +200,7 @@ def test_cancelling_later_waits_for_the_target_to_drop_its_copies_and_rebalance_
     cluster.until_copying()
     cluster.submit(CANCEL)
     cluster.node_fields["n4"] = {"revision": cluster.map.revision - 1}
-    assert "shard 2 is deleting the keys" in str(cluster.step())
+    assert "shard 2 has not applied" in str(cluster.step())
     cluster.node_fields.clear()
     cluster.shard_fields[2] = {"hidden_slots": 1}
     assert "shard 2 is deleting the keys" in str(cluster.step())
