@@ -19,11 +19,12 @@ from respkv.keyspace.system import PARTS_BUCKET, TIMERS_BUCKET
 from respkv.keyspace.values import ChangeInFlight
 from respkv.keyspace.victims import victims
 from respkv.reply import NULL_ARRAY, OK
+from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
 from respkv.shard.migration import copy
 from respkv.shard.migration.mover import Phase
 from respkv.shard.pipeline.batcher import DiscardingCaller
 from respkv.shard.protocol.blocking import Block
-from respkv.shard.protocol.cross_shard import VALIDATE_OP
+from respkv.shard.protocol.cross_shard import CROSS_OP, VALIDATE_OP
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from respkv.shard.state.restriction import Restriction
@@ -231,6 +232,18 @@ def test_a_flush_of_either_shard_starts_a_new_attempt(world: ShardWorld, shard: 
     assert world.try_handover() is None
     assert world("GET {a}k") == (None if shard == 1 else b"v")
     assert world("GET {a}other", 3) == (None if (shard, flush) == (1, "FLUSHALL") else b"v")
+
+
+def test_transactions_on_all_shards_skip_a_drained_shard(world: ShardWorld) -> None:
+    world.on(1, "SET {own}left v")
+    world("SET {own}k v")
+    cross_shard = world.nodes["a"].cross_shard
+    world.ownership = world.ownership._replace(owning=(0, 2), writable=(0, 2))
+    cross_shard.follow(world.ownership)
+    assert [world(line) for line in ("DBSIZE", "SWAPDB 0 1", "FLUSHALL")] == [1, OK, OK]
+    assert world.on(0, exec_args([], [step_args(TakeSnapshot())], CROSS_OP))[0] == [0, 2]
+    cross_shard.cuts.close()
+    assert world.on(1, "DBSIZE") == 1
 
 
 def test_a_handover_for_another_map_changes_nothing(world: ShardWorld) -> None:
