@@ -34,8 +34,10 @@ def describe_step(change: ChangeStatus) -> str:
 
 
 def describe_progress(change: ChangeStatus) -> str:
-    """Describes a membership change: its step, its overall percentage and what it waits for."""
-    return f"{describe_step(change)} ({change.percent}%)" + (f": {change.waiting_for}" if change.waiting_for else "")
+    """Describes a membership change: its step, the slots it has moved, its percentage and what it waits for."""
+    slots = f", {change.slots_moved} of {change.slots} slots moved" if change.slots else ""
+    reason = change.blocked_by or change.waiting_for
+    return f"{describe_step(change)}{slots} ({change.percent}%)" + (f": {reason}" if reason else "")
 
 
 class ChangeClient:

@@ -58,6 +58,8 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         target: the nodes that the cluster map assigns to it, which differ from `voters` during a change.
+        slots: the number of hash slots that it owns.
+        commands: a counter of the commands that the leader has received. It is comparable only under the same leader.
         keys, bytes: the leader's key count and data size, or else those of the most up-to-date replica.
         max_lag: the largest number of committed Raft log entries that any voter has not applied.
         prepared_ms: for how long the leader has awaited the outcome of a cross-shard transaction; 0 if it awaits none.
@@ -69,6 +71,8 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
     non_voters: tuple[str, ...] | None
     target: tuple[str, ...] | None
     has_majority: bool | None
+    slots: int | None
+    commands: int | None
     keys: int | None
     bytes: int | None
     max_lag: int | None
@@ -92,7 +96,13 @@ class ClusterSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChangeSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """The running change. `progress` is one line of text: its current step, its percentage and what it waits for."""
+    """The running change.
+
+    Attributes:
+        slots, slots_moved: the number of hash slots that it moves between shards, and how many have moved.
+        blocked_by: the missing majority or lack of room that stops it from moving slots; otherwise empty.
+        progress: one line of text with its current step, its percentage and what it waits for.
+    """
 
     id: int
     title: str
@@ -102,6 +112,9 @@ class ChangeSummary(msgspec.Struct, frozen=True, kw_only=True):
     shard: int | None
     percent: int
     waiting_for: str
+    slots: int
+    slots_moved: int
+    blocked_by: str
     progress: str
 
 
@@ -217,7 +230,8 @@ def _shard(
         leader = members.leader  # it is connected to its peers, but could not be queried from here
     voters, non_voters = (None, None) if members is None else (members.voters, members.non_voters)
     lags = [each.lag for each in replicas if each.node not in (non_voters or ())]
-    prepared_ms = next((node.shards.get(number, {}).get("prepared_ms") for node in nodes if node.node == leader), None)
+    at_leader = next((node.shards.get(number, {}) for node in nodes if node.node == leader), {})
+    prepared_ms, commands = at_leader.get("prepared_ms"), at_leader.get("commands")
     return ShardSummary(
         shard=number,
         leader=leader,
@@ -225,6 +239,8 @@ def _shard(
         non_voters=non_voters,
         target=None if mapped is None else mapped.replicas,
         has_majority=None if voters is None else 2 * sum(name not in down for name in voters) > len(voters),
+        slots=None if mapped is None else mapped.slots,
+        commands=None if commands is None else int(commands),
         keys=by_recency[0].keys if replicas else None,
         bytes=by_recency[0].bytes if replicas else None,
         max_lag=max(lags, default=0) if replicas else None,

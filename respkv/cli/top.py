@@ -90,7 +90,7 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     bars = "".join(_BARS[round(value / highest * (len(_BARS) - 1))] for value in history)
     head = Text.assemble((f"{history[-1]:,.0f} commands/s  ", "bold"), (bars, "cyan"))
     cross_shard = [_cross_shard(now, before, seconds, history[-1])] if len(now["shards"]) > 1 else []
-    tables = _nodes(now, before), _shards(now), _commands(called, seconds), _slow(now)
+    tables = _nodes(now, before), _shards(now, before, seconds), _commands(called, seconds), _slow(now)
     return Group(head, *cross_shard, *_notices(now), *tables)
 
 
@@ -150,15 +150,26 @@ def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
     return table
 
 
-def _shards(now: dict[str, Any]) -> Table:
-    table = _table("Shards", "shard", "leader", "keys", "size", "max lag", "voters", "non-voters")
+def _shard_rate(shard: dict[str, Any], before: dict[str, Any], seconds: float) -> str:
+    """Returns the shard's commands per second since the sample `before`, or "" if its leader has changed since."""
+    last = next((each for each in before["shards"] if each["shard"] == shard["shard"]), None)
+    if last is None or last["leader"] != shard["leader"] or None in (last["commands"], shard["commands"]):
+        return ""
+    return f"{max(0, shard['commands'] - last['commands']) / seconds:,.0f}"
+
+
+def _shards(now: dict[str, Any], before: dict[str, Any], seconds: float) -> Table:
+    columns = ("leader", "slots", "commands/s", "keys", "size", "max lag", "voters", "non-voters")
+    table = _table("Shards", "shard", *columns)
     for shard in now["shards"]:
         leader = cell("none", "red") if shard["leader"] is None else cell(shard["leader"])
         counts = ["", "", ""]
         if shard["replicas"]:
             counts = [f"{shard['keys']:,}", human_bytes(shard["bytes"]), f"{shard['max_lag']:,}"]
         voters = cell(" ".join(shard["voters"] or ()), "red" if shard["has_majority"] is False else "")
-        table.add_row(str(shard["shard"]), leader, *counts, voters, cell(" ".join(shard["non_voters"] or ()), "yellow"))
+        non_voters = cell(" ".join(shard["non_voters"] or ()), "yellow")
+        load = "" if shard["slots"] is None else f"{shard['slots']:,}", _shard_rate(shard, before, seconds)
+        table.add_row(str(shard["shard"]), leader, *load, *counts, voters, non_voters)
     return table
 
 

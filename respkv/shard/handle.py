@@ -133,6 +133,7 @@ class ShardHandle:
         self.restrictions: dict[Resource, Restriction | None] = {"disk": None, "memory": None, "shard": None}
         self.value_bytes_max = 0  # a write that adds data is refused if it has a larger argument; 0 for no limit
         self.command_counts = [0, 0]  # commands of this node's clients: standalone view, cluster view
+        self._commands_taken = 0  # the sum of what `take_command_counts` has returned
 
         self.state = state = LocalState(None)
         self.batcher = batcher = Batcher(now, self._on_first_write, owner=self)
@@ -428,4 +429,10 @@ class ShardHandle:
         demand[self._node] += standalone
         demand[self.leadership.replicas[0]] += cluster_view
         self.requests.counts, self.command_counts = Counter(), [0, 0]
+        self._commands_taken += demand.total()
         return demand
+
+    @property
+    def commands_received(self) -> int:
+        """The number of commands that this node's clients and other nodes have sent here since the node started."""
+        return self._commands_taken + sum(self.command_counts) + self.requests.counts.total()

@@ -128,6 +128,8 @@ def test_a_browser_shows_cross_shard_rates_if_there_are_several_shards(tmp_path:
     with running_cluster(tmp_path / "data", nodes=1, shards=2, METRICS_PORT=str(port)):
         page = rendered(port, tmp_path / "profile")
     assert "<section><h2>Cross-shard transactions</h2>" in page
+    assert "<th>slots</th><th>commands/s</th>" in page
+    assert page.count("<td>8,192</td><td>0</td>") == 2
     assert "<th>lock waits/s</th></tr><tr><td>0.0 %</td><td>0</td><td>0</td><td>0.0</td><td>0</td></tr>" in page
 
 

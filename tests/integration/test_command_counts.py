@@ -62,10 +62,14 @@ class CountingNode:
             await asyncio.wait_for(_lead(node), 30)
             for handle in node.core.handles:
                 handle.take_command_counts()
+            before = [handle.commands_received for handle in node.core.handles]
             await act(client)
             client[1].close()
             assert all(handle.command_counts[not cluster_view] == 0 for handle in node.core.handles)
-            return [handle.take_command_counts().total() for handle in node.core.handles]
+            counts = [handle.take_command_counts().total() for handle in node.core.handles]
+            received = [handle.commands_received for handle in node.core.handles]
+            assert [now - earlier for now, earlier in zip(received, before, strict=True)] == counts
+            return counts
         finally:
             node.stop()
             await node.run_until_stopped()

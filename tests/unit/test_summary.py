@@ -91,6 +91,25 @@ def test_top_shows_cross_shard_rates_that_are_never_negative() -> None:
     assert after_reset == "cross-shard: 0.0% of commands, 0 rounds/s, 0.0 aborts/s, 0 lock waits/s"
 
 
+def test_top_shows_the_load_of_a_shard_unless_its_leader_has_changed() -> None:
+    before = {"shards": [{"shard": 2, "leader": "n1", "commands": 100}]}
+    assert top._shard_rate({"shard": 2, "leader": "n1", "commands": 5100}, before, 2) == "2,500"
+    assert top._shard_rate({"shard": 2, "leader": "n2", "commands": 5100}, before, 2) == ""
+    assert top._shard_rate({"shard": 3, "leader": "n1", "commands": 5100}, before, 2) == ""
+    assert top._shard_rate({"shard": 2, "leader": "n1", "commands": None}, before, 2) == ""
+
+
+def test_the_summary_has_the_slots_and_load_of_each_shard_and_the_progress_of_a_migration() -> None:
+    change = replace(CHANGE, title="shard add", slots=8192, slots_moved=1024, blocked_by="n1 has no room")
+    view = status([member(1)], [shard(0, "n1", slots=15360), shard(1, "n1", slots=1024)], change=change)
+    node = responding("n1", view, "leader", "leader")
+    node.shards[1]["commands"] = "7"
+    summary = summarize([node])
+    assert [(each.slots, each.commands) for each in summary.shards] == [(15360, None), (1024, 7)]
+    assert summary.change is not None
+    assert summary.change.progress == "step 1 of 2, 1024 of 8192 slots moved (40%): n1 has no room"
+
+
 @pytest.mark.parametrize("count", [1, 2])
 def test_top_shows_cross_shard_rates_only_with_several_shards(count: int, shown: Any) -> None:
     view = status([member(1)], [shard(number, "n1") for number in range(count)])

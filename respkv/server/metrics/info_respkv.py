@@ -13,6 +13,7 @@ data files. The voter status says what durable Raft state a replica has lost: no
 | `log_entries`, `log_bytes`    | the size of the retained Raft log                                                  |
 | `keys`, `bytes`, `live_bytes` | the size of the Bitcask log; expired keys count until they are removed             |
 | `pending_bytes`               | client writes in flight                                                            |
+| `commands`                    | received from clients and other nodes; on a leader, its rate is the shard's load   |
 | `standing`                    | voter status: voter, learner, stranger or new; see `respkv.raft.rejoin`            |
 | `repairs`                     | times this replica was rebuilt because of corruption since the node started        |
 | `prepared`, `prepared_ms`     | 1 if it awaits the outcome of a cross-shard transaction, and for how long it has   |
@@ -61,6 +62,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "repairs": replica.repairs,
         "prepared": int(locks.are_held),
         "prepared_ms": int(locks.held_s * 1000),
+        "commands": replica.handle.commands_received,
     }
     lag = group.lag()
     if lag:
