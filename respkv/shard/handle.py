@@ -14,6 +14,7 @@ The handle creates these components and connects them. None of them calls the ha
 | `OutcomeServer`   | with a replica: answers those queries from the Raft log           |
 | `Applier`         | applies committed entries                                         |
 | `Reads`           | holds the reads that cannot be answered immediately               |
+| `SlotEpochs`      | detects requests that were routed by an outdated slot table       |
 | `BlockedClients`  | holds this node's clients that wait in BLPOP and similar commands |
 | `LocalState`      | selects the state machine that serves reads                       |
 
@@ -37,6 +38,7 @@ from respkv.shard.pipeline.admission import Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.forward_server import ForwardServer, Responder
 from respkv.shard.pipeline.hooks import ServerHooks
@@ -52,6 +54,7 @@ from respkv.shard.protocol.messages import (
     ClientServed,
     Delayed,
     Forward,
+    ForwardLarge,
     ForwardResponse,
     OutcomeQuery,
     OutcomeReport,
@@ -137,6 +140,7 @@ class ShardHandle:
 
         self.state = state = LocalState(None)
         self.batcher = batcher = Batcher(now, self._on_first_write, owner=self)
+        self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send)
@@ -161,10 +165,10 @@ class ShardHandle:
         # Bound directly, to keep a call layer off the per-command path.
         self.write, self.write_all = batcher.write, batcher.write_all
         self.read, self.read_large = reads.add, reads.add_large
-        self.leader, self.lease = leadership.leader, leadership.lease
+        self.leader = leadership.leader
         self.use, self.observe, self.track_usage = state.use, state.observe, state.track_usage
         self.avoid_plain_reads = state.avoid_plain_reads
-        state.on_change = self._bind_read_path
+        state.on_change, state.on_slot_epoch = self._bind_read_path, self._on_slot_epoch
         self._bind_read_path()
 
         self._node = node
@@ -242,7 +246,6 @@ class ShardHandle:
         self.wake = self.inflight.wake = self.reads.wake = wake
         self.leadership.use(group)
         self.leadership.review()
-        self.lease = self.leadership.lease
         self.use(machine)
 
     def _announce_step_down(self) -> None:
@@ -260,13 +263,38 @@ class ShardHandle:
     def route(self, slot_epoch: int) -> None:
         """Declares that later requests are routed by a cluster map in which this shard has the epoch `slot_epoch`.
 
-        Call it at startup and for every new map, in the same loop iteration as the slot table is switched.
+        Call it at startup and for every new map, together with the switch of the slot table: no command may be routed
+        in between. It calls back no client.
         """
         if slot_epoch != self.batcher.slot_epoch:
             self.inflight.close(self.batcher)
             self.batcher.slot_epoch = slot_epoch
+            self._on_slot_epoch()
+
+    @property
+    def slot_epoch(self) -> int:
+        """The shard's slot epoch in the map by which this node routes commands."""
+        return self.batcher.slot_epoch
+
+    def _on_slot_epoch(self) -> None:
+        """Handles a change of the node's slot epoch or of the replica's, which waiting requests may depend on."""
+        self._bind_read_path()
+        if self.inflight.queue or self.reads:
+            self.wake()
+
+    def _bind_lease(self) -> None:
+        """Disables all immediate reads on the leader while the node's slot table disagrees with the replica."""
+        self.leadership.bind_lease(is_usable=self._epochs.node_matches_record)
+        self.lease = self.leadership.lease
+
+    def _bind_stale_reads(self) -> None:
+        """Disables READONLY reads on a follower while the node's slot table disagrees with the replica."""
+        if self.state.reader is not None:
+            self.state.reader.serves_stale_reads = self._epochs.node_matches_record
 
     def _bind_read_path(self) -> None:
+        self._bind_lease()
+        self._bind_stale_reads()
         self.machine, self.get_plain, self.get_cached = self.state.reader, self.state.get_plain, self.state.get_cached
 
     @property
@@ -376,7 +404,7 @@ class ShardHandle:
             BadMessage: the message is invalid and had no effect. The caller must close the connection to `peer`.
         """
         match message := parse(wire):
-            case Forward():
+            case Forward() | ForwardLarge():
                 self.requests.on_forward(peer, message)
                 self.wake()
             case ForwardResponse():

@@ -75,6 +75,12 @@ class ShardNode:
         for shard, machine in enumerate(self.machines):
             machine.settings.cross_shard = self.cross_shard.hooks_for(shard)
         self.movers = [Mover(handle, self.handles.__getitem__) for handle in self.handles]
+        self.adopt_map()
+
+    def adopt_map(self) -> None:
+        """Makes this node's later requests carry the slot epochs of the world's map."""
+        for handle, slot_epoch in zip(self.handles, self.world.slot_epochs, strict=True):
+            handle.route(slot_epoch)
 
     def _add_replica(self, shard: int, engine: Bitcask) -> None:
         names = self.world.names
@@ -182,6 +188,7 @@ class ShardWorld:
         self.now_ms = T
         self.skew_ms = [0] * SHARDS
         self.owners = [owner] * SLOTS
+        self.slot_epochs = [0] * SHARDS
         self.ownership = Ownership(self.owners, tuple(range(SHARDS)), tuple(range(SHARDS)))
         self.move: Move | None = None
         self.ended_id = self.revision = 0
@@ -304,6 +311,10 @@ class ShardWorld:
         is_new, self.revision = revision > self.revision, revision
         for slot in self.move.slots if is_new else ():
             self.owners[slot] = self.move.target
+        if is_new:
+            self.slot_epochs[self.move.source] = self.slot_epochs[self.move.target] = 10 * self.move.id
+        for node in self.nodes.values():
+            node.adopt_map()
         return is_new
 
     def end(self) -> None:

@@ -44,6 +44,7 @@ from respkv.shard.cross_shard.round import Branch, Deferred, Round
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, shard_unavailable
+from respkv.shard.protocol.migration import SLOTS_OP
 from respkv.shard.protocol.operations import can_run, growth_of
 
 log = structlog.get_logger()
@@ -70,6 +71,7 @@ class Coordinator:
         self._is_reachable = is_reachable
         self._stats = stats
         self._round: Round | None = None  # of the current run
+        self._slot_epochs: dict[int, int] = {}  # by shard, as of the start of the round's first transaction
         self._decided: Round | None = None  # its entry may have been proposed, and has not been applied
         self._decided_in = -1  # the term
         self._unavailable: set[int] = set()
@@ -78,6 +80,19 @@ class Coordinator:
         self._may_transfer_at = 0
 
     # -- called by the run
+
+    def begin_transaction(self) -> None:
+        """Must be called when a transaction takes the slot table by which it will route all its commands.
+
+        The node may adopt a newer map while the run is suspended. The round keeps the older slot epochs, so that the
+        participants whose slots have changed refuse it.
+        """
+        if self._round is None:
+            self._slot_epochs = {handle.shard: handle.slot_epoch for handle in self._handles}
+
+    def _slot_epoch_for(self, shard: int, args: list[bytes]) -> int | None:
+        """Returns the slot epoch of the round's branch on `shard`, whose first command is `args`."""
+        return None if args[0] == SLOTS_OP else self._slot_epochs.get(shard, 0)
 
     def is_available(self, shard: int) -> bool:
         """Whether a transaction that needs `shard` should be attempted now."""
@@ -117,7 +132,7 @@ class Coordinator:
             node = self._participant_for(shard)
             if node is None:
                 raise Ended(shard_unavailable())
-            branch = self._round.branches[shard] = Branch(shard, node)
+            branch = self._round.branches[shard] = Branch(shard, node, self._slot_epoch_for(shard, args))
         return self._round.submit(branch, args, position)
 
     def check_memory(self, shard: int, args: list[bytes]) -> None:

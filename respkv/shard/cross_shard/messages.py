@@ -42,7 +42,8 @@ class Execute(Message, tag=100):
     """Commands to execute in a round. After the request with `is_last`, the participant prepares.
 
     `patience` is the number of ticks without a message from the coordinator after which the participant may abandon a
-    round that it has not prepared.
+    round that it has not prepared. `slot_epoch` is the one by which the commands were routed, or None for the commands
+    of a handover, which do not depend on routing.
     """
 
     round: Count
@@ -50,6 +51,7 @@ class Execute(Message, tag=100):
     is_last: bool
     patience: Count
     commands: bytes
+    slot_epoch: Count | None = 0
 
 
 class Outcome(Message, tag=101):

@@ -88,6 +88,7 @@ class _Part:
     """This shard's part in the round `round`, whose coordinator is on the node `coordinator` (empty if unknown).
 
     Attributes:
+        slot_epoch: as in `Execute`.
         request: the request that has not been executed yet.
         executed: the number of commands executed so far.
         unchecked: the number of command arguments processed since the run last had a chance to yield to the event loop.
@@ -107,6 +108,7 @@ class _Part:
     coordinator: str
     phase: Phase
     began_at: float = 0.0
+    slot_epoch: int | None = None
     request: _Request | None = None
     executed: int = 0
     unchecked: int = 0
@@ -244,8 +246,18 @@ class Participant:
     def _begin(self) -> None:
         part, self._next = self._next, None
         assert part is not None
+        if not self._matches_slot_epoch(part):
+            self._decline(part.coordinator, part.round)
+            return
         self._part, part.phase, part.began_at = part, Phase.EXECUTING, self._now()
         self._role.begin_run(partial(self._run, part, self._machine.next_timestamp_ms()))
+
+    def _matches_slot_epoch(self, part: _Part) -> bool:
+        """Whether the coordinator has routed the round by this shard's current slots. The whole log must be applied.
+
+        If not, the clients' nodes submit the transactions again, and the coordinator routes them by its next map.
+        """
+        return part.slot_epoch in (None, self._machine.slot_epoch)
 
     def _run(self, part: _Part, now_ms: int) -> None:
         """Executes the round's requests, and proposes the entry that stores their writes as the intent."""
@@ -397,7 +409,7 @@ class Participant:
         if message.is_first and part is None and self._is_available():
             for earlier in filter(None, (self._part, self._next)):  # from another coordinator
                 self._abandon_unprepared(earlier)
-            part = self._next = _Part(message.round, peer, Phase.QUEUED)
+            part = self._next = _Part(message.round, peer, Phase.QUEUED, slot_epoch=message.slot_epoch)
             self._offer_ticks = 0
         elif message.is_first or part is None or part.phase is not Phase.EXECUTING:
             self._decline(peer, message.round)

@@ -49,6 +49,7 @@ class Branch:
     """The part of a round that `node` executes as the leader of `shard`.
 
     Attributes:
+        slot_epoch: as in `Execute`.
         buffered: the commands that have not been sent.
         positions: the position of the transaction of each command so far, including the buffered ones.
         replies: the replies received so far.
@@ -59,6 +60,7 @@ class Branch:
 
     shard: int
     node: str
+    slot_epoch: int | None
     buffered: list[list[bytes]] = field(default_factory=list)
     positions: list[int] = field(default_factory=list)
     replies: list[Any] = field(default_factory=list)
@@ -129,7 +131,8 @@ class Round:
         self._bytes += len(commands)
         branch.is_open, branch.awaited, branch.buffered = True, len(branch.buffered), []
         branch.patience = self._patience(SILENT_TICKS)
-        if not self._send(branch.node, Execute(branch.shard, self.id, is_first, is_last, branch.patience, commands)):
+        request = Execute(branch.shard, self.id, is_first, is_last, branch.patience, commands, branch.slot_epoch)
+        if not self._send(branch.node, request):
             self.lose(branch)
 
     def _patience(self, ticks: int) -> int:

@@ -53,6 +53,7 @@ class CrossShardTransaction:
         self._coordinator = coordinator
         self._position = position
         self._meter = Meter()
+        coordinator.begin_transaction()
 
     @property
     def is_remote(self) -> bool:

@@ -13,7 +13,7 @@ sequences of plain SETs, or of other commands.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Any
@@ -148,6 +148,7 @@ class ClientBatch:
     # The parts of its large values (`respkv.shard.protocol.large_values`).
     body: list[bytes] = field(default_factory=list)
     replies: list[Any] = field(default_factory=list)  # set when the leader has executed the commands
+    slot_epoch: int = 0  # by which its commands were routed (`respkv.shard.pipeline.epochs`)
     sequence: int = 0  # its position among the batches of this node
     commands_after: int = 0  # how many commands were cut off after it; orders the parts that share a `sequence`
     term: int = -1  # the term in which it was proposed, forwarded, or accepted from another node
@@ -196,12 +197,38 @@ class ClientBatch:
         rest = ClientBatch(
             [Ops(commands[count:])], self.sinks[count:], list(self.callers), self.ok, deadline, self.size
         )
-        rest.sequence, rest.commands_after = self.sequence, self.commands_after
+        rest.slot_epoch, rest.sequence, rest.commands_after = self.slot_epoch, self.sequence, self.commands_after
         self.commands_after += len(rest.sinks)
         for caller in self.callers:  # each caller now waits for both batches
             caller.pending += 1
         self.runs, self.sinks, self.size = [Ops(commands[:count])], self.sinks[:count], 0
         return rest
+
+    def has_only(self, names: Container[bytes]) -> bool:
+        """Whether the batch consists of commands or internal operations that are in `names`."""
+        return all(type(run) is Ops and all(args[0] in names for args in run.commands) for run in self.runs)
+
+    def extract(self, names: Container[bytes]) -> ClientBatch | None:
+        """Moves the internal operations in `names` to a new batch. Their callers must have submitted nothing else.
+
+        Returns None if there are none, or if the batch was forwarded here, because its node expects one response.
+        """
+        commands = [args for run in self.runs if type(run) is Ops for args in run.commands]
+        moved = [(args, sink) for args, sink in zip(commands, self.sinks, strict=True) if args[0] in names]
+        if not moved or self.origin is not None:
+            return None
+        owners = {caller for _, (caller, _) in moved}
+        runs, sinks = [Ops([args for args, _ in moved])], [sink for _, sink in moved]
+        batch = ClientBatch(runs, sinks, [each for each in self.callers if each in owners], self.ok, self.deadline, 0)
+        batch.slot_epoch, batch.sequence = self.slot_epoch, self.sequence
+        self.callers = [each for each in self.callers if each not in owners]
+        self.sinks = [sink for args, sink in zip(commands, self.sinks, strict=True) if args[0] not in names]
+        self.runs = [
+            Ops([args for args in run.commands if args[0] not in names]) if type(run) is Ops else run
+            for run in self.runs
+        ]
+        self.runs = [run for run in self.runs if type(run) is not Ops or run.commands]
+        return batch
 
     def applied(self, replies: list[Any]) -> None:
         for (caller, token), reply in zip(self.sinks, replies, strict=True):
@@ -347,5 +374,5 @@ class Batcher:
         `sinks` has the caller and token of each command other than a plain SET. `body` holds the large values.
         """
         batch = ClientBatch(runs, sinks, callers, self.ok, since + self.timeout_s + size / TRANSFER_BYTES_PER_S, size)
-        batch.body = body
+        batch.body, batch.slot_epoch = body, self.slot_epoch
         return batch

@@ -31,6 +31,7 @@ from respkv.shard.protocol.messages import (
     Send,
     require_count,
 )
+from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.runs import encode_runs
 from respkv.shard.state.scripts import runs_scripts
 
@@ -109,7 +110,8 @@ class ForwardClient:
         self._reads.join_pending_reads(batch)
         self._request += 1
         fields = self._shard, self._request, term, encode_runs(batch.runs)
-        message = ForwardLarge(*fields, Parts(batch.body)) if batch.body else Forward(*fields)
+        epoch = batch.slot_epoch
+        message = ForwardLarge(*fields, Parts(batch.body), epoch) if batch.body else Forward(*fields, epoch)
         if not self._send(name, message.wire()):
             self._leadership.no_leader_at(name)
             return False
@@ -175,6 +177,9 @@ class ForwardClient:
         If the leader's disk is full, the batch is retried without the commands that need the most space, unless a later
         batch is in flight.
         """
+        if error == outdated_routing():
+            self._inflight.fail_outdated(batch)
+            return
         if errors.is_misconf(error):
             self._leader_is_full = True
             if not self._inflight.forwards and reduce(batch, error):

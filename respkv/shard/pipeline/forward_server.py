@@ -166,7 +166,7 @@ class ForwardServer:
         self._restrictions = restrictions
         self._outcomes = outcomes
 
-    def on_forward(self, peer: str, message: Forward) -> None:
+    def on_forward(self, peer: str, message: Forward | ForwardLarge) -> None:
         """Queues a forwarded batch. Raises BadMessage, without changing anything, if it is invalid."""
         batcher, machine, request = self._batcher, self._state.reader, message.request
         if not self._leadership.leads_in(message.term) or self._outcomes.is_fenced(peer, request, message.term):
@@ -191,7 +191,7 @@ class ForwardServer:
         sinks: list[Sink] = [(caller, token) for token in range(count)]
         batch = batcher.batch(runs, sinks, [caller], body, size, batcher.now())
         batch.origin, batch.request, batch.term = peer, request, self._leadership.term
-        batch.origin_follows_log = message.term >= 0
+        batch.origin_follows_log, batch.slot_epoch = message.term >= 0, message.slot_epoch
         self._inflight.close(batcher)
         self._inflight.add(batch)
 
@@ -205,6 +205,19 @@ class ForwardServer:
         check_commands(commands, machine.can_read)
         caller = Forwarded(self._responder, peer, ReadResponse, message.request, len(commands))
         caller.pending = 1
+        if self._is_routed_like_local_reads(message):
+            self._read_all(caller, commands)
+        else:
+            for token, args in enumerate(commands):
+                self._reads.wait(caller, token, args, message.slot_epoch)
+        self.counts[peer] += caller.count
+        finish(caller)
+
+    def _is_routed_like_local_reads(self, message: ReadRequest) -> bool:
+        """Whether the reads have this node's slot epoch, and may therefore take the same fast paths as local ones."""
+        return message.slot_epoch == self._batcher.slot_epoch
+
+    def _read_all(self, caller: Forwarded, commands: list[list[bytes]]) -> None:
         for token, args in enumerate(commands):
             if caller.value_bytes > REPLY_BYTES_MAX:
                 caller.cut(token)
@@ -215,8 +228,6 @@ class ForwardServer:
                 caller.put(token, value)
             else:
                 self._reads.add(caller, token, args)
-        self.counts[peer] += caller.count
-        finish(caller)
 
     def _plain_value(self, args: list[bytes]) -> bytes | Literal[False] | None:
         """Answers a GET straight from storage. Returns the value, None for a missing key, or False.

@@ -2,7 +2,8 @@
 
 - *Applied*: its Raft log entry was applied on this node, or the leader reports that it was.
 - *Not applied*: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
-  retried until its deadline; then its clients get `-CLUSTERDOWN`.
+  retried until its deadline; then its clients get `-CLUSTERDOWN`. They get it at once if slots have moved since the
+  batch was routed.
 - *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried.
 
 On the shard's leader a batch is *proposed* as part of an entry. Any other node *forwards* it to the leader, and learns
@@ -20,9 +21,11 @@ from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
+from respkv.shard.pipeline.epochs import NEVER_REFUSED
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.messages import REFUSED, ForwardResponse, Send
+from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import Result
@@ -208,6 +211,15 @@ class InFlightBatches:
         if batch.origin is not None:
             response = ForwardResponse(self._shard.id, batch.request, REFUSED, self._leadership.leader())
             self._send(batch.origin, response.wire())
+
+    def fail_outdated(self, batch: ClientBatch) -> None:
+        """Fails a batch that the leader has refused because of its slot epoch, and retries its internal operations.
+
+        For a batch that was forwarded here, the forwarding node retries them when it receives the error.
+        """
+        if (internal := batch.extract(NEVER_REFUSED)) is not None:
+            self.requeue([internal])
+        self.fail(batch, outdated_routing())
 
     def installed(self) -> None:
         """Handles an installed snapshot, which does not show which of the in-flight batches it contains."""

@@ -27,6 +27,7 @@ from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.pipeline.backlog import RunBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
+from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderHint
@@ -110,6 +111,7 @@ class LeaderRole:
         self._inflight = inflight
         self._reads = reads
         self._state = state
+        self._epochs = SlotEpochs(batcher, state)
         self._hooks = hooks
         self.pace = pace
         self._leadership = leadership
@@ -263,7 +265,15 @@ class LeaderRole:
         has_capacity = not group.appending and self._inflight.has_capacity(group.term, in_flight, self._batcher.size)
         if not has_capacity or self._holds_batch():
             return False
-        return not (self._has_commands or self._reads) or self._may_run
+        return self._may_run if self._has_commands or self._reads else self._knows_slot_epoch
+
+    @property
+    def _knows_slot_epoch(self) -> bool:
+        """Whether the applied slot epoch is the one at the end of the log, even if entries are in flight.
+
+        An earlier leader's entries may hold a handover. This leader proposes no batch while its own is in flight.
+        """
+        return self._group.readable
 
     @property
     def _may_run(self) -> bool:
@@ -286,11 +296,25 @@ class LeaderRole:
         batches, self._inflight.queue = queue[:count], queue[count:]
         return batches
 
+    def _take_current(self) -> list[ClientBatch]:
+        """Works like `_take`, but skips the batches that wait for their slot epoch, and refuses the outdated ones."""
+        inflight = self._inflight
+        inflight.queue, held, outdated = self._epochs.screen(inflight.queue)
+        batches = self._take() if inflight.queue else []
+        inflight.queue += held
+        for batch in outdated:
+            inflight.fail_outdated(batch)
+        if outdated:  # a cross-shard round may be waiting for these batches
+            self._wake()
+        return batches
+
     def _propose(self) -> None:
         """Proposes one entry for the waiting batches and reads."""
-        group, batches = self._group, self._take()
         if self._reads:
-            batches.insert(0, self._reads.as_batch())
+            self._inflight.queue[:0] = self._reads.as_batches()
+        group, batches = self._group, self._take_current()
+        if not batches:
+            return
         needs_run = any(not batch.is_plain or self._is_awaited(batch) for batch in batches)
         if needs_run and not self._may_run:
             self._inflight.queue = batches + self._inflight.queue

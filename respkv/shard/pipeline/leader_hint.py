@@ -47,9 +47,12 @@ class LeaderHint:
         self._hint_term = -1  # the highest term that another node has named
 
     def use(self, group: Group | None) -> None:
-        """Sets the Raft group of the local replica, or None if there is none. Call `review` afterwards."""
+        """Sets the Raft group of the local replica, or None if there is none. Then call `review` and `bind_lease`."""
         self._local, self._is_retired = group, False
-        self.lease = group or NoLease()
+
+    def bind_lease(self, *, is_usable: bool) -> None:
+        """Exposes the local replica's lease as `lease`. If it is not usable, all reads take the queued path."""
+        self.lease = self._local if self._local is not None and is_usable else NoLease()
 
     def follow(self, shard: Shard, nodes: Sequence[str]) -> None:
         """Updates `replicas` from `shard`, after the cluster topology has changed.

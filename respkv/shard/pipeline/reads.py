@@ -11,6 +11,9 @@ proposed, and a batch that is forwarded to the leader includes the pending reads
 A read must not see an older state than the previous read either. So only one request with forwarded reads is in flight
 to the leader at a time.
 
+A read keeps the slot epoch by which it was routed (`respkv.shard.pipeline.epochs`), and shares a request or a batch
+only with commands of the same epoch.
+
 A *caller* is the object that receives replies for a client, and a *token* is its number for one command.
 """
 
@@ -20,8 +23,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import islice
-from typing import Any, NamedTuple
+from itertools import groupby, islice
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 import structlog
 
@@ -31,6 +35,7 @@ from respkv.raft.clock import Clock
 from respkv.raft.group import Group
 from respkv.reply import LargeBulk, Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish
+from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
@@ -45,6 +50,7 @@ from respkv.shard.protocol.messages import (
     Send,
     require_count,
 )
+from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
@@ -56,6 +62,7 @@ log = structlog.get_logger()
 
 
 READ_PIECES = 4  # pieces of a large value, 1 MiB each, that are read per loop iteration
+_SLOT_EPOCH: Final = attrgetter("slot_epoch")
 
 
 @dataclass(slots=True, eq=False)
@@ -67,6 +74,7 @@ class Read:
     args: list[bytes]
     asked_at: float  # `Clock.now()` at its arrival
     deadline: float
+    slot_epoch: int = 0
     deferred_at: int = -1  # the applied index at which it last had to wait for the entry in flight
 
     def answer(self, value: Reply) -> None:
@@ -80,6 +88,15 @@ class Attempt(Enum):
     HANDLED = auto()
     DEFERRED = auto()  # it must be repeated after the entry in flight is applied
     NEEDS_LOG = auto()
+
+
+def _by_epoch(reads: list[Read]) -> list[list[Read]]:
+    """Splits `reads` wherever the slot epoch changes."""
+    return [list(group) for _, group in groupby(reads, _SLOT_EPOCH)]
+
+
+def _may_join(read: Read, batch: ClientBatch, clients: set[Any]) -> bool:
+    return read.caller.client in clients and read.slot_epoch == batch.slot_epoch
 
 
 def _prepend(batch: ClientBatch, reads: list[Read]) -> None:
@@ -163,6 +180,7 @@ class Reads:
         self._inflight = inflight
         self._leadership = leadership
         self._state = state
+        self._epochs = SlotEpochs(batcher, state)
         self._hooks = hooks
         self._send = send
         self.wake = wake
@@ -190,12 +208,16 @@ class Reads:
             finish(caller)
 
     def _read(self, caller: Caller, token: int, args: list[bytes]) -> Read:
-        return Read(caller, token, args, Clock.now(), self._batcher.now() + self._batcher.timeout_s)
+        batcher = self._batcher
+        return Read(caller, token, args, Clock.now(), batcher.now() + batcher.timeout_s, batcher.slot_epoch)
 
-    def wait(self, caller: Caller, token: int, args: list[bytes]) -> None:
-        """Queues a read-only command that cannot be answered now."""
+    def wait(self, caller: Caller, token: int, args: list[bytes], slot_epoch: int | None = None) -> None:
+        """Queues a read-only command that cannot be answered now. `slot_epoch` defaults to this node's."""
         caller.pending += 1
-        self.waiting.append(self._read(caller, token, args))
+        read = self._read(caller, token, args)
+        if slot_epoch is not None:
+            read.slot_epoch = slot_epoch
+        self.waiting.append(read)
         self.wake()
 
     def add_large(self, caller: Caller, token: int, args: list[bytes], value: LargeValueReader) -> None:
@@ -265,6 +287,7 @@ class Reads:
 
         No read overtakes an unanswered read of the same client.
         """
+        mismatched = self._mismatched_epochs()
         reads, self.waiting = self.waiting, []
         kept: list[Read] = []
         need_log: list[Read] = []
@@ -276,39 +299,57 @@ class Reads:
                 held_in[client].append(read)
                 continue
             must_wait = read.asked_at > confirmed or read.deferred_at == applied
-            attempt = Attempt.DEFERRED if must_wait else self._answer(read, machine)
+            if read.slot_epoch in mismatched:
+                attempt = self._refuse_or_hold(read)
+            else:
+                attempt = Attempt.DEFERRED if must_wait else self._answer(read, machine)
             if attempt is not Attempt.HANDLED:
                 held_in[client] = kept if attempt is Attempt.DEFERRED else need_log
                 held_in[client].append(read)
         self.waiting[:0] = kept
         if need_log:
-            self._inflight.queue.insert(0, self._batch_of(need_log))
+            self._inflight.queue[:0] = map(self._batch_of, _by_epoch(need_log))
 
-    def as_batch(self) -> ClientBatch:
-        """Removes all waiting reads and returns them as a batch, to be executed before the next entry's writes."""
+    def _mismatched_epochs(self) -> set[int]:
+        """Returns the slot epochs of the waiting reads that must not be served now."""
+        return {epoch for epoch in set(map(_SLOT_EPOCH, self.waiting)) if not self._epochs.is_current(epoch)}
+
+    def _refuse_or_hold(self, read: Read) -> Attempt:
+        if not self._epochs.is_outdated(read.slot_epoch):
+            return Attempt.DEFERRED
+        read.answer(outdated_routing())
+        return Attempt.HANDLED
+
+    def as_batches(self) -> list[ClientBatch]:
+        """Removes all waiting reads and returns them as batches, to be executed before the next entry's writes."""
         reads, self.waiting = self.waiting, []
-        return self._batch_of(reads)
+        return list(map(self._batch_of, _by_epoch(reads)))
 
     def _batch_of(self, reads: list[Read]) -> ClientBatch:
         for read in reads:  # later reads of the same connection wait for the batch, too
             read.caller.handles.append(self._batcher.owner)
         batch = ClientBatch([], [], [], self._batcher.ok, min(read.deadline for read in reads), 0)
+        batch.slot_epoch = reads[0].slot_epoch
         _prepend(batch, reads)
         return batch
 
     def join_pending_reads(self, batch: ClientBatch) -> None:
-        """Moves the pending reads of the batch's clients into `batch`, ahead of its writes."""
+        """Moves the pending reads of the batch's clients into `batch`, ahead of its writes.
+
+        Reads of an older slot epoch stay behind. They cannot see the batch's writes, which follow the handover.
+        """
         asked: list[Read | None] = self.asked.reads if self.asked is not None else []
         if not self.waiting and not asked:
             return
         clients = {caller.client for caller in batch.callers}
         moved: list[Read] = []
         for index, read in enumerate(asked):
-            if read is not None and read.caller.client in clients:
+            if read is not None and _may_join(read, batch, clients):
                 moved.append(read)
                 asked[index] = None
-        moved += [read for read in self.waiting if read.caller.client in clients]
-        self.waiting = [read for read in self.waiting if read.caller.client not in clients]
+        waiting, self.waiting = self.waiting, []
+        for read in waiting:
+            (moved if _may_join(read, batch, clients) else self.waiting).append(read)
         if moved:
             _prepend(batch, moved)
 
@@ -326,10 +367,12 @@ class Reads:
         reads, deferred = self._split_congested()
         if not reads:
             return True
-        message = ReadRequest(self._leadership.shard, request, term, [read.args for read in reads])
+        reads, *later = _by_epoch(reads)
+        commands = [read.args for read in reads]
+        message = ReadRequest(self._leadership.shard, request, term, commands, reads[0].slot_epoch)
         if not self._send(name, message.wire()):
             return False
-        self.waiting = deferred
+        self.waiting = [read for group in later for read in group] + deferred
         self.asked = _InFlight(request, name, term, list(reads))
         return True
 

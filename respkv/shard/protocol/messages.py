@@ -59,26 +59,41 @@ _LINES: Final = frozenset((Simple, BigNumber, Decimal))
 _PLAIN_REPLIES: Final = frozenset((bytes, int, type(None), bool, float, RespError, NullArray, LargeBulk))
 
 
-class Forward(Message, tag=FORWARD):
-    """A batch of client commands for the leader of `term` (-1: any term). `runs` holds the encoded commands."""
+class Request(Message):
+    """The base of the requests to the leader of `term` (-1: any term).
+
+    The last field of each is `slot_epoch`, by which its commands were routed. It is left off the wire if it is 0, which
+    it always is at cluster version 1.
+    """
 
     request: Count
     term: _Term
+
+    def wire(self) -> tuple[Any, ...]:
+        fields = Message.wire(self)
+        return fields if fields[-1] else fields[:-1]
+
+
+class Forward(Request, tag=FORWARD):
+    """A batch of client commands. `runs` holds the encoded commands."""
+
     runs: bytes
+    slot_epoch: Count = 0
 
 
-class ForwardLarge(Forward, tag=FORWARD_LARGE):
-    """A `Forward` whose large values travel in `body`, separately from the encoded commands."""
+class ForwardLarge(Request, tag=FORWARD_LARGE):
+    """Like `Forward`, for a batch whose large values travel in `body`, separately from the encoded commands."""
 
+    runs: bytes
     body: list[bytes]
+    slot_epoch: Count = 0
 
 
-class ReadRequest(Message, tag=READ):
-    """Read-only commands for the leader of `term` (-1: any term)."""
+class ReadRequest(Request, tag=READ):
+    """Read-only commands."""
 
-    request: Count
-    term: _Term
     commands: list[_Args]
+    slot_epoch: Count = 0
 
 
 class Response(Message):

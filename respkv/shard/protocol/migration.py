@@ -11,8 +11,10 @@ from typing import Annotated, Final
 
 import msgspec
 
+from respkv import errors
 from respkv.cluster.slots import SLOTS
 from respkv.keyspace.slots import Attempt
+from respkv.reply import RespError
 
 STAGE_OP: Final = b"\0stage"
 SLOTS_OP: Final = b"\0slots"
@@ -107,6 +109,11 @@ Request = Import | Cancel | DropKeys | FinishDrop | Release | Acquire
 encode_request: Final = msgspec.msgpack.Encoder().encode
 decode_request: Final[Callable[[bytes], Request]] = msgspec.msgpack.Decoder(Request).decode
 decode_stage: Final = msgspec.msgpack.Decoder(Stage).decode
+
+
+def outdated_routing() -> RespError:
+    """Returns the error for a request that was not applied because an outdated slot table has routed it."""
+    return errors.cluster_down("slots have moved since the command was routed; try again")
 
 
 def request_args(request: Request | Stage) -> list[bytes]:

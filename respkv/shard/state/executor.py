@@ -136,7 +136,7 @@ class Executor:
             AS_OP: self._run_as,
             EXEC_OP: self._exec,
             WATCH_OP: lambda args, _: self.watches.issue(db, args[1:]),
-            BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded),
+            BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded, settings.script_server.has),
             WITHDRAW_OP: lambda args, _: wait_queues.withdraw(args),
             PEEK_OP: lambda args, selected: 1 if would_return(selected, args[1:]) else None,
             CROSS_OP: self._run_cross_shard,

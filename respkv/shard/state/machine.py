@@ -22,7 +22,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
-from respkv.keyspace.values import STRING
+from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, check_size, size_of
@@ -53,6 +53,7 @@ class Machine:
     Attributes:
         slot_epoch: the topology epoch of the last slot handover that this replica has applied; 0 if there was none.
         on_slot_epoch: called after `slot_epoch` has changed.
+        serves_stale_reads: false while the node routes commands by another slot epoch.
     """
 
     can_run, can_read = staticmethod(operations.can_run), staticmethod(operations.can_read)
@@ -90,6 +91,7 @@ class Machine:
         self.migration = executor.migration
         self.slot_epoch = self.db.slot_record.epoch
         self.on_slot_epoch: Callable[[], None] = lambda: None
+        self.serves_stale_reads = True
         self._advance_clock()
 
     def successor(self, engine: Engine) -> Machine:
@@ -273,14 +275,17 @@ class Machine:
         Raises:
             ReadNeedsLog: the command must go through the Raft log, for example because a key has expired by the current
                 time, but not yet by the last applied entry's timestamp. With `stale`, an expired key does not cause
-                this.
+                this, but a false `serves_stale_reads` does.
         """
         db = self.db
         db.now_ms = self.time.now_ms()
-        if self.locks.are_held and not stale:
-            self.locks.check(args)
-        if not stale and self.engine.expiring_count:
-            self.check_expiry_applied(keys_of(args))
+        if not stale:
+            if self.locks.are_held:
+                self.locks.check(args)
+            if self.engine.expiring_count:
+                self.check_expiry_applied(keys_of(args))
+        elif not self.serves_stale_reads:
+            raise ReadNeedsLog
         observer = self.db.observer
         self.suspender.begin_read()
         try:

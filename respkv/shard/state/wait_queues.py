@@ -19,7 +19,7 @@ twice. A leader that cannot tell from this history whether a client was served r
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +31,7 @@ from respkv.keyspace.values import STREAM
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.shard.protocol.blocking import PEEK_OP, UNKNOWN, WAITING, Block, Withdraw, without_peek
 from respkv.shard.protocol.entry import decode_replies
+from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.runs import command_of, wrap_like
 
 _SERVED_MAX: Final = 10_000
@@ -54,6 +55,13 @@ class Waiter(NamedTuple):
 
 Served = tuple[Name, Any]
 """A served client and its reply."""
+
+
+def _has_moved(command: list[bytes], owns: Callable[[Sequence[bytes]], bool]) -> bool:
+    """Whether a client that registers again waits for a key that has moved to another shard since it was routed."""
+    wait = wait_of(without_peek(command_of(command)[1]))
+    assert wait is not None
+    return not owns(wait.keys)
 
 
 class WaitQueues:
@@ -84,11 +92,17 @@ class WaitQueues:
         """Discards the undo log once the last run's entry is applied."""
         self._undo_log = []
 
-    def block(self, args: list[bytes], db: Db, run: Callable[[list[bytes]], Reply]) -> Reply:
+    def block(
+        self,
+        args: list[bytes],
+        db: Db,
+        run: Callable[[list[bytes]], Reply],
+        owns: Callable[[Sequence[bytes]], bool] = lambda _keys: True,
+    ) -> Reply:
         """Executes a `Block` operation: runs the command, and queues its client if there is nothing to return.
 
-        The callback `run` executes one command. For a queued client, the result is
-        `[WAITING, applied log index, command...]` instead of the command's reply.
+        The callback `run` executes one command, and `owns` returns whether the shard owns some keys. For a queued
+        client, the result is `[WAITING, applied log index, command...]` instead of the command's reply.
         """
         node, number, arrived_ms, known, command = Block.decode(args)
         name, is_new = (node, number), known < 0
@@ -99,6 +113,8 @@ class WaitQueues:
             if served is not None:
                 known_reply: Reply = served if served is UNKNOWN else served[0]
                 return known_reply
+            if _has_moved(command, owns):
+                return outdated_routing()
         reply = run(command)
         database, sent = command_of(command)
         words = without_peek(sent)
