@@ -2,52 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from respkv.cli.output import progress
-from respkv.cli.process import running_pid
+from respkv.cli.process import require_stopped_node
 from respkv.config import ConfigError
 from respkv.fileio.finding import Finding
+from respkv.keyspace.system import LAYOUT
+from respkv.node import manifest
+from respkv.node.engines import replica_directories
 from respkv.printable import counted, printable
+from respkv.raft import journal_reader
+from respkv.storage import opening
+from respkv.storage.errors import EngineUnavailable, Locked, NewerFormat
 
 
 def run(directory: Path) -> int:
-    found = (path for path in directory.glob("shard-*/") if not path.suffix)  # not shard-0.incoming
-    shards = sorted(found, key=lambda path: (len(path.name), path.name))
+    require_stopped_node(directory, "check")
     journal = directory / "journal"
-    if not directory.is_dir():
-        raise ConfigError(str(directory), "no such directory")
-    if not shards and not journal.is_dir():
-        nodes = sorted(path.name for path in directory.glob("node-*/"))
-        hint = f", but it contains nodes: check {directory / nodes[0]}" if nodes else ""
-        raise ConfigError(str(directory), f"not a node's directory (no journal, no shard-*){hint}")
-    pid = running_pid(directory)
-    if pid:
-        raise ConfigError(str(directory), f"in use by process {pid}; stop the node first")
-
-    from respkv import storage
-    from respkv.keyspace.system import LAYOUT
-    from respkv.node import manifest
-    from respkv.raft import journal_reader
-
     try:
         manifest.refuse_newer_formats(directory)
-    except storage.NewerFormat as error:
+        shards = replica_directories(directory)
+        findings = _check_shards(directory, shards)
+    except (NewerFormat, EngineUnavailable) as error:
         raise ConfigError(str(directory), f"cannot be checked: {error}") from None
-    shards = _without_removed(directory, shards)
-    size = max(1, sum(file.stat().st_size for shard in shards for file in shard.glob("*.data")))
-    read: set[Path] = set()
-    findings: list[Finding] = []
-    try:
-        with progress(f"reading {directory}") as report:
-
-            def seen(file: Path) -> None:
-                read.add(file)
-                report(sum(each.stat().st_size for each in read), size)
-
-            for shard in shards:
-                findings += storage.check(shard, **LAYOUT, seen=seen)
-    except storage.Locked as error:
+    except Locked as error:
         raise ConfigError(str(directory), f"in use: {error}") from None
     in_journal, base_indexes = journal_reader.check(journal)
     findings += in_journal
@@ -65,18 +46,17 @@ def run(directory: Path) -> int:
     return 1 if corruption else 0
 
 
-def _without_removed(directory: Path, shards: list[Path]) -> list[Path]:
-    """Returns the `shards` directories except those of replicas that were removed from this node.
+def _check_shards(directory: Path, shards: list[Path]) -> list[Finding]:
+    """Verifies the `shards` directories, each of which is an equal part of the progress bar."""
 
-    Those may be partly deleted, and the next start deletes the rest.
-    """
-    from respkv.raft import journal_reader, segment
+    def advance(report: Callable[[int, int], None], position: int, done: int, total: int) -> None:
+        report(100 * position + 100 * done // max(1, total), 100 * len(shards))
 
-    try:
-        removed = {f"shard-{shard}" for shard in journal_reader.read_tombstones(directory / "journal")}
-    except segment.JournalCorrupt:  # reported by `journal_reader.check`
-        return shards
-    return [path for path in shards if path.name not in removed]
+    findings: list[Finding] = []
+    with progress(f"reading {directory}") as report:
+        for position, shard in enumerate(shards):
+            findings += opening.check_directory(shard, partial(advance, report, position), **LAYOUT)
+    return findings
 
 
 def _gaps(directory: Path, base_indexes: dict[int, int]) -> list[Finding]:
@@ -84,12 +64,10 @@ def _gaps(directory: Path, base_indexes: dict[int, int]) -> list[Finding]:
 
     `base_indexes` has, by shard, the index after which the log begins.
     """
-    from respkv import storage
-
     findings = []
     for shard, base in sorted(base_indexes.items()):
         path = directory / f"shard-{shard}"
-        held = storage.last_index(path)
+        held = opening.last_index(path)
         if max(1, held) < base:
             findings.append(Finding(path, 0, "damage", f"holds entries up to {held}, the journal begins after {base}"))
     return findings

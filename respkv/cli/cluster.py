@@ -23,6 +23,7 @@ from respkv.cli.cluster_files import (
     checked_host,
     node_files,
     rejects_remote_clients,
+    report_ignored_engine,
     within,
     write,
 )
@@ -37,6 +38,7 @@ from respkv.cli.supervisor import (
 from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
 from respkv.config.machine import FILE as MACHINE_FILE
+from respkv.node.engines import require_installed
 
 NODES_DEFAULT: Final = 3
 
@@ -46,6 +48,8 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
 
     With `init_only`, it returns after creating the files.
     """
+    if flags.engine is not None:
+        require_installed("--engine", flags.engine)
     if flags.processes is not None or (directory / MACHINE_FILE).exists():
         return machine.run(directory, flags, init_only=init_only)
     for flag, value in (("--shared-port", flags.shared_port), ("--host", flags.host), ("--join", flags.join)):
@@ -57,19 +61,20 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
     founders = {name: config for name, config in existing.items() if config.is_listed or not config.join}
     if existing:
         first = next(iter((founders or existing).values()))
-        founding, sentinel_port = first.cluster, _first_sentinel_port(first)
+        founding, sentinel_port, engine = first.cluster, _first_sentinel_port(first), first.engine
     else:
-        founding = _new_cluster(flags)
+        founding, engine = _new_cluster(flags), flags.engine or Config.engine
         sentinel_port = _checked_sentinel_port(flags.sentinel_port, founding)
     cluster = founding if changed is None else _as_changed(founding, changed)
     for line in _ignored_flags(flags, dataclasses.replace(cluster, shards=founding.shards), sentinel_port):
         print(f"respkv: {line}", file=sys.stderr)
+    report_ignored_engine(flags, existing.values())
     for name, config in founders.items():
         if changed is None and config.cluster != founding:
             raise ConfigError(str(directory / name / "respkv.toml"), "its [cluster] table differs from node-1's")
     removed = () if changed is None else changed.removed
     if founders or not existing:
-        _write_missing(directory, founding, sentinel_port, existing, removed)
+        _write_missing(directory, founding, sentinel_port, engine, existing, removed)
     configs = _load(directory, environ)
     for warning in dict.fromkeys(warning for config in configs.values() for warning in config.warnings):
         print(f"respkv: {warning}", file=sys.stderr)
@@ -107,13 +112,18 @@ def _as_changed(founding: Cluster, cluster_map: ClusterMap) -> Cluster:
 
 
 def _write_missing(
-    directory: Path, founding: Cluster, sentinel_port: int, existing: Mapping[str, Config], removed: Container[str]
+    directory: Path,
+    founding: Cluster,
+    sentinel_port: int,
+    engine: str,
+    existing: Mapping[str, Config],
+    removed: Container[str],
 ) -> None:
     """Writes the respkv.toml of each initial member of the cluster that has none and has not been removed."""
     for index, node in enumerate(founding.nodes):
         path = directory / f"node-{index + 1}" / "respkv.toml"
         if path.parent.name not in existing and node.id not in removed:
-            write(path, _render(node, founding, sentinel_port + index if sentinel_port else 0))
+            write(path, _render(node, founding, sentinel_port + index if sentinel_port else 0, engine))
             if existing:
                 print(f"{path} was missing: recreated from the other nodes' files")
 
@@ -181,12 +191,13 @@ def _hosts(hosts: str, count: int) -> list[str]:
     return [checked_host("--hosts", host) for host in found]
 
 
-def _render(node: ClusterNode, cluster: Cluster, sentinel_port: int) -> str:
+def _render(node: ClusterNode, cluster: Cluster, sentinel_port: int, engine: str) -> str:
     lines = [
         f"# Node {node.id}, written by `respkv cluster`. conf/respkv.toml explains every key.",
         f'node = "{node.id}"',
         'dir = "."  # the directory of this file',
         *([f"sentinel-port = {sentinel_port}"] if sentinel_port else []),
+        *([f'engine = "{engine}"'] if engine != Config.engine else []),
         "",
         "[cluster]  # the same on every node",
         f'id = "{cluster.id}"',

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from respkv.address import is_loopback
+from respkv.cli.output import print_error
 from respkv.config import Config, ConfigError
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
@@ -30,6 +32,7 @@ class ClusterFlags:
     shared_port: int | None = None
     host: str | None = None
     join: str | None = None
+    engine: str | None = None
 
 
 def within(flag: str, value: int | None, default: int, low: int, high: int) -> int:
@@ -47,6 +50,12 @@ def checked_host(flag: str, host: str) -> str:
     except ValueError as error:
         raise ConfigError(flag, str(error)) from None
     return host
+
+
+def report_ignored_engine(flags: ClusterFlags, configs: Iterable[Config]) -> None:
+    """Prints a message if `--engine` conflicts with the existing `configs`, which take precedence."""
+    if flags.engine is not None and any(config.engine != flags.engine for config in configs):
+        print_error("--engine is ignored: it applies only to a new directory; see `respkv convert --help`")
 
 
 def node_files(directory: Path) -> list[Path]:

@@ -15,6 +15,7 @@ from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted
 from respkv.cli.output import refuse, resolve_path_argument
 from respkv.config import Option, options
 from respkv.config.redis import as_text
+from respkv.config.tree import ENGINES
 from respkv.config.values import Choice
 from respkv.version import __version__
 
@@ -123,7 +124,7 @@ For example:
     respkv top --url localhost:7001
 """
 
-CHECK = """Verifies every byte of a stopped node's data: the Bitcask files of all shards,
+CHECK = """Verifies every byte of a stopped node's data: the data files of all shards,
 and the journal. It modifies nothing.
 
 For example:
@@ -132,6 +133,21 @@ For example:
 
 The exit status is 0 if the data is intact, 1 if it is corrupt (one line per
 finding), and 2 if DIR is not a node's directory or is in use.
+"""
+
+CONVERT = """Converts the data of a stopped node to another storage engine.
+
+For example:
+
+    respkv convert ./data/node-1 --to rocksdb
+
+Then set `engine` in the node's configuration, and start it. Replicas may use
+different engines, so a cluster keeps serving if its nodes are converted one at
+a time. Each shard is copied before its old files are deleted, which needs free
+disk space. If the command is interrupted, run it again.
+
+The exit status is 0 on success, 1 on corruption or a disk error, and 2 if DIR
+is not a stopped node's directory or the disk has too little space.
 """
 
 RECOVER = """Rebuilds a cluster from the survivors of a lost majority, or from a backup.
@@ -297,12 +313,15 @@ def _cluster(
     shared_port: Annotated[int | None, Parameter(help="With --processes: the client port. [default: 6379]")] = None,
     host: Annotated[str | None, Parameter(help="With --processes: this machine's address.")] = None,
     join: Annotated[str | None, Parameter(help="With --processes: members of a cluster, HOST:PORT,...")] = None,
+    engine: Annotated[str | None, Parameter(help=f"Storage engine: {' or '.join(ENGINES)}. [default: bitcask]")] = None,
     init_only: Annotated[bool, Parameter(negative="", help="Write the configuration and exit.")] = False,
 ) -> int:
     from respkv.cli import cluster
     from respkv.cli.cluster_files import ClusterFlags
 
-    wanted = ClusterFlags(nodes, shards, replicas, port, hosts, sentinel_port, processes, shared_port, host, join)
+    wanted = ClusterFlags(
+        nodes, shards, replicas, port, hosts, sentinel_port, processes, shared_port, host, join, engine
+    )
     return cluster.run(resolve_path_argument("DIR", directory), wanted, init_only=init_only)
 
 
@@ -345,6 +364,18 @@ def _check(directory: Annotated[str, Parameter(name="DIR", help="The directory o
     from respkv.cli import check
 
     return check.run(resolve_path_argument("DIR", directory))
+
+
+@app.command(name="convert", help=CONVERT)
+def _convert(
+    directory: Annotated[str, Parameter(name="DIR", help="The directory of one node.")],
+    /,
+    *,
+    to: Annotated[str, Parameter(help=f"The new engine: {' or '.join(ENGINES)}.")],
+) -> int:
+    from respkv.cli import convert
+
+    return convert.run(resolve_path_argument("DIR", directory), to)
 
 
 @app.command(name="recover", help=RECOVER)

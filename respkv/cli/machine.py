@@ -165,6 +165,7 @@ def _report_ignored_flags(flags: ClusterFlags, config: Config) -> None:
     for flag, (asked, actual) in known.items():
         if asked is not None and asked != actual:
             print_error(f"{flag} is ignored: it applies only to a new directory, and {FILE} has {actual or 'none'}")
+    cluster_files.report_ignored_engine(flags, [config])
 
 
 # -- the first run
@@ -184,6 +185,8 @@ def _create(file: Path, flags: ClusterFlags, count: int, *, check_port: bool) ->
     }
     if sentinel_port := within("--sentinel-port", flags.sentinel_port, 0, 0, 65535):
         settings["sentinel-port"] = sentinel_port
+    if flags.engine is not None:
+        settings["engine"] = flags.engine
     if flags.join is not None:
         settings["join"] = _checked_join(flags)
     # Validates the ports before the file exists, so that the command can be repeated with others.

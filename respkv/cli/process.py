@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from respkv.config import ConfigError
 from respkv.system import platform
 
 PID_FILE: Final = "respkv.pid"
@@ -28,3 +29,15 @@ def running_pid(directory: Path) -> int | None:
     if command is None:
         return pid  # without /proc, trust the pid file
     return pid if "respkv" in " ".join(command) and pid != os.getpid() else None
+
+
+def require_stopped_node(directory: Path, command: str) -> None:
+    """Raises ConfigError unless `directory` is that of a stopped node. `command` names the subcommand in hints."""
+    if not directory.is_dir():
+        raise ConfigError(str(directory), "no such directory")
+    if not (directory / "journal").is_dir() and all(path.suffix for path in directory.glob("shard-*/")):
+        nodes = sorted(path.name for path in directory.glob("node-*/"))
+        hint = f", but it contains nodes: {command} {directory / nodes[0]}" if nodes else ""
+        raise ConfigError(str(directory), f"not a node's directory (no journal, no shard-*){hint}")
+    if pid := running_pid(directory):
+        raise ConfigError(str(directory), f"in use by process {pid}; stop the node first")

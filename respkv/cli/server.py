@@ -51,7 +51,7 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
     gc.disable()  # objects created by imports are permanent, so the collector need not scan them
     from respkv import log
     from respkv.net import shared_port
-    from respkv.node import node
+    from respkv.node import engines, node
     from respkv.server import preflight
     from respkv.server.session.session import use_machine_wide_ids
 
@@ -72,6 +72,7 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
     if loaded.shared_port:
         shared_port.check_supported(shared_port.OPTION)
         use_machine_wide_ids()
+    engines.check_startup(loaded)
     preflight.check(loaded)
     for option, reason in preflight.warnings(loaded).items():
         log.get_logger().warning("unsafe_configuration", option=option, reason=reason)

@@ -14,7 +14,7 @@ from respkv.admin.overview import NodeStatus, gather
 from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, summarize
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import cell, console, print_error
-from respkv.config import ConfigError
+from respkv.config import Config, ConfigError
 from respkv.printable import printable
 
 if TYPE_CHECKING:
@@ -85,6 +85,9 @@ def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> T
     shows_zones = has_zones(each.zone for each in summaries)
     if shows_zones:
         table.add_column("zone")
+    shows_engines = any(node.info.get("engine", Config.engine) != Config.engine for node in nodes)
+    if shows_engines:
+        table.add_column("engine")
     for node, summary in zip(nodes, summaries, strict=True):
         roles = [values.get("role") for values in node.shards.values()]
         keys = sum(int(values.get("keys", 0)) for values in node.shards.values())
@@ -93,7 +96,8 @@ def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> T
         state = cell(summary.state, "green" if summary.state == "up" else "red")
         cells = [cell("" if node.error else count) for count in counts]
         zone = [cell(summary.zone or "")] if shows_zones else []
-        table.add_row(cell(node.node), cell(node.address), state, *cells, *zone)
+        engine = [cell("" if node.error else node.info.get("engine", Config.engine))] if shows_engines else []
+        table.add_row(cell(node.node), cell(node.address), state, *cells, *zone, *engine)
     return table
 
 

@@ -51,6 +51,7 @@ from respkv.config.values import (
 
 ENVIRONMENT_PREFIX: Final = "RESPKV_"
 SHARDS_MAX: Final = 100  # the most that respkv.cluster.ring can place
+ENGINES: Final = ("bitcask", "rocksdb")  # those of respkv.storage.opening, which is too slow to import here
 _WILDCARDS: Final = {"*": "0.0.0.0", "-*": "-0.0.0.0", "::*": "::", "-::*": "-::"}  # noqa: S104
 POLICIES: Final = (
     "volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl",
@@ -340,6 +341,9 @@ class Config:
         yes_no,
         "Move a shard's leader to the node that receives nearly all of its commands.",
         live=True,
+    )
+    engine: str = option(
+        "bitcask", "engine", choice(*ENGINES), "Storage engine; rocksdb holds more keys than fit in memory."
     )
     segment_bytes: int = option(
         128 << 20, "segment-bytes", size(64 << 10, 2 << 30), "Size at which a new data file is started."

@@ -33,7 +33,7 @@ from respkv.config.example import FOUNDING_REFUSED
 from respkv.config.live import Live
 from respkv.log import set_level
 from respkv.net import tls
-from respkv.node import journal_sync, manifest, redis_files, standalone, startup
+from respkv.node import engines, journal_sync, manifest, redis_files, standalone, startup
 from respkv.node.claims import State
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, TICK_S, DataDirectory, Environment, NodeCore
 from respkv.node.heap import free_closed_engines
@@ -83,6 +83,7 @@ class Node:
         manifest.refuse_newer_formats(config.dir)
         self.config = config = startup.resolve(config, joined)
         self.live = Live(config)
+        self.live.guard(engines.check_settings)
         self.live.watch(lambda current: set_level(current.log_level))
         self._joined = joined
         self._loop = asyncio.get_running_loop()

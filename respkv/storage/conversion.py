@@ -7,6 +7,7 @@ directory therefore opens with all its data, in either the old or the new engine
 
 from __future__ import annotations
 
+import errno
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -28,14 +29,19 @@ _SYNC_BYTES: Final = 32 << 20
 
 
 def convert(
-    path: Path, engine: str, progress: Progress = lambda _done, _total: None, **options: Unpack[EngineOptions]
+    path: Path,
+    engine: str,
+    progress: Progress = lambda _done, _total: None,
+    reserve_bytes: int = 0,
+    **options: Unpack[EngineOptions],
 ) -> bool:
     """Converts the data in the directory `path`, which must not be open, to `engine`. Needs disk space for a copy.
 
     Returns False, and changes nothing, if the data already belongs to `engine`. Files that belong to no engine are
     kept. `progress` or the option `pause` may raise an exception to cancel the conversion.
 
-    Raises `StorageError` if the directory holds no data, and otherwise like `open_engine`.
+    Raises `StorageError` if the directory holds no data, `OSError` (ENOSPC) if the copy would leave less than
+    `reserve_bytes` of the disk free, and otherwise like `open_engine`.
     """
     require_available(engine)
     found = directory.engine_of(path)
@@ -44,11 +50,24 @@ def convert(
     if found == engine:
         return False
     pause, output = options.get("pause", lambda: None), path / directory.CONVERTING
+    disk = options.get("disk") or Disk()
+
+    def require_space(needed_bytes: int) -> None:
+        needed_bytes, free_bytes = needed_bytes + reserve_bytes, disk.free_bytes(path)
+        if free_bytes < needed_bytes:
+            reason = f"the conversion needs {-(-needed_bytes >> 20)} MiB of free space, but {free_bytes >> 20} are free"
+            raise OSError(errno.ENOSPC, reason, str(path))
+
+    def between_batches() -> None:
+        require_space(0)  # the size of the copy is only estimated, and others write to the disk too
+        pause()
+
     with open_engine(path, **options) as source:
+        require_space(_copy_bytes(source))
         try:
             target = open_engine(output, engine, **options)
             try:
-                _copy(source, target, progress, pause)
+                _copy(source, target, progress, between_batches)
             except BaseException:
                 target.fail()
                 raise
@@ -58,21 +77,35 @@ def convert(
             shutil.rmtree(output, ignore_errors=True)
             raise
     (output / directory.LOCK_NAME).unlink()
-    directory.install(path, output, options.get("disk") or Disk())
+    directory.install(path, output, disk)
     for closed in (source, target):
         for _ in closed.free_index():
             pause()
     return True
 
 
-def open_snapshot(path: Path, engine: str, **options: Unpack[EngineOptions]) -> Engine:
+def estimate_copy_bytes(path: Path, **options: Unpack[EngineOptions]) -> int:
+    """The approximate disk space that `convert` needs for the directory `path`. Raises like `open_engine`."""
+    with open_engine(path, **options) as source:
+        size_bytes = _copy_bytes(source)
+    for _ in source.free_index():
+        pass
+    return size_bytes
+
+
+def _copy_bytes(source: Engine) -> int:
+    """The uncompressed size of the data. `live_bytes` may be compressed, and `measure_data` may be incomplete."""
+    return max(source.live_bytes, source.measure_data())
+
+
+def open_snapshot(path: Path, engine: str, reserve_bytes: int = 0, **options: Unpack[EngineOptions]) -> Engine:
     """Opens the received snapshot in the directory `path` with `engine`, after converting it if another one took it.
 
-    It may run in a background thread, and calls the option `pause` every few milliseconds. Raises like `open_engine`.
+    It may run in a background thread, and calls the option `pause` every few milliseconds. Raises like `convert`.
     """
     if directory.engine_of(path) is None:
         raise Damaged(path, 0, "the snapshot has no data files")
-    convert(path, engine, **options)
+    convert(path, engine, reserve_bytes=reserve_bytes, **options)
     return open_engine(path, engine, **options)
 
 

@@ -15,15 +15,14 @@ import pytest
 
 from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.digest import digest
-from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
-from respkv.storage.bitcask.bitcask import Bitcask
 from tests.compat.targets import Command, comparable, plain
+from tests.support.engines import open_test_engine
 
 TYPES: Final = "hlsztx"
 """A key's first letter gives its usual type: hash, list, set, sorted set, text, or `x` for any type."""
@@ -194,7 +193,7 @@ class ReplicasTarget:
 
     def _open(self, path: Path) -> Machine:
         file_bytes = self.rng.choice((40_000, 1 << 22))
-        machine = Machine(Bitcask(path, **LAYOUT, segment_bytes=file_bytes, cache_bytes=1 << 14))
+        machine = Machine(open_test_engine(path, segment_bytes=file_bytes, cache_bytes=1 << 14))
         machine.db.pages.limit(self.rng.choice((1, 1 << 14, 1 << 28)))
         return machine
 

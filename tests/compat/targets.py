@@ -23,10 +23,9 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.streams import GROUP
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import load
-from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import SET, STREAM, ReadNeedsLog
 from respkv.reply import Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
-from respkv.storage.bitcask.bitcask import Bitcask
+from tests.support.engines import open_test_engine
 from tests.support.one_shard import writing
 
 Command = list[bytes]
@@ -99,7 +98,7 @@ class LocalTarget:
 
     def __init__(self, directory: Path, in_one_batch: bool, database: int = 0) -> None:
         self.in_one_batch = in_one_batch
-        self.engine = Bitcask(directory, **LAYOUT, segment_bytes=64 << 20, cache_bytes=1 << 20)
+        self.engine = open_test_engine(directory, segment_bytes=64 << 20, cache_bytes=1 << 20)
         self.db = Db(self.engine)
         self.database = self.db.database(database)
         self.others = [self.db.database(number) for number in {0, 1, database, 15} - {database}]

@@ -24,8 +24,8 @@ from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import LAYOUT, PARTS_BUCKET, part_of
-from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.keyspace.system import PARTS_BUCKET, part_of
+from tests.support.engines import open_test_engine
 from tests.support.one_shard import writing
 
 KINDS = {b"h": HashValue, b"l": ListValue, b"s": SetValue, b"z": SortedSetValue}
@@ -43,7 +43,7 @@ class World:
 
     def open(self) -> None:
         file_bytes = self.rng.choice((30_000, 1 << 20))
-        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=file_bytes)
+        self.engine = open_test_engine(self.path, segment_bytes=file_bytes)
         self.db = Db(self.engine)
         self.db.now_ms = 1_700_000_000_000
         self.db.pages.limit(self.rng.choice((1 << 10, 1 << 14, 1 << 28)))

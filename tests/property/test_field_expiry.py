@@ -17,9 +17,9 @@ from respkv.commands.keys.keys import expire_keys
 from respkv.keyspace.collections import memory, pages, timers
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import LAYOUT, TIMERS_BUCKET
+from respkv.keyspace.system import TIMERS_BUCKET
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.storage.bitcask.bitcask import Bitcask
+from tests.support.engines import open_test_engine
 
 KEYS = [b"a", b"b", b"c"]
 Model = dict[bytes, dict[bytes, tuple[bytes, int]]]
@@ -36,7 +36,7 @@ class World:
         self.open()
 
     def open(self) -> None:
-        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=self.rng.choice((30_000, 1 << 20)))
+        self.engine = open_test_engine(self.path, segment_bytes=self.rng.choice((30_000, 1 << 20)))
         self.db = Db(self.engine)
 
     @contextmanager

@@ -16,8 +16,7 @@ from respkv.cluster import ring
 from respkv.cluster.slots import slot_of
 from respkv.commands.core.fanout import SCAN
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import LAYOUT
-from respkv.storage.bitcask.bitcask import Bitcask
+from tests.support.engines import open_test_engine
 from tests.support.one_shard import NOW_MS, OneShard
 
 SHARDS = 3
@@ -30,7 +29,7 @@ class SmallFiles(OneShard):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self.engine.close()
-        self.engine = Bitcask(directory, **LAYOUT, segment_bytes=4096, merge_dead_ratio=0.05)
+        self.engine = open_test_engine(directory, segment_bytes=4096, merge_dead_ratio=0.05)
         self.db = Db(self.engine)
         self.db.now_ms = NOW_MS
 

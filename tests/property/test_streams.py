@@ -10,8 +10,7 @@ import pytest
 from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.collections.streams import ID_MAX, Consumer, Pending, StreamValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import LAYOUT
-from respkv.storage.bitcask.bitcask import Bitcask
+from tests.support.engines import open_test_engine
 from tests.support.one_shard import writing
 
 KEY = b"s"
@@ -34,7 +33,7 @@ class World:
             self.db.changing(StreamValue, KEY).make_group(b"g", entry_id(0), 0)
 
     def open(self) -> None:
-        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=self.rng.choice((30_000, 1 << 20)))
+        self.engine = open_test_engine(self.path, segment_bytes=self.rng.choice((30_000, 1 << 20)))
         self.db = Db(self.engine)
         self.db.pages.limit(self.rng.choice((1 << 14, 1 << 28)))
 

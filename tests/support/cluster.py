@@ -27,6 +27,7 @@ import redis
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cli import cluster as cluster_command
+from tests.support.engines import ENGINE
 
 POLL_S = 0.02
 POLL_MAX_S = 0.2
@@ -263,7 +264,7 @@ class TestCluster:
         self.constants = constants or {}
         self.port = port or free_ports(nodes)
         addresses = ",".join(hosts or ["127.0.0.1"])
-        flags = cluster_command.ClusterFlags(nodes, shards, min(replicas, nodes), self.port, addresses)
+        flags = cluster_command.ClusterFlags(nodes, shards, min(replicas, nodes), self.port, addresses, engine=ENGINE)
         with redirect_stdout(io.StringIO()):
             cluster_command.run(directory, flags, init_only=True)
         self.secret = tomllib.loads((directory / "node-1" / "respkv.toml").read_text())["cluster"]["secret"]
@@ -306,6 +307,7 @@ class TestCluster:
         node.constants = self.constants
         node.directory.mkdir()
         settings = f'node = "{name}"\ndir = "."\nport = {node.port}\njoin = "{member.host}:{member.port}"\n'
+        settings += f'engine = "{ENGINE}"\n' if ENGINE else ""
         (node.directory / "respkv.toml").write_text(f'{settings}[cluster]\nsecret = "{self.secret}"\n')
         self.nodes.append(node)
         return node

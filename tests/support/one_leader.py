@@ -12,7 +12,6 @@ import msgspec
 import respkv.commands  # noqa: F401  (fills the table)
 from respkv.cluster.slots import slot_of
 from respkv.keyspace.digest import Digest, digest
-from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, is_entry, written
 from respkv.shard.protocol.runs import Ops, Puts
@@ -22,6 +21,7 @@ from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
 from respkv.storage import Bitcask
 from respkv.storage.record import encode_puts
+from tests.support.engines import open_test_engine
 
 T = 1_700_000_000_000
 
@@ -36,7 +36,7 @@ class Leader:
         self.open()
 
     def open(self) -> None:
-        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=1 << 20, cache_bytes=100_000)
+        self.engine = open_test_engine(self.path, segment_bytes=1 << 20, cache_bytes=100_000)
         self.machine = Machine(self.engine, clock_ms=self.unix_ms)
 
     def unix_ms(self) -> int:

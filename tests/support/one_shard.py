@@ -12,9 +12,8 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.table import resolve
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import LAYOUT
 from respkv.reply import RespError
-from respkv.storage.bitcask.bitcask import Bitcask
+from tests.support.engines import open_test_engine
 
 NOW_MS = 1_700_000_000_000
 
@@ -31,10 +30,10 @@ def writing(db: Db) -> Iterator[None]:
 
 
 class OneShard:
-    """A `Db` over a real Bitcask directory. Its clock stays at `NOW_MS` until a test changes it."""
+    """A `Db` over a real data directory. Its clock stays at `NOW_MS` until a test changes it."""
 
     def __init__(self, directory: Path) -> None:
-        self.engine = Bitcask(directory, **LAYOUT, segment_bytes=8 << 20, cache_bytes=100_000)
+        self.engine = open_test_engine(directory, segment_bytes=8 << 20, cache_bytes=100_000)
         self.db = Db(self.engine)
         self.db.now_ms = NOW_MS
         self.context = Context(seed=1)

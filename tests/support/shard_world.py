@@ -21,7 +21,7 @@ from respkv.cluster.slots import SLOTS
 from respkv.cluster.topology import Shard
 from respkv.commands.core.table import resolve
 from respkv.fileio.disk import Disk
-from respkv.keyspace.system import CLUSTER_MAP, LAYOUT, NONE, SystemRecord
+from respkv.keyspace.system import CLUSTER_MAP, NONE, SystemRecord
 from respkv.raft.configuration import Configuration, Indexed
 from respkv.raft.group import Clock, Group, Timing
 from respkv.raft.journal import Journal
@@ -40,8 +40,9 @@ from respkv.shard.protocol.operations import system_op
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.machine import Machine
-from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.engine import Engine
 from tests.sim.seams import SortedNodes
+from tests.support.engines import open_test_engine
 from tests.support.one_leader import T
 
 SHARDS = 3
@@ -69,7 +70,7 @@ class ShardNode:
         self.journal.sync_request = lambda _descriptors, sequence: self._unsynced.append(sequence)
         for shard in range(SHARDS):
             self._add_replica(
-                shard, Bitcask(path / str(shard), **LAYOUT, segment_bytes=1 << 20, disk=disk, cache_bytes=1 << 16)
+                shard, open_test_engine(path / str(shard), segment_bytes=1 << 20, disk=disk, cache_bytes=1 << 16)
             )
         self.cross_shard = CrossShard(name, self.handles, world.ownership, self._send, lambda _node: True)
         for shard, machine in enumerate(self.machines):
@@ -82,7 +83,7 @@ class ShardNode:
         for handle, slot_epoch in zip(self.handles, self.world.slot_epochs, strict=True):
             handle.route(slot_epoch)
 
-    def _add_replica(self, shard: int, engine: Bitcask) -> None:
+    def _add_replica(self, shard: int, engine: Engine) -> None:
         names = self.world.names
         machine = Machine(engine, lambda: self.world.now_ms + self.world.skew_ms[shard])
         group = Group(

@@ -1,17 +1,17 @@
 """The INFO sections specific to respkv: `raft`, `respkv` and `membership`.
 
-`raft` has one line per replica on this node. The journal is the Raft log on disk, and the Bitcask log is the replica's
-data files. The voter status says what durable Raft state a replica has lost: nothing (`voter`), log entries or data
-(`learner`), also its term and vote (`stranger`), or not known yet (`new`). Only a `voter` votes.
+`raft` has one line per replica on this node. The journal is the Raft log on disk. The voter status says what durable
+Raft state a replica has lost: nothing (`voter`), log entries or data (`learner`), also its term and vote (`stranger`),
+or not known yet (`new`). Only a `voter` votes.
 
 | field of `raft`               | meaning                                                                            |
 | ----------------------------- | ---------------------------------------------------------------------------------- |
 | `role`                        | leader, follower, or learner (non-voter: being repaired, or no peer contacted yet) |
 | `term`, `leader`              | as known to this replica; `-` if it knows no leader                                |
 | `commit`, `applied`, `last`   | log indexes: highest committed, highest applied here, last in the log              |
-| `durable`, `synced`           | the indexes up to which the journal and the Bitcask log are on disk                |
+| `durable`, `synced`           | the indexes up to which the journal and the data files are on disk                 |
 | `log_entries`, `log_bytes`    | the size of the retained Raft log                                                  |
-| `keys`, `bytes`, `live_bytes` | the size of the Bitcask log; expired keys count until they are removed             |
+| `keys`, `bytes`, `live_bytes` | the size of the data files; expired keys count until they are removed              |
 | `pending_bytes`               | client writes in flight                                                            |
 | `commands`                    | received from clients and other nodes; on a leader, its rate is the shard's load   |
 | `standing`                    | voter status: voter, learner, stranger or new; see `respkv.raft.rejoin`            |
@@ -89,6 +89,7 @@ def respkv(sources: MetricSources) -> Fields:
         "replicas_held": len(sources.replicas),
         "shards_led": leads,
         "peers_connected": len(sources.peers.links),
+        "engine": config.engine,
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,
         "journal_bytes": sources.journal.file_bytes,

@@ -1,7 +1,7 @@
 """Opens a storage engine in a background thread, so that a node keeps serving while a replica loads a snapshot.
 
-Opening builds the index of all keys, which takes seconds per million keys. The work runs in short slices with
-pauses, which leave the GIL to the event loop and the CPU to other processes.
+Building an index of all keys, or converting the snapshot from another engine, takes seconds per million keys. The work
+runs in short slices with pauses, which leave the GIL to the event loop and the CPU to other processes.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from respkv.storage.engine import Engine
@@ -28,6 +29,10 @@ that log is growing quickly, so the load must be fast too.
 
 OpenEngine = Callable[[Callable[[], None]], Engine]
 """Opens the engine, and calls its argument between slices of the work."""
+
+
+class _Cancelled(Exception):
+    """Aborts a load from within the engine's `pause` callback."""
 
 
 class EngineLoader:
@@ -54,11 +59,14 @@ class EngineLoader:
         usual_s = sys.getswitchinterval()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         try:
-            self._engine = self._open_engine(self._pause)
+            with suppress(_Cancelled):
+                self._engine = self._open_engine(self._pause)
         finally:
             sys.setswitchinterval(usual_s)
 
     def _pause(self) -> None:
+        if self._done is None:
+            raise _Cancelled
         if self._slice_ends_at <= time.monotonic() < self._paced_until:
             time.sleep(SLICE_PAUSE_S)
             self._slice_ends_at = time.monotonic() + SLICE_S
@@ -71,9 +79,9 @@ class EngineLoader:
     def cancel(self) -> None:
         """Ends the load and closes the engine. `done` is not called.
 
-        It blocks only if the load has started. A queued load may be behind other jobs that take many seconds.
+        It waits only for a load that has started, until its next pause. A queued load may be behind other slow jobs.
         """
-        self._done, self._paced_until = None, time.monotonic()
+        self._done = None
         if self._has_started:
             self._wait()
         if self._engine is not None:

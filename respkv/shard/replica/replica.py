@@ -53,7 +53,7 @@ from respkv.shard.replica.snapshots import RateLimit, Snapshots
 from respkv.shard.replica.store import ReplicaStore, configuration_record
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
-from respkv.storage.errors import Damaged
+from respkv.storage.errors import Damaged, EngineUnavailable
 from respkv.system.threads import SLICE_PAUSE_S, Worker
 
 log = structlog.get_logger()
@@ -448,11 +448,11 @@ class Replica:
         return True
 
     def _on_loaded(self, result: Engine | BaseException) -> None:
-        """Installs the loaded snapshot, or refuses it if it is corrupt, does not fit on the disk or is obsolete."""
+        """Installs the loaded snapshot, or refuses it if it is unreadable, too large for the disk or obsolete."""
         self._loader = None
         try:
             if isinstance(result, BaseException):
-                if not isinstance(result, Damaged) and not is_out_of_space(result):
+                if not isinstance(result, Damaged | EngineUnavailable) and not is_out_of_space(result):
                     raise result
                 self.receiver.refuse_install(str(result))
             elif self.group.leader or result.applied <= self.group.applied:

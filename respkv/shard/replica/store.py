@@ -1,13 +1,12 @@
 """The data directory of one replica: opening it, reconciling it with the journal, and replacing its contents.
 
-The journal is the write-ahead log that holds the Raft logs of all shards on a node. An *engine* is the storage engine
-(Bitcask), opened on a directory. The leader *refills* an empty replica from its log or with a snapshot.
+The journal is the write-ahead log that holds the Raft logs of all shards on a node. An *engine* is a storage engine,
+opened on a directory. The leader *refills* an empty replica from its log or with a snapshot.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 import structlog
 
@@ -20,7 +19,8 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.snapshot import INCOMING
 from respkv.shard.replica.repair import StartError, quarantine_directory
 from respkv.storage.batch import Batch, Columns
-from respkv.storage.engine import Engine
+from respkv.storage.conversion import open_snapshot
+from respkv.storage.engine import Engine, EngineOptions
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import open_engine, refuse_newer
 
@@ -126,14 +126,19 @@ class ReplicaStore:
     def open_incoming(self, index: int, term: int, pause: Callable[[], None] = lambda: None) -> Engine:
         """Opens the received snapshot in `incoming_path`, and leaves the replica's current data untouched.
 
-        It may run in another thread, and calls `pause` between slices of the work.
+        A snapshot of another engine is converted first. This may run in another thread, and calls `pause` between
+        slices of the work.
 
         Raises:
+            EngineUnavailable: the snapshot's engine is not installed.
+            OSError: the disk has no space for the conversion, or has failed.
             Damaged: the snapshot is corrupt, or does not end at entry `index` of `term`.
             NewerFormat: a newer version of respkv wrote the snapshot.
         """
         refuse_newer(self.incoming_path)
-        engine, self._incoming_configuration = self._open_at(self.incoming_path, pause)
+        config = self.config
+        engine = open_snapshot(self.incoming_path, config.engine, config.disk_headroom_bytes, **self._options(pause))
+        self._incoming_configuration = self._opened(engine)
         if (engine.applied, engine.applied_term) != (index, term):
             engine.close()
             raise Damaged(self.incoming_path, 0, f"a snapshot up to {index} reaches {engine.applied}")
@@ -164,13 +169,12 @@ class ReplicaStore:
             log.warning("replica_repairing", shard=self._shard_id)
 
     def _open_engine(self) -> Engine:
-        engine, self.configuration = self._open_at(self.path)
+        engine = open_engine(self.path, self.config.engine, **self._options())
+        self.configuration = self._opened(engine)
         return engine
 
-    def _open_at(self, path: Path, pause: Callable[[], None] = lambda: None) -> tuple[Engine, Indexed]:
-        """Opens the data in `path`, and returns the engine and the Raft configuration that is stored in it."""
-        engine = open_engine(
-            path,
+    def _options(self, pause: Callable[[], None] = lambda: None) -> EngineOptions:
+        return EngineOptions(
             **LAYOUT,
             segment_bytes=self.config.segment_bytes,
             disk=self._disk,
@@ -178,13 +182,16 @@ class ReplicaStore:
             cache_bytes=self.config.read_cache_bytes // max(1, len(self._journal.logs)),
             pause=pause,
         )
+
+    def _opened(self, engine: Engine) -> Indexed:
+        """Passes a newly opened engine to `on_open`, and returns the Raft configuration that is stored in it."""
         try:
             configuration = read_configuration(engine)
         except Damaged:
             engine.close()
             raise
         self._on_open(engine)
-        return engine, configuration
+        return configuration
 
     def _reconcile(self, engine: Engine) -> str | None:
         """Compares the data's applied index with the shard's Raft log, and resets the log if the data is ahead of it.

@@ -72,11 +72,11 @@ def test_a_load_stops_pausing_soon_after_a_fast_transfer(monkeypatch: pytest.Mon
     assert 1 < load.now < 1 + 0.5 * PACED_SHARE
 
 
-def test_a_cancelled_load_does_not_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cancelled_load_ends_at_its_next_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     load = Load(monkeypatch, transfer_s=60)
     load.on_start = load.loader.cancel
     load.job()
-    assert (load.now, load.waits) == (pytest.approx(1), 1)
+    assert (load.now, load.waits) == (pytest.approx(1 / 20_000), 1)
 
 
 def test_cancelling_a_queued_load_skips_it_without_waiting_for_earlier_jobs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,108 @@
+"""`respkv convert`: converts the shards of a stopped node to another storage engine, one at a time.
+
+Each shard is replaced atomically (`respkv.storage.conversion`), and a later run skips those that are done. A node whose
+shards belong to different engines refuses to start.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from respkv.cli.output import print_error, progress, say
+from respkv.cli.process import require_stopped_node
+from respkv.cli.status import human_bytes
+from respkv.cluster import map_store
+from respkv.cluster.map import FIRST_VERSION
+from respkv.config import ConfigError
+from respkv.keyspace.system import LAYOUT
+from respkv.node import manifest
+from respkv.node.engines import replica_directories, require_installed
+from respkv.node.recovery.rewrite import locked
+from respkv.raft.journal_files import JournalInUse
+from respkv.storage import conversion, opening
+from respkv.storage.errors import Damaged, StorageError
+
+RESERVE_BYTES: Final = 64 << 20
+"""The disk space that stays free during a conversion, because other nodes may be running on the same disk."""
+
+
+def run(directory: Path, engine: str) -> int:
+    """Converts the node in `directory` to `engine`, and returns the exit status. Raises ConfigError."""
+    require_installed("--to", engine)
+    require_stopped_node(directory, "convert")
+    if not (directory / "journal").is_dir():
+        raise ConfigError(str(directory), "its journal is missing; start the node to repair it, and then convert it")
+    if os.geteuid() == 0 and directory.stat().st_uid != 0:
+        raise ConfigError(str(directory), "the node could not open files created by root; run this command as its user")
+    try:
+        with locked(directory):
+            _convert_node(directory, engine)
+    except JournalInUse as error:
+        raise ConfigError(str(directory), f"{error}; stop the node first") from None
+    except Damaged as error:
+        print_error(f"{error}. That shard is unchanged. Run `respkv check {directory}`, and repair the node first")
+        return 1
+    except StorageError as error:
+        raise ConfigError(str(directory), f"cannot be converted: {error}") from None
+    except OSError as error:
+        print_error(f"{error.filename or directory}: {error.strerror}. No data was lost; run this command again")
+        return 1
+    except KeyboardInterrupt:
+        print_error("interrupted. No data was lost; run this command again")
+        return 130
+    say(f'{directory} uses {engine}: set engine = "{engine}" in its configuration, or start it with --engine {engine}')
+    for name, reason in opening.unsupported_settings(engine).items():
+        say(f"{name} must not be set: {reason}")
+    return 0
+
+
+def _convert_node(directory: Path, engine: str) -> None:
+    manifest.refuse_newer_formats(directory)
+    shards = [path for path in replica_directories(directory) if opening.engine_of(path) not in (None, engine)]
+    if not shards:
+        say("nothing to convert")
+        return
+    if engine != opening.DEFAULT_ENGINE:
+        _require_upgraded_cluster(directory, engine)
+    needed_bytes, free_bytes = _needed_bytes(shards), shutil.disk_usage(directory).free
+    if needed_bytes > free_bytes:
+        raise ConfigError(
+            str(directory),
+            f"the conversion needs {human_bytes(needed_bytes)} of free disk space, but only {human_bytes(free_bytes)}"
+            " are free. Nothing was converted",
+        )
+    for number, shard in enumerate(shards, 1):
+        old_bytes = _size_of(shard)
+        with progress(f"converting {shard.name} ({number} of {len(shards)})") as report:
+            conversion.convert(shard, engine, report, RESERVE_BYTES, **LAYOUT)
+        say(f"{shard.name}: converted to {engine}, from {human_bytes(old_bytes)} to {human_bytes(_size_of(shard))}")
+
+
+def _require_upgraded_cluster(directory: Path, engine: str) -> None:
+    """Raises ConfigError if a peer may run a release that can load only snapshots of the default engine."""
+    stored = map_store.read(directory)
+    if stored is None:
+        raise ConfigError(str(directory), "it has no cluster map; run the node once with this version of respkv")
+    if stored.map.version == FIRST_VERSION and len(stored.map.topology.nodes) > 1:
+        raise ConfigError(
+            str(directory), f"{engine} needs cluster version 2; start the node and run `respkv change upgrade` first"
+        )
+
+
+def _needed_bytes(shards: list[Path]) -> int:
+    """Estimates the free space that converting `shards` in order needs. Each one's old files are freed at its end."""
+    peak_bytes = growth_bytes = 0
+    with progress("measuring the data") as report:
+        for number, shard in enumerate(shards):
+            report(number, len(shards))
+            growth_bytes += conversion.estimate_copy_bytes(shard, **LAYOUT)
+            peak_bytes = max(peak_bytes, growth_bytes)
+            growth_bytes -= _size_of(shard)
+    return peak_bytes + RESERVE_BYTES
+
+
+def _size_of(directory: Path) -> int:
+    return sum(file.stat().st_blocks * 512 for file in directory.rglob("*") if file.is_file())
