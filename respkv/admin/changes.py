@@ -13,6 +13,7 @@ import msgspec
 from respkv.admin.client import Address, Client, ClientError
 from respkv.cluster.planner import Plan
 from respkv.cluster.status import ChangeStatus, ClusterStatus
+from respkv.printable import counted
 
 QUERY_TIMEOUT_S: Final = 5.0
 COMMIT_TIMEOUT_S: Final = 20.0  # longer than a node waits for the outcome of a request
@@ -34,10 +35,11 @@ def describe_step(change: ChangeStatus) -> str:
 
 
 def describe_progress(change: ChangeStatus) -> str:
-    """Describes a membership change: its step, the slots it has moved, its percentage and what it waits for."""
+    """Describes a membership change: its step, the slots and keys moved, its percentage and what it waits for."""
     slots = f", {change.slots_moved} of {change.slots} slots moved" if change.slots else ""
+    keys = f", {counted(change.keys_copied, 'key')} copied" if change.keys_copied else ""
     reason = change.blocked_by or change.waiting_for
-    return f"{describe_step(change)}{slots} ({change.percent}%)" + (f": {reason}" if reason else "")
+    return f"{describe_step(change)}{slots}{keys} ({change.percent}%)" + (f": {reason}" if reason else "")
 
 
 class ChangeClient:

@@ -74,6 +74,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         founder: set while the first replica of the new shard `shard` is its only one: the incarnation of the only
             journal in which that replica may be created.
         migration: the current step, if it moves slots.
+        keys_moved: about how many keys its migrations have handed over.
         removable: the shard that is being added or removed. It is removed if it owns no slots when the change ends.
         is_cancelled: no further step begins, and no node is removed.
         rolls_back: the current step of a cancelled change is abandoned instead of completed.
@@ -88,6 +89,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     shard: int | None = None
     founder: str | None = None
     migration: Migration | None = None
+    keys_moved: int = 0
     removable: int | None = None
     is_cancelled: bool = False
     rolls_back: bool = False

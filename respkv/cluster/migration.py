@@ -14,10 +14,14 @@ of the map, so a migration cannot be both handed over and aborted.
 
 from __future__ import annotations
 
+from itertools import compress, count
+from operator import ne
+
 from msgspec.structs import replace
 
-from respkv.cluster.map import ClusterMap, Migration, Transfer
-from respkv.cluster.reports import ClusterView
+from respkv.cluster.map import Change, ClusterMap, Migration, Transfer
+from respkv.cluster.reports import ClusterView, ShardReport
+from respkv.cluster.topology import Topology
 from respkv.printable import counted
 
 
@@ -35,19 +39,20 @@ def begin(cluster_map: ClusterMap, transfer: Transfer) -> ClusterMap:
     return replace(cluster_map, change=replace(cluster_map.change, shard=None, founder=None, migration=migration))
 
 
-def after_handover(cluster_map: ClusterMap, migration_id: int) -> ClusterMap:
+def after_handover(cluster_map: ClusterMap, migration_id: int, keys: int = 0) -> ClusterMap:
     """Returns the map in which the migration's target owns its slots, and both shards have a new slot epoch.
 
     Only the handover transaction may write this map. Like every step, it keeps the revision, which the writer raises.
-    Raises ValueError unless the migration with this id is being copied.
+    `keys` is the number of keys that it moves. Raises ValueError unless the migration with this id is being copied.
     """
     migration = cluster_map.copying
     if cluster_map.change is None or migration is None or migration.id != migration_id:
         raise ValueError(f"migration {migration_id} is not being copied")
+    change = replace(cluster_map.change, keys_moved=cluster_map.change.keys_moved + keys)
     return replace(
         cluster_map,
         topology=cluster_map.topology.with_slots_moved(migration.slots, migration.source, migration.target),
-        change=replace(cluster_map.change, migration=replace(migration, state="handed_over")),
+        change=replace(change, migration=replace(migration, state="handed_over")),
     )
 
 
@@ -55,7 +60,7 @@ def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterV
     """Returns what the migration waits for, or "" if it has ended."""
     slots = counted(len(migration.slots), "slot")
     if migration.state == "copying":
-        return f"copying {slots} from shard {migration.source} to shard {migration.target}"
+        return _copying_reason(migration, view)
     shards = (migration.source, migration.target) if migration.state == "handed_over" else (migration.target,)
     for shard in shards:
         if shard not in view.leaders:
@@ -70,9 +75,50 @@ def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterV
     return ""
 
 
+def _copying_reason(migration: Migration, view: ClusterView) -> str:
+    what = f"{counted(len(migration.slots), 'slot')} from shard {migration.source} to shard {migration.target}"
+    report = source_report(migration, view)
+    if report is None or not report.is_ready:
+        return f"copying {what}"
+    problem = view.reports[view.leaders[0][0]].handover_problem if 0 in view.leaders else ""
+    return f"handing over {what}" + (f"; postponed because {problem}" if problem else "")
+
+
+def source_report(migration: Migration, view: ClusterView) -> ShardReport | None:
+    """Returns the report of the source's leader if it is copying this migration."""
+    _, report = view.leaders.get(migration.source, (None, None))
+    return report if report is not None and report.migration == migration.id else None
+
+
 def percent_done(migration: Migration, view: ClusterView) -> int:
     """Returns how much of the migration's data has reached the target."""
     if migration.state != "copying":
         return 100 if migration.state == "handed_over" else 0
-    _, report = view.leaders.get(migration.source, (None, None))
-    return report.migrated_percent if report is not None and report.migration == migration.id else 0
+    report = source_report(migration, view)
+    return 0 if report is None else 100 * report.copied_keys // max(report.keys, 1)
+
+
+def keys_copied(change: Change, view: ClusterView) -> int:
+    """Returns about how many keys the change has handed over, or has copied in its current migration."""
+    migration = change.migration
+    report = source_report(migration, view) if migration is not None and migration.state == "copying" else None
+    return change.keys_moved + (0 if report is None else report.copied_keys)
+
+
+def moved_slots(before: Topology, after: Topology) -> frozenset[int]:
+    """Returns the slots whose shard differs between two topologies."""
+    if before.slots == after.slots:
+        return frozenset()
+    return frozenset(compress(count(), map(ne, before.slots, after.slots)))
+
+
+def is_durable_once_committed(cluster_map: ClusterMap, view: ClusterView) -> bool:
+    """Whether a change that moves slots is running, and all connected nodes are known to have it in their maps.
+
+    Such nodes sync every write before they acknowledge it. A node that connects later receives the map before any Raft
+    message. The next map therefore survives a power failure as soon as it is committed.
+    """
+    change = cluster_map.change
+    if change is None or not change.transfers:
+        return False
+    return all(node in view.reports and view.reports[node].revision >= change.id for node in view.versions)

@@ -26,9 +26,10 @@ class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
         hidden_slots: the number of slots whose keys it stores without owning them: staged for a handover, or handed
             over and not dropped yet.
         migration: the id of the migration that it is copying as the source, or 0.
-        migrated_percent: how much of that migration's data it has copied.
+        keys, copied_keys: about how many keys that migration moves, and how many of them it has copied.
         is_ready: so few keys of that migration remain that the handover should start.
-        blocked_by: why that migration cannot continue without the operator, as a sentence.
+        blocked_by: why that migration's copy is not advancing, as a sentence.
+        is_busy: a migration is running, and a script or a slow command is delaying the shard's writes.
     """
 
     shard: int
@@ -41,9 +42,11 @@ class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
     slot_epoch: int = 0
     hidden_slots: int = 0
     migration: int = 0
-    migrated_percent: int = 0
+    keys: int = 0
+    copied_keys: int = 0
     is_ready: bool = False
     blocked_by: str = ""
+    is_busy: bool = False
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +65,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         refilling: the shards that its map places on it, but in which it is not a Raft voter yet.
         incarnation: the random id of its journal.
         no_room: why it accepts no more data, as a clause such as "its disk is nearly full"; empty if it does.
+        handover_problem: why it has postponed the running migration's handover as shard 0's leader, if it has.
     """
 
     is_marked: bool = False
@@ -76,6 +80,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     refilling: tuple[int, ...] = ()
     incarnation: str = ""
     no_room: str = ""
+    handover_problem: str = ""
 
 
 @dataclass(frozen=True)

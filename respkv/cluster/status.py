@@ -62,6 +62,7 @@ class ChangeStatus(msgspec.Struct, frozen=True, kw_only=True):
         percent: the progress of the whole change, including the data that the current step has copied.
         waiting_for: what the change waits for, as a sentence; empty between two steps.
         slots, slots_moved: the number of slots that the change moves, and how many have been handed over.
+        keys_copied: about how many keys it has handed over, or has copied in the current step.
         blocked_by: the missing majority or lack of room that stops a change which moves slots; otherwise empty.
     """
 
@@ -75,6 +76,7 @@ class ChangeStatus(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: str
     slots: int = 0
     slots_moved: int = 0
+    keys_copied: int = 0
     blocked_by: str = ""
 
 
@@ -207,5 +209,6 @@ def _change_status(cluster_map: ClusterMap, change: Change, view: ClusterView) -
         waiting_for=step,
         slots=slots,
         slots_moved=slots - sum(len(transfer.slots) for transfer in pending),
+        keys_copied=migration.keys_copied(change, view),
         blocked_by=steps.blocked_by(cluster_map, view),
     )

@@ -42,6 +42,7 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
             "change_waiting_for": change.waiting_for,
             "change_slots": change.slots,
             "change_slots_moved": change.slots_moved,
+            "change_keys_copied": change.keys_copied,
             "change_blocked_by": change.blocked_by,
         }
     for index, node in enumerate(status.nodes):
@@ -137,5 +138,6 @@ def _change(info: Mapping[str, str]) -> ChangeStatus:
         waiting_for=info["change_waiting_for"],
         slots=int(info["change_slots"]),
         slots_moved=int(info["change_slots_moved"]),
+        keys_copied=int(info["change_keys_copied"]),
         blocked_by=info["change_blocked_by"],
     )

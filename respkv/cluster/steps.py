@@ -109,8 +109,8 @@ def _migration_obstacle(cluster_map: ClusterMap, current: Migration, view: Clust
         return _outage(cluster_map, view, 0, current.source, current.target)
     if reason := _copy_obstacle(cluster_map, view, current.source, current.target):
         return reason
-    _, report = view.leaders[current.source]
-    return report.blocked_by if report.migration == current.id else ""
+    report = migration.source_report(current, view)
+    return "" if report is None else report.blocked_by
 
 
 def _copy_obstacle(cluster_map: ClusterMap, view: ClusterView, source: int, target: int) -> str:

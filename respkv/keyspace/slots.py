@@ -154,6 +154,11 @@ class SlotSet:
     def buckets_in(self, database: int) -> Buckets:
         return self._by_database[database]
 
+    def estimate_keys(self, engine: Engine) -> int:
+        """Counts the stored keys of the slots. Buckets that hold other slots too are assumed to be half theirs."""
+        shared = sum(map(engine.bucket_size, self.shared_buckets - {TIMERS_BUCKET}))
+        return sum(map(engine.bucket_size, self.whole_buckets)) + shared // 2
+
     def scan(self, engine: Engine) -> Iterator[list[bytes]]:
         """Yields the stored keys and timers of the slots, in lists that may be empty and take a bounded time to find.
 

@@ -54,6 +54,7 @@ from respkv.server.limits import eviction
 from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.membership import reports
 from respkv.server.membership.changes import Changes
+from respkv.server.migration import messages as gate_messages
 from respkv.server.sentinel import selection
 from respkv.server.server import Server
 from respkv.server.verification import messages as verification_messages
@@ -332,6 +333,7 @@ class NodeCore:
         handlers.register(acks.SHAPES, server.acks.receive)
         handlers.register(users.SHAPES, server.shared_users.receive)
         handlers.register(reports.SHAPES, server.changes.receive)
+        handlers.register(gate_messages.SHAPES, server.migrations.receive)
         handlers.register(peer_messages.SHAPES, server.peer_messages.receive)
         handlers.register(flushes.SHAPES, server.script_flushes.receive)
         handlers.register(eviction.SHAPES, server.evictor.receive)
@@ -449,10 +451,13 @@ class NodeCore:
         )
         self.journal.release()
         self._idle_journal.poll()
-        for replica in self.replicas.values():
+        copying = self.maps.current.copying
+        for shard, replica in self.replicas.items():
             replica.start_maintenance()
             replica.send_snapshots()
-            replica.place_leader(follow_clients=self.live.config.follow_clients)
+            # A new leader would restart the source's copy, or prolong the pause of a handover.
+            if not (self.server.gate.is_closed or (copying is not None and copying.source == shard)):
+                replica.place_leader(follow_clients=self.live.config.follow_clients)
 
     def _persist(self) -> None:
         """Syncs what the journal has written, and schedules a loop iteration that writes its buffered records."""
@@ -466,6 +471,7 @@ class NodeCore:
         self.journal_sync.syncer.stop()
         self.scheduler.is_closed = True
         self.server.cross_shard.cuts.close()
+        self.server.migrations.close()
         self.journal.close()
         for replica in self.replicas.values():
             replica.close()

@@ -11,7 +11,9 @@ import structlog
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
+from respkv.cluster.migration import moved_slots
 from respkv.cluster.peers import Peers
+from respkv.cluster.slots import slot_of
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.keyspace.collections.encodings import LIMITS, Encodings
@@ -29,6 +31,7 @@ from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.commands.backup import BackupSnapshots
 from respkv.server.commands.client_lines import client_line
 from respkv.server.dispatch.batched import BatchedRoute
+from respkv.server.dispatch.blocking import route_restore
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.general import GeneralRoute
@@ -59,6 +62,9 @@ from respkv.server.metrics.sources import MetricSources
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
+from respkv.server.migration.gate import Gate
+from respkv.server.migration.service import Migrations
+from respkv.server.migration.stats import MigrationStats
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.service import Sentinel
 from respkv.server.verification.verifier import Verifier
@@ -83,6 +89,7 @@ class Server:
 
     shared_users: SharedUsers
     changes: Changes
+    migrations: Migrations
     verifier: Verifier
     metric_sources: MetricSources
 
@@ -108,12 +115,14 @@ class Server:
         self.journal = journal
         self.peers = peers
         self.control = control
+        self._wake = wake
         self.fault: Callable[[Connection, Exception], None] = drop_connection
         self.process = ProcessInfo()
         self.snapshots = BackupSnapshots()
         self.debug_flags = DebugFlags()
         self._peer_versions: dict[str, int] = {}  # the cluster version that each peer supported when last connected
         self.stats = Stats()
+        self.migration_stats = MigrationStats()
         self.timekeeper = Timekeeper(self.stats)
         self.endpoints = Endpoints(topology, node, self._broadcast)
         self.router = SlotRouter(
@@ -143,6 +152,17 @@ class Server:
     def attach(self, shared_users: SharedUsers, changes: Changes, verifier: Verifier) -> None:
         """Adds the components that are built outside this class, and binds the command handlers to all components."""
         self.shared_users, self.changes, self.verifier = shared_users, changes, verifier
+        self.migrations = Migrations(
+            self.node,
+            self.maps,
+            self.handles,
+            self.peers,
+            changes=changes,
+            gate=self.gate,
+            transactions=self.cross_shard.coordinator,
+            stats=self.migration_stats,
+            wake=self._wake,
+        )
         self.metric_sources = MetricSources(
             access=self.access,
             acks=self.acks,
@@ -154,6 +174,7 @@ class Server:
             cross_shard=self.cross_shard.stats,
             evictor=self.evictor,
             journal=self.journal,
+            migration=self.migration_stats,
             pause=self.pause,
             peers=self.peers,
             handles=self.handles,
@@ -214,7 +235,8 @@ class Server:
         self.traffic = Traffic(self.clients, self.peers)
         self.access = Access(self.config, self.clients)
         self.access.line_of = partial(client_line, self.clients, self.router)
-        self.clients.on_remove += [self.outbox.forget, self._release]
+        self.gate = Gate(self.maps, self.handles, self.clients, self.migration_stats)
+        self.clients.on_remove += [self.outbox.forget, self._release, self.gate.forget]
 
     def _build_events(self) -> None:
         clients, handles = self.clients, self.handles
@@ -246,11 +268,12 @@ class Server:
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
         self.handlers = Handlers(self.timekeeper)
-        self.cross_shard_route = CrossShardRoute(self.router, self.cross_shard, self._is_version_2)
+        self.cross_shard_route = CrossShardRoute(self.router, self.cross_shard, self.gate, self._is_version_2)
         general = GeneralRoute(
             cross_shard=self.cross_shard_route,
             config=self.config,
             router=self.router,
+            gate=self.gate,
             access=self.access,
             hooks=self.hooks,
             timekeeper=self.timekeeper,
@@ -307,7 +330,9 @@ class Server:
     def follow(self, cluster_map: ClusterMap) -> None:
         """Passes a new cluster map to the components that depend on the nodes, the shards or the slot table."""
         router, topology, migration = self.router, cluster_map.topology, cluster_map.copying
-        was_sharded = router.only_handle is None
+        was_sharded, moved = router.only_handle is None, moved_slots(router.topology, topology)
+        for shard in topology.shards:
+            self.handles[shard.id].route(shard.slot_epoch)
         router.follow(topology, importing=None if migration is None else migration.target)
         self.cross_shard.follow(router.ownership)
         self.feed.follow(router.ownership.owning)
@@ -324,10 +349,25 @@ class Server:
             self._configure(self.config.config)
         if cluster_map.has_changed:
             self.shared_users.keep_file()
+        if moved:
+            self._on_slots_moved(moved)
+        self.migrations.follow(cluster_map)
+
+    def _on_slots_moved(self, slots: frozenset[int]) -> None:
+        """Updates the clients that wait for keys or shard channels of slots that now belong to another shard."""
+        router = self.router
+
+        def has_left(channel: bytes) -> bool:
+            shard = router.topology.shards[router.shard_of(channel)]
+            return slot_of(channel) in slots and router.owner(shard) != self.node
+
+        self.gate.reroute_blocked(slots)  # in case this node has missed the gate
+        self.channels.drop_shard_channels(has_left)
 
     def _set_hooks(self, handle: ShardHandle) -> None:
         handle.hooks.on_slow = self.timekeeper.applied_slowly
         handle.hooks.backlog = NodeBacklog(self.peers)
+        handle.blocked.restore = partial(route_restore, self.router, self.gate)
 
     def replica_changed(self, shard: int, replica: Replica | None) -> None:
         """Starts using a new local replica of `shard`, or with None stops using the one that is being dropped."""
@@ -393,6 +433,7 @@ class Server:
     def link_up(self, peer: str) -> None:
         """Handles a new link to a peer."""
         self._peer_versions[peer] = self.peers.version_of(peer)
+        self.migrations.link_changed(peer)
 
     def _is_cluster_upgraded(self) -> bool:
         """Whether all nodes are known to support cluster version 2 of the peer protocol and the disk formats."""
@@ -417,6 +458,7 @@ class Server:
         """Handles the loss of the link to a peer."""
         self.peer_messages.link_down(peer)
         self.cross_shard.link_down(peer)
+        self.migrations.link_changed(peer)
         self.feed.link_down(peer)
         self.notifier.link_down(peer)
         self.sentinel.link_down(peer)
@@ -431,6 +473,7 @@ class Server:
         """Runs timeouts, heartbeats, eviction and key expiry. The node calls this about ten times per second."""
         self.peer_messages.tick()
         self.cross_shard.tick()
+        self.migrations.tick()
         self.feed.tick()
         self.pause.tick()
         self.sentinel.tick()
@@ -456,6 +499,8 @@ class Server:
 
     def begin_iteration(self) -> None:
         """Resumes the clients that had used up their time slice, then executes the commands that have arrived."""
+        if self.migrations.is_active:
+            self.migrations.begin_iteration()
         self.shares.begin_iteration(self.fault)
         self.runner.run_arrived()
 
@@ -480,6 +525,8 @@ class Server:
         self.writer.flush_scheduled()
         self.send_replies()
         self.shares.end_iteration()
+        if self.migrations.is_active:
+            self.migrations.end_iteration()
 
 
 def drop_connection(connection: Connection, error: Exception) -> None:

@@ -1,7 +1,4 @@
-"""Shards are added and removed while in-process nodes run.
-
-The slots that move hold no keys, so the tests write each handover's map themselves.
-"""
+"""Shards are added and removed while in-process nodes run."""
 
 from __future__ import annotations
 
@@ -22,18 +19,15 @@ from respkv.admin.transfer.backup import write_backup
 from respkv.cli import change, check, keyslot, status
 from respkv.cli.cluster import ClusterFlags
 from respkv.cli.cluster import run as write_cluster
-from respkv.cluster import map_store, migration, shard_planner
+from respkv.cluster import map_store, shard_planner
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.planner import Decision, Plan
-from respkv.cluster.reports import ClusterView
-from respkv.cluster.slots import SLOTS
 from respkv.config import load
 from respkv.fileio.disk import Disk
 from respkv.node.core import NodeCore
 from respkv.node.recovery.start import prepare_directory
-from respkv.server.membership import changes
 from tests.integration.test_replica_changes import OPTIONS, connect
 from tests.support.cluster import free_ports
+from tests.support.handovers import ADD, Handovers, operate, url
 from tests.support.nodes import running_nodes, single_node_config
 from tests.unit.cluster.test_peers import until
 
@@ -44,43 +38,11 @@ ONE_SHARD = {
     "journal-segment-bytes": "1mb",
     "segment-bytes": "1mb",
 }
-ADD = change.add_shard_request(None)
 
 
 @pytest.fixture(autouse=True)
-def empty_migrations(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Moves all slots between two shards in one step, and has each shard report the slot epoch of its map."""
-    report = changes._shard_report
-    monkeypatch.setattr(changes, "_shard_report", lambda each: replace(report(each), slot_epoch=each.shard.slot_epoch))
-    monkeypatch.setattr("respkv.cluster.map.MIGRATION_SLOTS_MAX", SLOTS)
-    monkeypatch.setattr("respkv.cluster.slot_plans.MIGRATION_SLOTS_MAX", SLOTS)
-
-
-def url(node: NodeCore) -> str:
-    return f"127.0.0.1:{node.config.port}"
-
-
-async def operate(node: NodeCore, words: Any, *, wait: bool = False) -> int:
-    return await asyncio.to_thread(change.run, url(node), words, yes=True, wait=wait)
-
-
-def hand_over(cluster_map: ClusterMap, _view: ClusterView) -> Decision:
-    if cluster_map.copying is None:
-        return Decision(Plan(title="handover", state="done", lines=()), cluster_map)
-    return Decision(Plan(title="handover", lines=()), migration.after_handover(cluster_map, cluster_map.copying.id))
-
-
-async def complete(nodes: list[NodeCore]) -> None:
-    """Hands over each migration of the running change, and waits until all nodes have seen the change end."""
-    maps = nodes[0].maps
-    while True:
-        await until(lambda: maps.current.change is None or maps.current.copying is not None)
-        if maps.current.change is None:
-            break
-        ended = asyncio.Event()
-        nodes[0].server.changes.submit(hand_over, lambda _outcome, ended=ended: ended.set())  # type: ignore[misc]
-        await ended.wait()
-    await until(lambda: all(node.maps.current.revision >= maps.current.revision for node in nodes))
+def handovers(monkeypatch: pytest.MonkeyPatch) -> Handovers:
+    return Handovers(monkeypatch)
 
 
 def key_on(node: NodeCore, shard: int) -> str:
@@ -91,19 +53,20 @@ def has_no_files(nodes: list[NodeCore], shard: int) -> Callable[[], bool]:
     return lambda: not any((node.config.dir / f"shard-{shard}").exists() for node in nodes)
 
 
-def test_a_single_node_grows_restarts_and_shrinks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_single_node_grows_restarts_and_shrinks(
+    tmp_path: Path, handovers: Handovers, capsys: pytest.CaptureFixture[str]
+) -> None:
     config = single_node_config(tmp_path / "node", **ONE_SHARD)
 
     async def grow() -> None:
         async with running_nodes(config) as [node], connect(node) as client:
-            assert await operate(node, ADD) == 0
+            await handovers.begin(node)
             assert "scripts become slower" in capsys.readouterr().out
-            await until(lambda: node.maps.current.copying is not None)
             assert await operate(node, ADD) == 0
             assert "`shard add --id 1` is already running" in capsys.readouterr().out
             sha = await client.script_load("return redis.call('GET', KEYS[1])")  # the target has no slots yet
             assert len(await client.execute_command("CLUSTER", "SHARDS")) == 1
-            await complete([node])
+            await handovers.complete([node])
             first, second = key_on(node, 0), key_on(node, 1)
             async with client.pubsub(ignore_subscribe_messages=False) as events:
                 await events.subscribe(f"__keyspace@0__:{second}")
@@ -121,7 +84,7 @@ def test_a_single_node_grows_restarts_and_shrinks(tmp_path: Path, capsys: pytest
             assert await client.mget(first, second) == [b"a", b"b"]
             await client.delete(second)
             assert await operate(node, ["REMOVE-SHARD", "1"]) == 0
-            await complete([node])
+            await handovers.complete([node])
             await until(has_no_files([node], 1))
             assert node.server.router.only_handle is node.handles[0]
             assert await client.set(second, "c")
@@ -141,7 +104,9 @@ def test_a_single_node_grows_restarts_and_shrinks(tmp_path: Path, capsys: pytest
     asyncio.run(reopen(config.dir, config.node))
 
 
-def test_every_node_follows_an_added_and_a_removed_shard(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_node_follows_an_added_and_a_removed_shard(
+    tmp_path: Path, handovers: Handovers, capsys: pytest.CaptureFixture[str]
+) -> None:
     flags = ClusterFlags(nodes=4, shards=2, replicas=3, port=free_ports(4), hosts=None)
     assert write_cluster(tmp_path, flags, init_only=True) == 0
     configs = [load(tmp_path / f"node-{i + 1}" / "respkv.toml", environ={}, flags=OPTIONS) for i in range(4)]
@@ -150,7 +115,7 @@ def test_every_node_follows_an_added_and_a_removed_shard(tmp_path: Path, capsys:
         async with running_nodes(*configs) as nodes:
             for words in (ADD, ["REMOVE-SHARD", "1"]):
                 assert await operate(nodes[0], words) == 0
-                await complete(nodes)
+                await handovers.complete(nodes)
             await until(has_no_files(nodes, 1))
             assert sum(2 in node.replicas for node in nodes) == 3
             first, second = key_on(nodes[0], 0), key_on(nodes[0], 2)
@@ -173,15 +138,14 @@ def test_every_node_follows_an_added_and_a_removed_shard(tmp_path: Path, capsys:
 
 
 def test_a_full_target_ends_the_command_and_cancel_removes_the_new_shard(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, handovers: Handovers, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(change, "BLOCKED_S", 0)
 
     async def scenario() -> None:
         async with running_nodes(single_node_config(tmp_path, **ONE_SHARD)) as [node], connect(node) as client:
             await client.set("key", "value")
-            assert await operate(node, ADD) == 0
-            await until(lambda: node.maps.current.copying is not None)
+            await handovers.begin(node)
             address = Address.parse(url(node))
             assert await asyncio.to_thread(write_backup, address, io.BytesIO(), Mock(), Mock()) == 1
             await client.config_set("maxmemory", 1)
@@ -201,7 +165,9 @@ def founding_map(node: NodeCore) -> ClusterMap:
     return replace(changed, revision=current.revision + 1, cluster=node.vetting.manifest.cluster)
 
 
-def test_only_the_journal_that_the_map_names_founds_a_shard_and_only_once(tmp_path: Path) -> None:
+def test_only_the_journal_that_the_map_names_founds_a_shard_and_only_once(tmp_path: Path, handovers: Handovers) -> None:
+    handovers.is_postponed = True
+
     async def scenario() -> None:
         async with running_nodes(single_node_config(tmp_path, **ONE_SHARD)) as [node]:
             await until(lambda: 0 in node.server.changes._state()[1].leaders)
@@ -224,13 +190,14 @@ def test_only_the_journal_that_the_map_names_founds_a_shard_and_only_once(tmp_pa
     asyncio.run(scenario())
 
 
-def test_a_shard_that_was_removed_while_the_node_was_down_is_deleted_at_startup(tmp_path: Path) -> None:
+def test_a_shard_that_was_removed_while_the_node_was_down_is_deleted_at_startup(
+    tmp_path: Path, handovers: Handovers
+) -> None:
     config = single_node_config(tmp_path, **ONE_SHARD)
 
     async def begin() -> ClusterMap:
         async with running_nodes(config) as [node]:
-            assert await operate(node, ADD) == 0
-            await until(lambda: node.maps.current.copying is not None)
+            await handovers.begin(node)
             return node.maps.current
 
     async def restart() -> None:

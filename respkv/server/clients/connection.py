@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any, Final, Protocol, cast
 
 import structlog
@@ -87,11 +87,15 @@ class Authenticator(Protocol):
 
 
 class BlockedCommand(Protocol):
-    """A blocking command, such as BLPOP, that is waiting for a key."""
+    """A blocking command, such as BLPOP, that is waiting for a key. `sequence` gives the order of arrival."""
+
+    sequence: int
 
     def cancel(self) -> None: ...
 
     def check_permissions(self) -> None: ...
+
+    def reroute(self, slots: Container[int]) -> None: ...
 
 
 class Connection(asyncio.Protocol):
@@ -442,7 +446,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_held(self) -> bool:
-        """Whether the next command waits for a command in flight or for the end of CLIENT PAUSE."""
+        """Whether the next command waits for a command in flight, for the end of CLIENT PAUSE or for a handover."""
         return bool(self.flow.reasons & HELD)
 
     @property

@@ -10,7 +10,7 @@ from typing import Final
 
 # The pause reasons, as bits. A paused connection does not read from its socket.
 HELD: Final = 1 << 0
-"""The next command must wait for a command in flight, or for the end of CLIENT PAUSE."""
+"""The next command must wait for a command in flight, for the end of CLIENT PAUSE, or for a slot handover."""
 YIELDED: Final = 1 << 1
 """The client has used up its time slice on the event loop and continues in a later loop iteration."""
 WRITE_BLOCKED: Final = 1 << 2

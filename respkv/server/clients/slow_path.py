@@ -16,6 +16,7 @@ PAUSED: Final = 1 << 1  # CLIENT PAUSE is in effect
 MISS_EVENTS: Final = 1 << 2  # keyspace notifications for key misses are wanted
 RENAMED: Final = 1 << 3  # GET or SET is renamed
 TIMED: Final = 1 << 4  # the slow log threshold is so low that each command must be timed
+GATED: Final = 1 << 5  # the gate is closed for a slot handover
 
 # These reasons follow from one client's session.
 RESTRICTED: Final = 1 << 8  # not authenticated, or limited by ACL rules

@@ -2,25 +2,54 @@
 
 The shard keeps the wait queues and serves the command (`respkv.shard.pipeline.blocked`). The client's subsequent
 commands wait until it is answered.
+
+When the slot of one of its keys moves to another shard, a command is *rerouted*: it is withdrawn from the wait queues,
+and submitted again with its original deadline, arrival time and stream IDs.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Protocol
+import itertools
+from collections.abc import Callable, Container
+from typing import Final, NamedTuple, Protocol
+
+from msgspec.structs import replace
 
 from respkv import errors
+from respkv.cluster.slots import slot_of
+from respkv.cluster.timeofday import wall_ms
+from respkv.commands.core.table import spec_keys
 from respkv.commands.waiting import Wait
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
+from respkv.server.migration.gate import Gate
+from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.runs import command_of
+
+_WITHDRAWN: Final = errors.try_again("the slot is moving")  # compared by identity, and never sent to a client
+_sequence = itertools.count()
+
+
+class Arrival(NamedTuple):
+    """The Unix time at which a blocking command arrived, and whether it has already waited on another shard.
+
+    A shard serves blocked clients in the order of that time.
+    """
+
+    unix_ms: int
+    is_rerouted: bool = False
 
 
 class Waiting(Protocol):
     """A submitted blocking command that has not been answered."""
+
+    @property
+    def args(self) -> list[bytes]:
+        """The command, with the stream IDs (such as `$`) that shards have resolved so far."""
 
     def give_up(self, reply: Reply) -> None:
         """Ends the wait with `reply`, unless the command turns out to have been served."""
@@ -29,23 +58,28 @@ class Waiting(Protocol):
         """Ends the wait without a reply."""
 
 
-class ShardWait:
-    """Submits a blocking command to one shard, which calls `answer` with its reply. It implements `Waiting`.
+Submit = Callable[[Arrival, Callable[[Reply], None]], Waiting]
+"""Sends a routed blocking command to its shards. Its second argument is called with the reply, possibly at once."""
 
-    `arrived_ms` is the Unix time at which the command arrived. The shard serves blocked clients in that order.
-    """
+
+class ShardWait:
+    """Submits a blocking command to one shard, which calls `answer` with its reply. It implements `Waiting`."""
 
     def __init__(
         self,
         connection: Connection,
-        arrived_ms: int,
         handle: ShardHandle,
         command: list[bytes],
+        arrival: Arrival,
         answer: Callable[[Reply], None],
     ) -> None:
         handle.command_counts[connection.session.cluster_view] += 1
-        self._blocked = handle.blocked
-        self._waiter = handle.blocked.block(connection, arrived_ms, command, answer)
+        self._blocked = blocked = handle.blocked
+        self._waiter = blocked.block(connection, arrival.unix_ms, command, answer, is_rerouted=arrival.is_rerouted)
+
+    @property
+    def args(self) -> list[bytes]:
+        return command_of(self._waiter.command)[1]
 
     def give_up(self, reply: Reply) -> None:
         self._blocked.give_up(self._waiter, reply)
@@ -54,24 +88,36 @@ class ShardWait:
         self._blocked.leave(self._waiter)
 
 
+def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
+    """Sends `command`, which pushes back an element that no client has received, to the current owner of its key."""
+    gate.run(lambda: router.handle_of(command_of(command)[1][1]).blocked.push_back(command))
+
+
 class BlockedCall:
     """A client's blocking command, which is stored in `Connection.blocked` until it is answered.
 
-    `wait` holds its timeout, and `access` checks ACL permissions. `submit(answer)` sends the command to its shards, and
-    arranges for `answer` to be called with the reply.
+    `wait` holds its timeout, and `access` checks ACL permissions. `route` returns the function that submits a call to
+    the current owners of its keys. If it raises RespError, so does the constructor.
+
+    Attributes:
+        sequence: orders the blocked commands of this node by arrival.
     """
 
-    def __init__(
-        self, call: Call, wait: Wait, access: Access, submit: Callable[[Callable[[Reply], None]], Waiting]
-    ) -> None:
-        connection = call.connection
+    def __init__(self, call: Call, wait: Wait, access: Access, gate: Gate, route: Callable[[Call], Submit]) -> None:
+        submit, connection = route(call), call.connection
+        self.sequence = next(_sequence)
         self._call = call
         self._access = access
+        self._gate = gate
+        self._route = route
+        self._arrived_ms = wall_ms()
         self._answer = call.later_exclusive()
         self._timer: asyncio.TimerHandle | None = None
+        self._waiting: Waiting | None = None  # None while the command is in no wait queue
+        self._final_reply: Reply = None  # set once the wait must end
         connection.blocked = self
         call.session.blocked.append(self._unblock)
-        self._waiting = submit(self._end)
+        self._waiting = submit(Arrival(self._arrived_ms), self._on_reply)
         if connection.blocked is not self:  # it was answered immediately
             return
         connection.flow.read_ahead()
@@ -84,15 +130,50 @@ class BlockedCall:
         try:
             self._access.check(call.connection, call.spec, call.args)
         except RespError as denial:
-            self._waiting.give_up(denial.with_traceback(None))
+            self._give_up(denial.with_traceback(None))
 
     def cancel(self) -> None:
         """Withdraws the command without a reply, because its connection is closing."""
         self._unregister()
-        self._waiting.leave()
+        if self._waiting is not None:
+            self._waiting.leave()
+
+    def reroute(self, slots: Container[int]) -> None:
+        """Withdraws the command if it uses a key of `slots`, and submits it again once the gate is open."""
+        call = self._call
+        if self._waiting is not None and any(slot_of(key) in slots for key in spec_keys(call.spec, call.args)):
+            self._waiting.give_up(_WITHDRAWN)
 
     def _unblock(self, as_error: bool = False) -> None:
-        self._waiting.give_up(errors.unblocked() if as_error else NULL_ARRAY)
+        self._give_up(errors.unblocked() if as_error else NULL_ARRAY)
+
+    def _give_up(self, reply: Reply) -> None:
+        if self._final_reply is None:
+            self._final_reply = reply
+        if self._waiting is None:
+            self._end(self._final_reply)
+        else:
+            self._waiting.give_up(self._final_reply)
+
+    def _on_reply(self, reply: Reply) -> None:
+        if reply is not _WITHDRAWN:
+            self._end(reply)
+        elif self._final_reply is not None:
+            self._end(self._final_reply)
+        else:
+            assert self._waiting is not None
+            self._call, self._waiting = replace(self._call, args=self._waiting.args), None
+            self._gate.run(self._resubmit)
+
+    def _resubmit(self) -> None:
+        if self._call.connection.blocked is not self:
+            return
+        try:
+            submit = self._route(self._call)
+        except RespError as error:  # such as MOVED
+            self._end(error.with_traceback(None))
+        else:
+            self._waiting = submit(Arrival(self._arrived_ms, is_rerouted=True), self._on_reply)
 
     def _end(self, reply: Reply) -> None:
         self._unregister()

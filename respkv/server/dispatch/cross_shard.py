@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Any, Final
 
 from respkv import errors
@@ -29,6 +30,7 @@ from respkv.server.dispatch.hooks import for_shard, noloop_mark
 from respkv.server.dispatch.shards import check_admission
 from respkv.server.dispatch.spanning_scripts import SpanningScripts
 from respkv.server.events.flushes import FLUSHES, flush_logger
+from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
@@ -62,11 +64,13 @@ class CrossShardRoute:
     """Decides which commands need cross-shard execution, and submits them.
 
     `is_upgraded` returns whether the cluster version (of the peer protocol and disk formats) allows cross-shard
-    operations. `service` is this node's coordinator and participants of two-phase commits.
+    operations. `service` is this node's coordinator and participants of two-phase commits. Every submission waits
+    for `gate`, because it may follow an earlier step of its command.
     """
 
-    def __init__(self, router: SlotRouter, service: CrossShard, is_upgraded: Callable[[], bool]) -> None:
+    def __init__(self, router: SlotRouter, service: CrossShard, gate: Gate, is_upgraded: Callable[[], bool]) -> None:
         self.router = router
+        self.gate = gate
         self.stats = service.stats
         self._service = service
         self.is_upgraded = is_upgraded
@@ -157,13 +161,16 @@ class CrossShardRoute:
         A command for a database other than 0 must be prefixed with the database's number, by `sent_by`. `is_exec` is
         false for a single command outside MULTI.
         """
+        if self.gate.is_closed:
+            self.gate.run(partial(self.submit, connection, commands, watched, done, is_exec=is_exec))
+            return
         if mark := noloop_mark(connection.session):
             commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
         submission = _Submission(self, connection, commands, watched, done)
         split = None if watched else SplitRead.of(self.router, commands)
         if split is not None and self.is_upgraded():
             OptimisticRead(
-                self.router.handles, self.stats, connection, split, done, fall_back=submission.start
+                self.router, self.gate, self.stats, connection, split, done, fall_back=submission.start
             ).attempt()
         else:
             submission.start(is_exec=is_exec)
@@ -251,7 +258,9 @@ class _Submission:
         self._send()
 
     def _send(self) -> None:
-        if self._route.is_upgraded():
+        if self._route.gate.is_closed:
+            self._route.gate.run(self._send)
+        elif self._route.is_upgraded():
             caller = self._caller(self._coordinator, self._operation, self._on_reply)
             self._coordinator.write(caller, 0, self._operation)
         else:

@@ -8,6 +8,7 @@ values were current, so the read is atomic.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from respkv import reply_limit
@@ -16,6 +17,7 @@ from respkv.commands.core.fanout import Part
 from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
+from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.commands import join_stream_reads, split_stream_read
 from respkv.shard.cross_shard.stats import CrossShardStats
@@ -128,22 +130,26 @@ class _Gather(Caller):
 
 
 class OptimisticRead:
-    """Executes the reads in `split` without locks. `handles` has this node's interface to each shard.
+    """Executes the reads in `split` without locks.
 
     `done` is called with the list of replies, or with an error. If a key changes during each of `READ_ATTEMPTS`
-    attempts, `fall_back` is called instead, to execute the reads as a transaction with locks.
+    attempts, or if slots move meanwhile, `fall_back` is called instead, to execute the reads with locks.
     """
 
     def __init__(
         self,
-        handles: Sequence[ShardHandle],
+        router: SlotRouter,
+        gate: Gate,
         stats: CrossShardStats,
         connection: Connection,
         split: SplitRead,
         done: Callable[[Reply], None],
         fall_back: Callable[[], None],
     ) -> None:
-        self._handles = handles
+        self._router = router
+        self._handles = router.handles
+        self._slot_table = router.shard_of_slot  # by which `split` was made
+        self._gate = gate
         self._stats = stats
         self._connection = connection
         self._split = split
@@ -169,6 +175,13 @@ class OptimisticRead:
         if self._gather.is_submitting:  # this node leads all the shards, and has read them at the same instant
             self._succeed()
             return
+        self._continue(partial(self._validate, results))
+
+    def _continue(self, step: Callable[[], None]) -> None:
+        """Takes the next step once the gate is open, or falls back if the reads may be split wrongly by then."""
+        self._gate.run(lambda: step() if self._router.shard_of_slot is self._slot_table else self._fall_back())
+
+    def _validate(self, results: dict[int, Any]) -> None:
         checks = {
             shard: [VALIDATE_OP, b"%d" % index, b"%d" % read_at_ms, *self._keys_on(shard)]
             for shard, (index, read_at_ms, _) in results.items()
@@ -184,10 +197,8 @@ class OptimisticRead:
             self._done(failure)
         elif all(results.values()):
             self._succeed()
-        elif self._attempts < READ_ATTEMPTS:
-            self.attempt()
         else:
-            self._fall_back()
+            self._continue(self.attempt if self._attempts < READ_ATTEMPTS else self._fall_back)
 
     def _succeed(self) -> None:
         replies = self._split.join(self._replies)

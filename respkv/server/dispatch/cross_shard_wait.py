@@ -17,11 +17,10 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
-from respkv.cluster.timeofday import wall_ms
 from respkv.commands.streams.streams import reading_of
 from respkv.commands.waiting import Wait, undo_pop_command, with_keys, with_streams
 from respkv.reply import NULL_ARRAY, Reply, RespError
-from respkv.server.dispatch.blocking import ShardWait
+from respkv.server.dispatch.blocking import Arrival, ShardWait
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard
@@ -38,23 +37,25 @@ class CrossShardWait:
     """One blocked command. `answer` is called once with its reply, unless the client disconnects first.
 
     `call` is the command and its client, `wait` names the keys that it waits for, and `route` submits cross-shard
-    transactions.
+    transactions. It implements `Waiting`.
     """
 
-    def __init__(self, call: Call, wait: Wait, route: CrossShardRoute, answer: Callable[[Reply], None]) -> None:
+    def __init__(
+        self, call: Call, wait: Wait, route: CrossShardRoute, arrival: Arrival, answer: Callable[[Reply], None]
+    ) -> None:
         self._connection, self._session = call.connection, call.session
         self._database = call.session.database
-        self._args = call.args
+        self.args = call.args
         self._name = call.spec.name
         self._keys = list(wait.keys)
         self._route = route
         self._router = router = route.router
         self._answer = answer
-        self._arrived_ms = wall_ms()
+        self._arrival = arrival
         self._is_stream_read = call.spec.group == "stream"
         self._leading: list[bytes] = []
         is_pop = not self._is_stream_read and self._name not in _MOVES
-        if is_pop and can_run(with_keys(self._args, self._keys[:1])):  # BLMPOP or BZMPOP may lack its direction
+        if is_pop and can_run(with_keys(self.args, self._keys[:1])):  # BLMPOP or BZMPOP may lack its direction
             first = router.shard_of(self._keys[0])
             self._leading = list(takewhile(lambda key: router.shard_of(key) == first, self._keys))
         self._pop: ShardWait | None = None  # the waiter for the leading keys
@@ -68,7 +69,7 @@ class CrossShardWait:
         if self._leading:
             caller = SingleCaller(self._connection, self._on_first_pop, self._on_first_pop)
             self._router.handle_of(self._leading[0]).write(caller, 0, self._pop_command())
-        elif self._name == "xread" and not {b"$", b"+"}.isdisjoint(reading_of(self._args).ids):
+        elif self._name == "xread" and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):
             steps = [step_args(StreamStart(*stream)) for stream in self._streams()]
             commands = [sent_by(self._database, b"", step) for step in steps]
             self._route.submit(self._connection, commands, (), self._on_stream_starts)
@@ -76,10 +77,10 @@ class CrossShardWait:
             self._attempt()
 
     def _pop_command(self) -> list[bytes]:
-        return for_shard(self._session, with_keys(self._args, self._leading))
+        return for_shard(self._session, with_keys(self.args, self._leading))
 
     def _streams(self) -> list[tuple[bytes, bytes]]:
-        return list(zip(self._keys, reading_of(self._args).ids, strict=True))
+        return list(zip(self._keys, reading_of(self.args).ids, strict=True))
 
     def _on_stream_starts(self, ids: Any) -> None:
         """Replaces XREAD's `$` and `+` with the `ids` that they denote now, so that all attempts use the same IDs."""
@@ -87,7 +88,7 @@ class CrossShardWait:
         if failure is not None:
             self._end(failure)
         else:
-            self._args = with_streams(self._args, list(zip(self._keys, ids, strict=True)))
+            self.args = with_streams(self.args, list(zip(self._keys, ids, strict=True)))
             self._continue()
 
     # -- attempts
@@ -116,7 +117,7 @@ class CrossShardWait:
 
     def _attempt(self) -> None:
         self._has_attempted = True
-        self._route.submit_one(self._connection, self._args, self._on_attempt)
+        self._route.submit_one(self._connection, self.args, self._on_attempt)
 
     def _on_attempt(self, reply: Reply) -> None:
         if reply is not None and reply is not NULL_ARRAY:
@@ -129,29 +130,29 @@ class CrossShardWait:
     def _end(self, reply: Reply) -> None:
         if not self._has_left:
             self._answer(reply)
-        elif (back := undo_pop_command(self._args, reply)) is not None:
+        elif (back := undo_pop_command(self.args, reply)) is not None:
             self._router.handle_of(back[1]).blocked.restore(sent_by(self._database, b"", back))
 
     # -- waiting between attempts
 
     def _register(self) -> None:
-        wait = partial(ShardWait, self._connection, self._arrived_ms)
+        wait = partial(ShardWait, self._connection, arrival=self._arrival)
         if self._leading:
-            self._pop = wait(self._router.handle_of(self._leading[0]), self._pop_command(), self._on_pop)
+            self._pop = wait(self._router.handle_of(self._leading[0]), self._pop_command(), answer=self._on_pop)
         by_shard: dict[int, list[int]] = {}
         for index in range(len(self._leading), len(self._keys)):
             by_shard.setdefault(self._router.shard_of(self._keys[index]), []).append(index)
         for shard, indexes in by_shard.items():
             peek = sent_by(self._database, b"", [PEEK_OP, *self._waiting_for(indexes)])
-            self._peeks.append(wait(self._router.handles[shard], peek, lambda _reply: self._wake()))
+            self._peeks.append(wait(self._router.handles[shard], peek, answer=lambda _reply: self._wake()))
 
     def _waiting_for(self, indexes: list[int]) -> list[bytes]:
         """Returns a blocking command that waits for the same data as this one, but only on its keys at `indexes`."""
         if self._is_stream_read:
             streams = self._streams()
-            return with_streams(self._args, [streams[index] for index in indexes])
+            return with_streams(self.args, [streams[index] for index in indexes])
         keys = [self._keys[index] for index in indexes]
-        return [b"BLPOP", *keys, b"0"] if self._name in _MOVES else with_keys(self._args, keys)
+        return [b"BLPOP", *keys, b"0"] if self._name in _MOVES else with_keys(self.args, keys)
 
     def _wake(self) -> None:
         """Stops waiting, because a key may have data or the wait must end."""

@@ -164,9 +164,7 @@ class Execution(MultiStepCall):
                         log_flush(reply)
                 return reply
         if others := plan.others:
-            self._submit(others)
-            if self.pending:
-                yield
+            yield from self._run_others(others)
         self._collect()
         for position, log_flush in plan.flushes:
             log_flush(self._replies[position])
@@ -177,6 +175,16 @@ class Execution(MultiStepCall):
         if plan.local and tracker is not None:  # otherwise the client's next commands may have run already
             tracker.caching = False
         return self._replies
+
+    def _run_others(self, shards: list[int]) -> Generator[None, None, None]:
+        """Executes the parts of keyspace-wide commands on `shards`, after any slot handover that is in progress."""
+        gate = self._plan.cross_shard.gate
+        if gate.is_closed:
+            gate.run(self.done)
+            yield
+        self._submit(shards)
+        if self.pending:
+            yield
 
     def _submit_cross_shard(self) -> None:
         [(shard, work)] = self._plan.work.items()

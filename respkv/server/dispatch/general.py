@@ -23,7 +23,6 @@ import structlog
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import COMMANDS, Spec, find, resolve, spec_keys
 from respkv.commands.waiting import Wait, wait_of
 from respkv.config.live import Live
@@ -39,7 +38,7 @@ from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.slow_path import IN_TRANSACTION, OTHER_DATABASE
-from respkv.server.dispatch.blocking import BlockedCall, ShardWait
+from respkv.server.dispatch.blocking import BlockedCall, ShardWait, Submit
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.cross_shard_wait import CrossShardWait
@@ -65,6 +64,7 @@ from respkv.server.dispatch.shards import (
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_ON, REPLY_SKIP
@@ -93,6 +93,7 @@ class GeneralRoute:
         *,
         config: Live,
         router: SlotRouter,
+        gate: Gate,
         cross_shard: CrossShardRoute,
         access: Access,
         hooks: Hooks,
@@ -103,6 +104,7 @@ class GeneralRoute:
     ) -> None:
         self._config = config
         self._router = router
+        self._gate = gate
         self._cross_shard = cross_shard
         self._access = access
         self._hooks = hooks
@@ -133,7 +135,9 @@ class GeneralRoute:
             if session.reply_mode and enables_replies(session, call):
                 session.reply_mode = REPLY_ON
                 return False
-            if connection.slow_path_reasons and self._hooks.hold_if_paused(connection, call):
+            if connection.slow_path_reasons and (
+                self._hooks.hold_if_paused(connection, call) or self._gate.hold(connection, call.spec)
+            ):
                 return False
             if self._router.only_handle is None and self._cross_shard.hold_if_stale(call):
                 return False
@@ -295,18 +299,20 @@ class GeneralRoute:
 
     def _block(self, call: Call, wait: Wait) -> Later:
         """Submits a command that may wait for its keys."""
+        BlockedCall(call, wait, self._access, self._gate, partial(self._route_blocking, wait=wait))
+        return LATER
+
+    def _route_blocking(self, call: Call, wait: Wait) -> Submit:
+        """Returns the function that submits a blocking command to the current owners of its keys. Raises RespError."""
         spec, args, session = call.spec, call.args, call.session
         keys = spec_keys(spec, args)
         if self._is_cross_shard(call):
             check_keys(keys)
             self._cross_shard.check_admission(spec, args)
-            BlockedCall(call, wait, self._access, partial(CrossShardWait, call, wait, self._cross_shard))
-            return LATER
+            return partial(CrossShardWait, call, wait, self._cross_shard)
         handle = self._router.owning_shard(session, keys, any_slot=False)
         check_admission(handle, spec)
-        command = for_shard(session, args)
-        BlockedCall(call, wait, self._access, partial(ShardWait, call.connection, wall_ms(), handle, command))
-        return LATER
+        return partial(ShardWait, call.connection, handle, for_shard(session, args))
 
     def _route_by_keys(self, call: Call) -> Reply | Later:
         spec, args, session, router = call.spec, call.args, call.connection.session, self._router

@@ -62,6 +62,15 @@ class Channels:
                 for name in list(subscriptions.names[kind]):
                     self.unsubscribe(connection, kind, name)
 
+    def drop_shard_channels(self, has_left: Callable[[bytes], bool]) -> None:
+        """Unsubscribes Redis Cluster clients from the shard channels whose slot `has_left` this node, as Redis does."""
+        for name in list(filter(has_left, self._subscribers[SHARD_CHANNEL])):
+            for connection in [each for each in self._subscribers[SHARD_CHANNEL][name] if each.session.cluster_view]:
+                self.unsubscribe(connection, SHARD_CHANNEL, name)
+                connection.update_slow_path()
+                remaining = (connection.session.subscriptions or Subscriptions()).count(SHARD_CHANNEL)
+                self._push(connection, encode(Push([b"sunsubscribe", name, remaining]), connection.session.protocol))
+
     def subscriptions_of(self, connection: Connection) -> Iterator[tuple[bytes, bool]]:
         """Yields (name, whether it is a pattern) for each subscription of the client."""
         subscriptions = connection.session.subscriptions

@@ -26,7 +26,7 @@ import structlog
 from msgspec.structs import replace
 
 from respkv import errors
-from respkv.cluster import planner, steps
+from respkv.cluster import migration, planner, steps
 from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.planner import Decision, Plan, Refused, Request
@@ -92,6 +92,10 @@ class Changes:
         new_id: returns a random cluster id.
         incarnation: the random id of the node's journal.
         no_room: returns why the node accepts no more data, or "".
+
+    Attributes:
+        extend_report: adds the state of the running slot migration to this node's report.
+        on_progress: called after an event that the next `tick` would act on.
     """
 
     def __init__(
@@ -111,6 +115,8 @@ class Changes:
         now: Callable[[], float],
         unix_ms: Callable[[], int],
     ) -> None:
+        self.extend_report: Callable[[Report], Report] = lambda report: report
+        self.on_progress: Callable[[], None] = lambda: None
         self._config = config
         self._maps = maps
         self._handles = handles
@@ -124,6 +130,7 @@ class Changes:
         self._shard_reports: tuple[ShardReport, ...] = ()
         self._reported_state: object = None
         self._jobs: list[_Job] = []
+        self._durable: ClusterMap | None = None  # a committed map that the next tick adopts
         self._is_coordinating = False  # one of `_jobs` is the coordinator's
         self._retry_at = float("-inf")
         self._waiting_log_at = now() + WAITING_LOG_INTERVAL_S
@@ -173,6 +180,20 @@ class Changes:
         status = status_of(self._maps.current, view, self._config.node, self._reports.since_ms, leader_hint, members)
         return replace(status, history_id=self._record.cluster)
 
+    def view(self) -> ClusterView:
+        """Returns the latest reports of this node and its connected peers."""
+        return self._reports.view()
+
+    @property
+    def is_map_pending(self) -> bool:
+        """Whether the local replica of shard 0 has applied a map that has not taken effect yet."""
+        return self._record.is_pending
+
+    def publish(self, committed: ClusterMap) -> None:
+        """Makes a committed map take effect at the next `tick`. The caller must know that it is durable."""
+        self._durable = committed
+        self.on_progress()
+
     def _state(self) -> tuple[ClusterMap, ClusterView]:
         view = self._reports.view()
         return steps.with_reported_zones(self._maps.current, view), view
@@ -217,7 +238,8 @@ class Changes:
         else:
             job.is_in_flight, job.waiting_for = True, _UNPUBLISHED
             changed = replace(changed, cluster=self._record.cluster or self._new_id())
-            self._record.write(changed, partial(self._written, job, plan))
+            is_synced = self._handles[0].leads and migration.is_durable_once_committed(current, view)
+            self._record.write(changed, partial(self._written, job, plan, is_synced=is_synced))
 
     def _prepare(self, current: ClusterMap, changed: ClusterMap, view: ClusterView) -> str:
         """Checks the preconditions for writing the map `changed`. Returns what is still missing, or "".
@@ -244,7 +266,7 @@ class Changes:
         else:
             job.revision, job.trusts_map = outcome, True
 
-    def _written(self, job: _Job, plan: Plan, outcome: WriteOutcome) -> None:
+    def _written(self, job: _Job, plan: Plan, outcome: WriteOutcome, *, is_synced: bool) -> None:
         job.is_in_flight = False
         if isinstance(outcome, RespError):
             self._end(job, outcome)
@@ -253,6 +275,8 @@ class Changes:
         if not isinstance(outcome, Conflict):
             begins_change = outcome.change is not None and outcome.change.id == outcome.revision
             job.committed = replace(plan, change=outcome.revision) if begins_change else plan
+            if is_synced:
+                self.publish(outcome)
 
     def _end(self, job: _Job, outcome: Decision | RespError) -> None:
         if job in self._jobs:  # a write can complete after its job has timed out
@@ -270,12 +294,17 @@ class Changes:
     def receive(self, peer: str, wire: Any) -> None:
         """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
         self._reports.receive(peer, wire)
+        if self._handles[0].leads:
+            self.on_progress()
 
     def tick(self) -> None:
         """Sends this node's report, advances requests and runs the coordinator. Call it about ten times per second."""
+        durable, self._durable = self._durable, None
+        if durable is not None:
+            self._maps.offer(durable)
         replica = self._replicas().get(0)
         self._record.poll(replica)
-        self._reports.publish(self._own_report())
+        self._reports.publish(self.extend_report(self._own_report()))
         view = self._reports.view()
         is_coordinator = replica is not None and replica.group.readable
         if is_coordinator:
@@ -369,6 +398,8 @@ def _shard_report(replica: Replica) -> ShardReport:
         is_at_target=progress.is_complete,
         copied_percent=min(map(_copied_percent, progress.members.values()), default=0),
         waiting_for=progress.waiting_for,
+        slot_epoch=replica.machine.slot_epoch,
+        hidden_slots=len(replica.machine.db.hidden.slots),
     )
 
 

@@ -8,6 +8,9 @@ map could then reuse its revision. A map therefore takes effect only when it is 
 2. When a majority of the voters have reported it, the leader adopts the map and saves it in its data directory.
 3. Nodes send the newer map to their peers, so it spreads to all of them.
 
+While slots are being moved, all nodes sync every write, so the leader adopts a map as soon as it is committed
+(`respkv.cluster.migration.is_durable_once_committed`).
+
 After a backup is restored, or `respkv recover` has rebuilt a cluster that lost its quorum, the record can be older than
 the nodes' maps or belong to another cluster. The next change overwrites it, with a revision above both.
 """

@@ -10,6 +10,7 @@ from respkv.cluster.comparison import ComparisonReport
 from respkv.server.metrics.cross_shard import register_cross_shard_counters
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.membership import MEMBERSHIP_GAUGES
+from respkv.server.metrics.migration import register_migration_counters
 from respkv.server.metrics.prometheus import Metrics
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
@@ -39,6 +40,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
         lambda: sources.config.config.disk_headroom_bytes,
     )
     register_cross_shard_counters(metrics, sources.cross_shard)
+    register_migration_counters(metrics, sources.migration)
     for name, about, read in _SHARD:
         metrics.register(name, about, _by_shard(sources, read), labels=("shard",))
     metrics.register_gauges(sources.changes.status, MEMBERSHIP_GAUGES)

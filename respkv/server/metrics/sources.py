@@ -22,6 +22,7 @@ from respkv.server.membership.changes import Changes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
+from respkv.server.migration.stats import MigrationStats
 from respkv.server.routing import SlotRouter
 from respkv.server.verification.verifier import Verifier
 from respkv.shard.cross_shard.stats import CrossShardStats
@@ -42,6 +43,7 @@ class MetricSources:
     cross_shard: CrossShardStats
     evictor: Evictor
     journal: Journal
+    migration: MigrationStats
     pause: Pause
     peers: Peers
     handles: Sequence[ShardHandle]
@@ -67,6 +69,7 @@ class MetricSources:
         self.stats.reset()
         self.traffic.reset()
         self.cross_shard.reset()
+        self.migration.reset()
         self.evictor.reset_stats()
         self.client_limits.evicted = 0
         for handle in self.handles:

@@ -30,7 +30,7 @@ BACKOFF_TICKS: Final = 10
 class Sender:
     """Copies `slots` from `machine`, the state machine of the source's leader, until it is closed.
 
-    `target` returns this node's interface to the target shard, or None if it has none yet. `new_attempt` returns an
+    `target` returns this node's interface to the target shard, or None to pause the copy. `new_attempt` returns an
     attempt above all earlier ones.
 
     Attributes:
@@ -92,7 +92,7 @@ class Sender:
     def _send(self, copy: SlotCopy) -> None:
         target = self._target()
         if target is None:
-            self.problem = "this node does not know the target shard yet"
+            self.problem = "the copy is paused until the target shard has room"
             return
         if self._request is None:
             try:

@@ -33,9 +33,10 @@ from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher, SingleCaller
 from respkv.shard.pipeline.leader_hint import LeaderHint
-from respkv.shard.protocol.blocking import PEEK_OP, UNKNOWN, WAITING, Block, Withdraw
+from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
+from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.runs import command_of, wrap_like
 from respkv.shard.state.executor import Result
 from respkv.shard.state.local import LocalState
@@ -52,7 +53,7 @@ class BlockedClient:
 
     Attributes:
         number: identifies it among this node's blocked clients, in log entries and in messages between nodes.
-        known: the log index up to which a leader has confirmed that it was not served; -1 if no leader has queued it.
+        known: the log index up to which a leader has confirmed that it was not served; negative until one queues it.
         is_withdrawing: its removal from the wait queues has been requested.
         is_abandoned: it has disconnected or received an error, and takes no further reply.
         timeout_reply: the reply that it gets if it times out.
@@ -88,10 +89,12 @@ class BlockedClients:
 
     Attributes:
         unresolved: by client number, the deadline of the log search that must show whether the client was served.
+        restore: passes a command to `push_back` of the shard that owns its key, which a migration may have changed.
     """
 
     def __init__(self, leadership: LeaderHint, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
         self.unresolved: dict[int, float] = {}
+        self.restore: Callable[[list[bytes]], None] = self.push_back
         self._shard = leadership.shard
         self._leadership = leadership
         self._batcher = batcher
@@ -110,14 +113,23 @@ class BlockedClients:
     # -- calls from clients
 
     def block(
-        self, client: Any, arrived_ms: int, command: list[bytes], answer: Callable[[Reply], None]
+        self,
+        client: Any,
+        arrived_ms: int,
+        command: list[bytes],
+        answer: Callable[[Reply], None],
+        *,
+        is_rerouted: bool = False,
     ) -> BlockedClient:
         """Submits a command that may block, which arrived at the Unix time `arrived_ms`.
 
-        `answer` is called with its reply, possibly before this returns.
+        `answer` is called with its reply, possibly before this returns. `is_rerouted` means that the command has
+        already waited on another shard, so it keeps waiting if its key now has another type.
         """
         self._number += 1
         blocked = BlockedClient(client, self._number, arrived_ms, command, answer)
+        if is_rerouted:
+            blocked.known = REROUTED
         self._clients[self._number] = blocked
         self._register(blocked)
         return blocked
@@ -210,8 +222,8 @@ class BlockedClients:
         return True
 
     def _on_withdraw_failed(self, blocked: BlockedClient, error: RespError) -> None:
-        if errors.is_admission_error(error):  # the leader is alive, and will know whether the client was served
-            self._withdraw(blocked)
+        if errors.is_admission_error(error) or error == outdated_routing():
+            self._withdraw(blocked)  # the leader is alive, and will know whether the client was served
             return
         blocked.is_withdrawing = False
         self._dismiss(blocked, errors.timeout())
@@ -278,7 +290,7 @@ class BlockedClients:
         if back is not None:
             self.restore(wrap_like(blocked.command, back))
 
-    def restore(self, command: list[bytes]) -> None:
+    def push_back(self, command: list[bytes]) -> None:
         """Pushes back elements that were popped for a client that has disconnected or received an error.
 
         The push is retried only if it was certainly not applied.
@@ -321,7 +333,7 @@ class BlockedClients:
                 self.served(-origin.request, replies[0])
 
     def retry_restores(self) -> None:
-        """Retries the pushes of `restore` that were refused, for example with OOM or MISCONF. Call it periodically."""
+        """Retries the pushes of `push_back` that were refused, such as with OOM or MISCONF. Call it periodically."""
         commands, self._refused_restores = self._refused_restores, []
         for command in commands:
             self.restore(command)

@@ -3,7 +3,7 @@
 An *internal operation* is a command that only the server can send to a shard. A blocked client waits in BLPOP or a
 similar command, and is *served* when a log entry executes that command. It is identified by its `node` and a `number`
 that the node never reuses. `known` is the last log index up to which the sender knows that the client was not served,
-or -1 if no leader has queued the client yet.
+or negative if no leader has queued the client yet: -1, or `REROUTED`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ PEEK_OP: Final = b"\0peek"
 A client that waits for keys of several shards sends each shard a `Block` with this as its command. The client's node
 thus learns when a key has data, and nothing is popped yet.
 """
+REROUTED: Final = -2
+"""The `known` of a client that has waited on another shard, until a migration moved its key here."""
 WAITING: Final = Simple(b"waiting")
 UNKNOWN: Final = Simple(b"unknown")
 """The reply to `Block` or `Withdraw` if the leader cannot tell whether a log entry after `known` served the client."""

@@ -116,6 +116,11 @@ def outdated_routing() -> RespError:
     return errors.cluster_down("slots have moved since the command was routed; try again")
 
 
+def not_caught_up() -> RespError:
+    """Returns the error of a handover for which the source has too much left to copy. It passes once writes pause."""
+    return errors.generic("the source shard has not copied enough of its keys yet")
+
+
 def request_args(request: Request | Stage) -> list[bytes]:
     """Builds the operation that executes `request`."""
     return [STAGE_OP if isinstance(request, Stage) else SLOTS_OP, encode_request(request)]

@@ -32,6 +32,7 @@ from respkv.shard.protocol.migration import (
     decode_request,
     decode_stage,
     encode_request,
+    not_caught_up,
 )
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import MachineSettings
@@ -241,7 +242,7 @@ class MigrationOps:
         _check_epoch(record, request.epoch)
         parts, rows = copy.parts, copy.final_rows()
         if rows is None:
-            raise _abort("the source shard has not copied enough of its keys yet")
+            raise Ended(not_caught_up())
         acquire = Acquire(copy.attempt, request.epoch, parts, rows, self._read_code(), db.now_ms, db.ahead_ms)
         record = record.with_dropping(request.slots)
         db.set_slot_record(replace(record, epoch=request.epoch, handed_over=request.migration))

@@ -29,7 +29,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.system import client_key, prefix_of
 from respkv.keyspace.values import STREAM
 from respkv.reply import NULL_ARRAY, Reply, RespError
-from respkv.shard.protocol.blocking import PEEK_OP, UNKNOWN, WAITING, Block, Withdraw, without_peek
+from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw, without_peek
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.runs import command_of, wrap_like
@@ -120,7 +120,8 @@ class WaitQueues:
         words = without_peek(sent)
         wait = wait_of(words)
         assert wait is not None
-        stays = not is_new and isinstance(reply, RespError) and not wait.needs_group  # a key's type changed meanwhile
+        has_waited = not is_new or known == REROUTED
+        stays = has_waited and isinstance(reply, RespError) and not wait.needs_group  # a key's type changed meanwhile
         if reply is not None and reply is not NULL_ARRAY and not stays:
             if not is_new:  # its node may register it more than once
                 self._now_served[name] = reply

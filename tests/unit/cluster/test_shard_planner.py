@@ -160,7 +160,7 @@ def test_a_founder_that_loses_its_journal_founds_again_only_while_it_is_alone() 
 
 def test_a_handover_raises_the_slot_epochs_and_ends_when_the_source_has_dropped_the_keys() -> None:
     cluster, current = cluster_copying()
-    cluster.shard_fields[0] = {"migration": current.id, "migrated_percent": 70}
+    cluster.shard_fields[0] = {"migration": current.id, "keys": 200, "copied_keys": 140}
     assert cluster.step() == f"copying {len(current.slots)} slots from shard 0 to shard 2"
     status: Any = cluster.status.change
     assert (status.steps, status.steps_done, status.percent, status.slots, status.slots_moved) == (7, 1, 24, 5461, 0)
