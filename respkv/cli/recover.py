@@ -159,16 +159,22 @@ def _read_summary(file: Path) -> list[Survivor]:
 def _compare_with_summaries(local: dict[Path, Survivor], survivors: Sequence[Survivor]) -> list[str]:
     """Returns a warning for each local directory whose node has run since its summary was saved.
 
-    Raises Refused if a local directory has no summary in `survivors`.
+    Raises Refused if a local directory has no summary in `survivors`, or if its slots have changed since.
     """
     summaries, warnings = {each.node: each for each in survivors}, []
     for directory, found in local.items():
         summary = summaries.get(found.node)
         if summary is None or summary.incarnation != found.incarnation or summary.cluster not in {"", found.cluster}:
             raise Refused(f"none of the summaries describes {directory}; pass the summaries of all survivors")
+        if _slot_epochs(summary) != _slot_epochs(found):
+            raise Refused(f"slots have moved in {directory} since its summary was saved; save all summaries again")
         if summary.contents.replicas != found.contents.replicas:
             warnings.append(f"{found.node} has run since its summary was saved; the plan ignores its newer entries")
     return warnings
+
+
+def _slot_epochs(survivor: Survivor) -> dict[int, int]:
+    return {shard: each.slots.epoch for shard, each in survivor.contents.replicas.items() if each.slots.epoch}
 
 
 def _resume(configs: dict[Path, Config]) -> int:
@@ -178,7 +184,7 @@ def _resume(configs: dict[Path, Config]) -> int:
     for directory, config in configs.items():
         pending = _pending_in(directory)
         if pending is not None and pending.plan == plan:
-            remaining[directory] = pending.node, read_contents(directory, len(plan.map.placement))
+            remaining[directory] = pending.node, read_contents(directory, plan.map.topology)
             continue
         found = None if pending is not None else _survey(directory, config)
         if found is not None and found.cluster == plan.map.cluster:

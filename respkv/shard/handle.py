@@ -375,6 +375,8 @@ class ShardHandle:
         machine = self.state.writer
         if machine is not None and machine.locks.are_held and self.leadership.leader() is not None:
             return errors.cluster_down("the shard waits for shard 0 to report the outcome of a transaction")
+        if self.group is not None and self.group.readable and not self._epochs.node_matches_record:
+            return errors.cluster_down("the shard and the cluster map disagree about its slots")
         return errors.cluster_down()
 
     def remove_expired(self) -> None:

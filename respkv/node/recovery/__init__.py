@@ -2,4 +2,5 @@
 
 `survey` summarizes each surviving directory, `plan` derives the new cluster from the summaries, and `rewrite` applies
 that plan to one directory. `start` uses the same steps to run a copy of a member's directory as a single node.
+`slot_owners` and `slot_state` reconcile shards that have returned to different moments of a slot migration.
 """

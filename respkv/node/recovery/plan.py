@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.planner import Refused
+from respkv.node.recovery.slot_owners import SlotPlan, latest_topology, reconcile
 from respkv.node.recovery.survey import Survivor
 
 
@@ -28,11 +29,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             copies its data to the others.
         term: a Raft term that is higher than any that the survivors have recorded.
         recreated: the shards that have no surviving replica, and start empty.
+        slots: how the shards are made to agree with the slots and slot epochs in `map`.
     """
 
     map: ClusterMap
     term: int
     recreated: tuple[int, ...] = ()
+    slots: SlotPlan = SlotPlan()
 
 
 def newest_map(survivors: Sequence[Survivor]) -> ClusterMap:
@@ -52,7 +55,8 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
     if outsiders := sorted(by_node.keys() - set(before.node_ids)):
         raise Refused(f"node {outsiders[0]} is not a member of the cluster {', '.join(before.node_ids)}; leave it out")
     survivors = [by_node[node] for node in before.node_ids if node in by_node]
-    topology = before.topology.with_nodes(node for node in before.topology.nodes if node.id in by_node)
+    topology = latest_topology(before, (one.slots for each in survivors for one in each.contents.replicas.values()))
+    topology = topology.with_nodes(node for node in topology.nodes if node.id in by_node)
     held = {shard for each in survivors for shard in each.contents.replicas}
     # A shard without slots is kept if a replica survives: the survivors' maps may lack a handover to it.
     kept = {each.id for each in topology.live_shards if each.tokens or each.id in held}
@@ -60,13 +64,18 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
         replace(each, replicas=_place(each.id, each.replicas, survivors) if each.id in kept else ())
         for each in topology.shards
     )
+    summaries = {
+        each.id: by_node[each.replicas[0]].contents.replicas[each.id].slots for each in shards if each.id in kept & held
+    }
+    known = [each.map.topology for each in sorted(survivors, key=lambda each: -each.map.revision)]
+    topology, slots = reconcile(replace(topology, shards=shards), summaries, known)
     cluster_map = ClusterMap(
         revision=before.revision + 1,
         version=max(before.version, MEMBERSHIP_VERSION),
         cluster=hashlib.sha256(" ".join(each.nonce for each in survivors).encode()).hexdigest()[:24],
         former_clusters=(*before.former_clusters, max(each.cluster for each in survivors)),
         founding=before.founding,
-        topology=replace(topology, shards=shards),
+        topology=topology,
         zones={node: zone for node, zone in before.zones.items() if node in by_node},
         removed=(*before.removed, *(node for node in before.node_ids if node not in by_node)),
     )
@@ -74,6 +83,7 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
         map=cluster_map,
         term=max(each.contents.term for each in survivors) + 1,
         recreated=tuple(sorted(kept - held)),
+        slots=slots,
     )
 
 

@@ -8,9 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from typing import Final
 
 from respkv.node.recovery.plan import Plan, newest_map
+from respkv.node.recovery.slot_state import Ranges, slots_in
 from respkv.node.recovery.survey import ReplicaSummary, Survivor
+from respkv.printable import counted
+
+_RANGES_SHOWN: Final = 8
 
 
 def findings(survivors: Sequence[Survivor]) -> list[str]:
@@ -20,7 +25,8 @@ def findings(survivors: Sequence[Survivor]) -> list[str]:
         lines.append(f"node {survivor.node} of the cluster {', '.join(survivor.map.node_ids)}")
         for shard, replica in survivor.contents.replicas.items():
             applied = f", applied up to {_time(replica)}" if replica.clock_ms else ""
-            state = "" if replica.is_intact else " (incomplete)"
+            state = f", slot epoch {replica.slots.epoch}" if replica.slots.epoch else ""
+            state += "" if replica.is_intact else " (incomplete)"
             lines.append(f"  shard {shard}: log ends at term {replica.term}, index {replica.index}{applied}{state}")
         lines += [f"  {problem}" for problem in survivor.contents.problems]
         if not survivor.contents.replicas:
@@ -39,6 +45,8 @@ def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
         voter, *others = plan.map.placement[shard]
         action = "recreate it empty on" if shard in plan.recreated else "keep the replica on"
         lines.append(f"shard {shard}: {action} {voter}" + (f"; refill {', '.join(others)} from it" if others else ""))
+    for old, new, count in plan.slots.moved:
+        lines.append(f"assign {counted(count, 'slot')} of shard {old} to shard {new}, whose copy is kept")
     if lost := [node for node in before.node_ids if node not in plan.map.node_ids]:
         lines.append(f"remove and fence off {', '.join(lost)}; removed ids cannot be used again")
     if before.change is not None:
@@ -50,10 +58,12 @@ def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
 
 def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns what may be lost, and the reasons not to carry out the plan."""
-    lines, has_majorities = [], not plan.recreated
+    lines, has_majorities = _slot_warnings(plan), not plan.recreated
     for shard in (each.id for each in plan.map.topology.live_shards):
         if shard in plan.recreated:
-            lines.append(f"shard {shard} has no surviving replica: all of its keys are lost")
+            lines.append(
+                f"shard {shard} has no surviving replica: all of its keys are lost{_except_moved(plan, shard)}"
+            )
             continue
         replicas = {each.node: each.contents.replicas[shard] for each in survivors if shard in each.contents.replicas}
         kept = replicas[plan.map.placement[shard][0]]
@@ -71,12 +81,45 @@ def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     if 0 in plan.recreated and not any(each.has_users_file for each in survivors):
         lines.append("no survivor has a copy of the ACL users: only those in the configuration remain")
     lines += [f"the cluster was already recovered without {each.node}" for each in survivors if each.is_fenced]
-    if has_majorities:
+    if has_majorities and plan.slots.mismatched:
+        lines.append(
+            "the survivors are a majority of every shard, so they need recovery only if their directories were copied"
+            " at different times, or if starting them leaves a shard that keeps reporting CLUSTERDOWN"
+        )
+    elif has_majorities:
         lines.append(
             "the survivors are a majority of every shard, so they need no recovery: start them, and use"
             " `respkv node replace` or `respkv node remove` for the lost nodes"
         )
     return lines
+
+
+def _slot_warnings(plan: Plan) -> list[str]:
+    """Returns what may be lost because shards have returned to different moments of a slot migration."""
+    lines = []
+    for shard, (own, expected) in plan.slots.mismatched.items():
+        if own < expected:
+            lines.append(
+                f"shard {shard} is from before a slot handover (slot epoch {own}, not {expected}): writes made since"
+                " that handover may be lost"
+            )
+    for shard, ranges in plan.slots.unclaimed.items():
+        if shard not in plan.recreated:
+            lines.append(
+                f"no survivor has a complete copy of {counted(len(slots_in(ranges)), 'slot')} of shard {shard}"
+                f" ({_listed(ranges)}): any keys in them are lost, however old"
+            )
+    return lines
+
+
+def _except_moved(plan: Plan, shard: int) -> str:
+    has_moved = any(old == shard for old, _, _ in plan.slots.moved)
+    return ", except older copies in the slots that other shards take over" if has_moved else ""
+
+
+def _listed(ranges: Ranges) -> str:
+    shown = [str(first) if first == last else f"{first}-{last}" for first, last in ranges[:_RANGES_SHOWN]]
+    return ", ".join(shown) + (", ..." if len(ranges) > _RANGES_SHOWN else "")
 
 
 def _time(replica: ReplicaSummary) -> str:

@@ -27,6 +27,7 @@ from respkv.fileio.disk import Disk, make_directory
 from respkv.node import manifest, stamps
 from respkv.node.manifest import Manifest, WrongDirectory
 from respkv.node.recovery.plan import Plan
+from respkv.node.recovery.slot_state import rewrite_slots
 from respkv.node.recovery.survey import Contents, ReplicaSummary
 from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
 from respkv.raft.forcing import force_configuration
@@ -124,6 +125,9 @@ def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) ->
                 configuration = Configuration(voters={node: identity.incarnation}, epoch=plan.map.topology.epoch)
                 replica = None if shard in plan.recreated else contents.replicas[shard]
                 _make_only_voter(shard, replica, configuration, term, journal, identity)
+                if shard in plan.slots.rewrites:
+                    rewrite_slots(directory / f"shard-{shard}", journal.logs[shard], plan.slots.rewrites[shard], term)
+                    journal.flush_and_wait()
         for peer in (*plan.map.node_ids, *plan.map.removed):
             identity.forget(peer)
         _write_membership(directory, pending, disk)

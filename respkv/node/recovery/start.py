@@ -6,6 +6,9 @@ majority. A directory is *half-recovered* if that command was interrupted in it.
 A copy of a member's directory may run as a single node, to inspect its data. After a membership change its Raft logs
 name the other voters, so it is first *detached*: rewritten as the directory of a new one-node cluster. The original
 cluster is not affected.
+
+A backup may also be restored by copying it to every node. That is refused if it was taken in the middle of a slot
+handover, because no node would hold the missing log entries.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from respkv.node.manifest import WrongDirectory
 from respkv.node.recovery import rewrite
 from respkv.node.recovery.plan import Plan
 from respkv.node.recovery.rewrite import Pending
+from respkv.node.recovery.slot_owners import latest_topology, reconcile
 from respkv.node.recovery.survey import Contents, read_contents
 from respkv.shard.replica import shard_count
 
@@ -31,19 +35,22 @@ log = structlog.get_logger()
 def prepare_directory(config: Config) -> None:
     """Detaches `config.dir` from its cluster if it is a copy that is started as a single node.
 
-    Raises WrongDirectory if `respkv recover` was interrupted in it or it cannot run as a single node, JournalInUse if
-    another process has locked it, and StorageError or OSError if its files cannot be read or written.
+    Raises WrongDirectory if `respkv recover` was interrupted in it or is needed, or if it cannot run as a single node;
+    JournalInUse if another process has locked it; and StorageError or OSError if its files cannot be read or written.
     """
     directory, disk = config.dir, Disk()
     pending = rewrite.read_pending(directory)
     if pending is not None and pending.plan.map.former_clusters:
         raise WrongDirectory(f"`respkv recover` was interrupted in {directory}. Run the same command again.")
     cluster_map = startup.changed_map(directory) if pending is None else pending.plan.map
-    if cluster_map is None or (pending is None and not _is_copy_run_alone(config, cluster_map)):
+    if cluster_map is None:
+        return
+    if pending is None and not _is_copy_run_alone(config, cluster_map):
+        _check_restored_copy(config, cluster_map)
         return
     manifest.refuse_newer_formats(directory)
     with rewrite.locked(directory):
-        contents = read_contents(directory, len(cluster_map.topology.shards))
+        contents = read_contents(directory, cluster_map.topology)
         if pending is None:
             pending = Pending(_plan_alone(config, cluster_map, contents), config.node)
             rewrite.begin(directory, pending, disk)
@@ -60,20 +67,38 @@ def _is_copy_run_alone(config: Config, cluster_map: ClusterMap) -> bool:
     return stored is not None and not manifest.is_original(config.dir, stored)
 
 
+def _check_restored_copy(config: Config, cluster_map: ClusterMap) -> None:
+    """Raises WrongDirectory if the directory is another node's backup whose shards disagree with its map on slots."""
+    topology, stored = cluster_map.topology, manifest.read(config.dir)
+    is_restored = stored is not None and stored.node != config.node and config.node in cluster_map.node_ids
+    if not is_restored or not any(shard.slot_epoch for shard in topology.shards):
+        return
+    manifest.refuse_newer_formats(config.dir)
+    with rewrite.locked(config.dir):
+        replicas = read_contents(config.dir, topology).replicas
+    for shard in topology.live_shards:
+        if shard.id in replicas and replicas[shard.id].slots.epoch != shard.slot_epoch:
+            raise WrongDirectory(
+                f"{config.dir} is a copy of another node's directory, taken while slots of shard {shard.id} were"
+                " moving. Its data is unchanged. Run `respkv recover` on one copy, and add empty nodes to it."
+            )
+
+
 def _plan_alone(config: Config, before: ClusterMap, contents: Contents) -> Plan:
     if contents.problems:
         raise WrongDirectory(f"{config.dir} cannot run as a single node: {contents.problems[0]}")
     live = before.topology.live_shards
+    summaries = {shard.id: contents.replicas[shard.id].slots for shard in live if shard.id in contents.replicas}
+    latest = latest_topology(before, summaries.values())
     alone = Topology.from_config(shard_count.with_shards(config, len(live), is_guess=False))
-    shards = tuple(
-        each if each.is_removed else replace(each, replicas=(config.node,)) for each in before.topology.shards
-    )
+    shards = tuple(each if each.is_removed else replace(each, replicas=(config.node,)) for each in latest.shards)
+    topology, slots = reconcile(replace(alone, epoch=latest.epoch + 1, shards=shards), summaries, [before.topology])
     cluster_map = ClusterMap(
         revision=before.revision + 1,
         version=before.version,
         cluster=manifest.new_id(),
         founding=alone.fingerprint,
-        topology=replace(alone, epoch=before.topology.epoch + 1, shards=shards),
+        topology=topology,
     )
     missing = tuple(shard.id for shard in live if shard.id not in contents.replicas)
-    return Plan(map=cluster_map, term=contents.term + 1, recreated=missing)
+    return Plan(map=cluster_map, term=contents.term + 1, recreated=missing, slots=slots)

@@ -7,9 +7,7 @@ entries are applied). The *cluster map* is the replicated record of the cluster'
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -17,9 +15,9 @@ from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
-from respkv.keyspace.system import LAYOUT
 from respkv.node import manifest
 from respkv.node.manifest import Manifest, WrongDirectory
+from respkv.node.recovery.slot_state import SlotState, SlotSummary, open_data
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
 from respkv.raft.log import ShardLog, VoterStatus
@@ -27,9 +25,6 @@ from respkv.raft.segment import JournalCorrupt
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.store import read_configuration
 from respkv.storage.errors import Damaged
-from respkv.storage.opening import open_engine
-
-_SEGMENT_BYTES: Final = 64 << 10  # opening extends the active data file to this size; no configured size is smaller
 
 
 class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +35,7 @@ class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
         clock_ms: the timestamp (Unix milliseconds) of the last entry that is applied to the data.
         voters: the ids of the voters in its latest Raft configuration; empty if the shard's members have never changed.
         is_intact: it holds every entry that it has acknowledged.
+        slots: its slot migration state at the end of its log.
     """
 
     term: int
@@ -47,6 +43,7 @@ class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
     clock_ms: int
     voters: tuple[str, ...]
     is_intact: bool
+    slots: SlotSummary = SlotSummary()
 
 
 class Contents(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,7 +106,7 @@ def survey(directory: Path, config: Config) -> Survivor:
         cluster=cluster_map.cluster or (stored.cluster if stored is not None else ""),
         nonce=manifest.new_id(),
         map=cluster_map,
-        contents=read_contents(directory, len(cluster_map.topology.shards)),
+        contents=read_contents(directory, cluster_map.topology),
         incarnation=known.incarnation,
         met={key.partition("/")[2]: incarnation for key, incarnation in known.met.items()},
         committed=committed,
@@ -145,7 +142,7 @@ def _map_of(directory: Path, config: Config, node: str, stored: Manifest | None)
     return cluster_map
 
 
-def read_contents(directory: Path, shards: int) -> Contents:
+def read_contents(directory: Path, topology: Topology) -> Contents:
     """Reads the journal and opens the data of each replica. Raises StorageError and OSError."""
     problems = []
     try:
@@ -156,12 +153,12 @@ def read_contents(directory: Path, shards: int) -> Contents:
         problems.append(f"the journal is corrupt, so only the data files count ({error})")
     known = identity.read(directory / "journal") or identity.Incarnations("", {})
     replicas = {}
-    for shard in range(shards):
+    for shard, map_epoch in enumerate(each.slot_epoch for each in topology.shards):
         path, shard_log = directory / f"shard-{shard}", logs.get(shard)
         if shard in tombstones or (shard_log is None and not path.exists()):
             continue
         try:
-            replica = _read_replica(path, shard_log, known.configurations.get(shard, UNKNOWN))
+            replica = _read_replica(path, shard_log, known.configurations.get(shard, UNKNOWN), map_epoch)
         except Damaged as error:
             problems.append(f"its replica of shard {shard} is unusable ({error})")
             continue
@@ -172,26 +169,29 @@ def read_contents(directory: Path, shards: int) -> Contents:
     return Contents(replicas=replicas, term=max(terms, default=0), problems=tuple(problems))
 
 
-def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed) -> ReplicaSummary:
+def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed, map_epoch: int) -> ReplicaSummary:
     """Reconciles a replica's log with its data, as a starting node would. Raises Damaged on corruption.
 
     `known` is the committed Raft configuration that the node keeps in a separate file, with its log index.
+    `map_epoch` is the shard's slot epoch in the node's cluster map.
     """
-    applied, applied_term, clock_ms = 1, 0, 0
-    if path.exists():
-        with contextlib.closing(open_engine(path, **LAYOUT, segment_bytes=_SEGMENT_BYTES)) as engine:
-            applied, applied_term, clock_ms = max(1, engine.applied), engine.applied_term, engine.clock_ms
-            known = max(known, read_configuration(engine), key=lambda each: each.at)
-    history, index, term = ConfigurationHistory(known), applied, applied_term
-    if shard_log is not None and applied < shard_log.base_index:
-        raise Damaged(path, 0, f"it holds entries up to {applied}, but the journal starts after {shard_log.base_index}")
-    if shard_log is not None and (applied == 1 or shard_log.term_at(applied) == applied_term):
-        history.append(shard_log)
-        _, index, term = shard_log[-1]
+    with open_data(path) as engine:
+        index, term, clock_ms = max(1, engine.applied), engine.applied_term, engine.clock_ms
+        history = ConfigurationHistory(max(known, read_configuration(engine), key=lambda each: each.at))
+        if shard_log is not None and index < shard_log.base_index:
+            raise Damaged(
+                path, 0, f"it holds entries up to {index}, but the journal starts after {shard_log.base_index}"
+            )
+        continuing = shard_log if shard_log is not None and (index == 1 or shard_log.term_at(index) == term) else None
+        slots = SlotState(engine, continuing).summary(map_epoch)
+    if continuing is not None:
+        history.append(continuing)
+        _, index, term = continuing[-1]
     return ReplicaSummary(
         term=term,
         index=index,
         clock_ms=clock_ms,
         voters=tuple(history.latest.configuration.voters) if history.latest.at else (),
         is_intact=shard_log is not None and shard_log.voter_status is VoterStatus.VOTER,
+        slots=slots,
     )

@@ -241,7 +241,7 @@ class Machine:
     def _slot_record_applied(self) -> None:
         before, record = self.db.slot_record, load_slot_record(self.engine)
         self.db.use_slot_record(record)
-        if (record.importing, record.dropping) == (before.importing, before.dropping):
+        if (record.epoch, record.importing, record.dropping) == (before.epoch, before.importing, before.dropping):
             return  # only the progress of an import has changed
         self._reader = None
         if record.importing != before.importing:

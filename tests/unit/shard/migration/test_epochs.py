@@ -240,7 +240,8 @@ def test_a_request_that_waits_too_long_is_not_applied(world: ShardWorld) -> None
     leader.timeout_s = 0.2
     leader.route(EPOCH)
     pending = {name: submit(Client(leader)) for name, submit in REQUESTS.items()}
-    assert results(world, pending) == dict.fromkeys(REQUESTS, errors.cluster_down())
+    error = errors.cluster_down("the shard and the cluster map disagree about its slots")
+    assert results(world, pending) == dict.fromkeys(REQUESTS, error)
     assert stored(world, 1) == b"old"
 
 
