@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Container, Sequence
+from operator import itemgetter
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
@@ -19,7 +20,7 @@ from respkv.commands.core.table import Spec
 from respkv.keyspace.system import check_keys
 from respkv.reply import RespError
 from respkv.server.session.session import Session
-from respkv.shard.cross_shard.ownership import Ownership, changes_data
+from respkv.shard.cross_shard.ownership import Ownership
 from respkv.shard.handle import ShardHandle
 
 
@@ -37,8 +38,7 @@ class SlotRouter:
         shard_of_slot, handle_of_slot: lookup tables, exposed for loops that cannot afford a call per key. `follow`
             replaces them, so no reference may be kept from one loop iteration to the next.
         only_handle: the handle of the only shard, or None if there are several. It saves hashing the key.
-        owning_handles: the handles of the shards that own slots, which answer reads of the whole keyspace.
-        writable_handles: those and the target of a migration, which all get writes to the whole keyspace.
+        owning_handles: the handles of the shards that own slots, to which commands on the whole keyspace apply.
     """
 
     def __init__(
@@ -58,20 +58,18 @@ class SlotRouter:
         self._slots: tuple[int, ...] = ()
         self.follow(topology)
 
-    def follow(self, topology: Topology, importing: int | None = None) -> None:
-        """Switches all lookup tables to `topology`. `importing` is the shard that a migration is copying keys to."""
+    def follow(self, topology: Topology) -> None:
+        """Switches all lookup tables to `topology`."""
         self.topology = topology
         self._node_ids = frozenset(node.id for node in topology.nodes)
         if topology.slots != self._slots:
             self._slots = topology.slots
             self.shard_of_slot = array("H", topology.slots)  # compact enough to stay in the CPU cache
-            self.handle_of_slot = tuple(self.handles[shard] for shard in topology.slots)
+            self.handle_of_slot: tuple[ShardHandle, ...] = itemgetter(*topology.slots)(self.handles)
         owning = tuple(shard.id for shard in topology.owning_shards)
-        writable = owning if importing is None else tuple(sorted({*owning, importing}))
         self.only_handle = self.handles[0] if len(topology.live_shards) == 1 else None
         self.owning_handles = [self.handles[shard] for shard in owning]
-        self.writable_handles = [self.handles[shard] for shard in writable]
-        self.ownership = Ownership(self.shard_of_slot, owning, writable)
+        self.ownership = Ownership(self.shard_of_slot, owning)
 
     # -- keys to shards
 
@@ -124,7 +122,7 @@ class SlotRouter:
         These are all shards in the standalone view, and the shards that this node is the `owner` of in the cluster
         view. If it owns none, scripting commands still apply to all shards, because every node knows the scripts.
         """
-        handles = self.writable_handles if changes_data(spec) else self.owning_handles
+        handles = self.owning_handles
         if not session.cluster_view:
             return handles
         owned = [handle for handle in handles if self.owner(self.topology.shards[handle.shard]) == self.node]

@@ -329,11 +329,11 @@ class Server:
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Passes a new cluster map to the components that depend on the nodes, the shards or the slot table."""
-        router, topology, migration = self.router, cluster_map.topology, cluster_map.copying
+        router, topology = self.router, cluster_map.topology
         was_sharded, moved = router.only_handle is None, moved_slots(router.topology, topology)
         for shard in topology.shards:
             self.handles[shard.id].route(shard.slot_epoch)
-        router.follow(topology, importing=None if migration is None else migration.target)
+        router.follow(topology)
         self.cross_shard.follow(router.ownership)
         self.feed.follow(router.ownership.owning)
         self.tracking.follow(router.shard_of_slot, len(self.handles))

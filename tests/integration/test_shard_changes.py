@@ -60,12 +60,14 @@ def test_a_single_node_grows_restarts_and_shrinks(
 
     async def grow() -> None:
         async with running_nodes(config) as [node], connect(node) as client:
+            await client.function_load("#!lua name=early\nredis.register_function('f', function() end)")
             await handovers.begin(node)
             assert "scripts become slower" in capsys.readouterr().out
             assert await operate(node, ADD) == 0
             assert "`shard add --id 1` is already running" in capsys.readouterr().out
             sha = await client.script_load("return redis.call('GET', KEYS[1])")  # the target has no slots yet
             assert len(await client.execute_command("CLUSTER", "SHARDS")) == 1
+            assert await client.function_delete("early")
             await handovers.complete([node])
             first, second = key_on(node, 0), key_on(node, 1)
             async with client.pubsub(ignore_subscribe_messages=False) as events:

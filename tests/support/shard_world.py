@@ -190,7 +190,7 @@ class ShardWorld:
         self.skew_ms = [0] * SHARDS
         self.owners = [owner] * SLOTS
         self.slot_epochs = [0] * SHARDS
-        self.ownership = Ownership(self.owners, tuple(range(SHARDS)), tuple(range(SHARDS)))
+        self.ownership = Ownership(self.owners, tuple(range(SHARDS)))
         self.move: Move | None = None
         self.ended_id = self.revision = 0
         self.are_movers_running = True

@@ -156,7 +156,7 @@ class Plan:
 
     def _check_admission(self) -> None:
         """Raises EXECABORT if a shard refuses one of its commands, for example because memory or disk space is low."""
-        if all(handle.restriction is None for handle in self._router.writable_handles):
+        if all(handle.restriction is None for handle in self._router.owning_handles):
             return
         assigned = [(position, shard) for position, shard, _ in self.keyed]
         assigned += [(position, shard) for position, parts, _ in self.fanned_out for shard, _ in parts]

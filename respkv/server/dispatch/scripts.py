@@ -87,7 +87,7 @@ class ScriptBridge:
         return self._config.config.cluster_databases == 1
 
     def load_on_other_shards(self, body: bytes) -> None:
-        for handle in self._router.writable_handles:
+        for handle in self._router.owning_handles:
             if handle.shard != self._shard and handle.restriction is None:
                 handle.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
 

@@ -55,7 +55,7 @@ class Shards(Protocol):
         """Returns the same interface for another database."""
 
     @property
-    def writable(self) -> Sequence[int]:
+    def owning(self) -> Sequence[int]:
         """The shards that own slots, and the target of a slot migration."""
 
     def wait(self) -> None:
@@ -238,7 +238,7 @@ def _msetex(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes
 def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
     """Swaps two databases on every shard. This rewrites their keys, so it fails if any shard has too many."""
     databases = [shards.in_database(number) for number in dict.fromkeys(map(database, args[1:]))]
-    sizes = [[each.submit(shard, [b"DBSIZE"]) for each in databases] for shard in shards.writable]
+    sizes = [[each.submit(shard, [b"DBSIZE"]) for each in databases] for shard in shards.owning]
     shards.wait()
     for own in sizes if len(databases) > 1 else ():
         check_swappable(sum(map(_checked, own)))

@@ -18,22 +18,12 @@ class Ownership(NamedTuple):
     """Which shard owns each hash slot, according to one cluster map.
 
     Attributes:
-        owning: the shards that own slots, in ascending order.
-        writable: those and the target of a migration, which must see writes such as FLUSHALL and SCRIPT LOAD.
+        owning: the shards that own slots, in ascending order. Commands on the whole keyspace apply to them. A shard
+            that gains its first slots receives the scripts and function libraries in the handover.
     """
 
     shard_of_slot: Sequence[int]
     owning: tuple[int, ...]
-    writable: tuple[int, ...]
-
-    @property
-    def shard_count(self) -> int:
-        """One more than the highest number in `writable`."""
-        return self.writable[-1] + 1
-
-    def keyless_targets(self, spec: Spec) -> tuple[int, ...]:
-        """Returns the shards that a command on the whole keyspace applies to."""
-        return self.writable if changes_data(spec) else self.owning
 
     def shard_of(self, key: bytes) -> int:
         return self.shard_of_slot[slot_of(key)]
@@ -42,7 +32,7 @@ class Ownership(NamedTuple):
         """Returns the shards that a command is known to use. A script, or SORT with BY or GET, may use more."""
         keys = spec_keys(spec, args)
         if not keys:
-            return set() if spec.fan_out is None else set(self.keyless_targets(spec))
+            return set() if spec.fan_out is None else set(self.owning)
         found: set[int] = set()
         for key in keys:
             found.add(self.shard_of_slot[slot_of(key)])

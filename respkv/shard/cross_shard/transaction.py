@@ -79,7 +79,7 @@ class CrossShardTransaction:
         found = {self._owner_of(watched) for watched in transaction.watched}
         for command in transaction.commands:
             args = command_of(command)[1]
-            if len(found) < len(self.ownership.writable) and args[0] != STEP_OP:
+            if len(found) < len(self.ownership.owning) and args[0] != STEP_OP:
                 found |= self.ownership.shards_of(resolve(args), args)
         return sorted(found - {COORDINATOR_SHARD})
 
@@ -163,8 +163,8 @@ class _ClientShards:
     mark: bytes
 
     @property
-    def writable(self) -> tuple[int, ...]:
-        return self.transaction.ownership.writable
+    def owning(self) -> tuple[int, ...]:
+        return self.transaction.ownership.owning
 
     def shard_of(self, key: bytes) -> int:
         return self.transaction.ownership.shard_of(key)
@@ -202,7 +202,7 @@ class _ClientShards:
         if isinstance(step := step_of(args), StreamStart):
             return self.submit(self.shard_of(step.key), args)
         # A migration's target is included, because it may own slots before this node's map shows that.
-        parts = [self.submit(shard, args) for shard in self.writable]
+        parts = [self.submit(shard, args) for shard in self.owning]
         return lambda: [part() for part in parts]
 
     def fan_out(self, spec: Spec, args: list[bytes]) -> Deferred:
@@ -211,7 +211,7 @@ class _ClientShards:
         ownership, suspender = self.transaction.ownership, self.transaction.suspender
         parts: list[Part] = []
         for number, chunk in enumerate(_in_chunks(args) if spec.key_specs else [args]):
-            parts += strategy.split(chunk, slot_of, ownership.shard_of_slot, ownership.keyless_targets(spec))
+            parts += strategy.split(chunk, slot_of, ownership.shard_of_slot, ownership.owning)
             if number:
                 suspender.check()
         submitted = []
