@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
@@ -191,3 +192,7 @@ class SlotSet:
                 if len(found) >= limit or examined >= _DUE_KEYS_EXAMINED_MAX:
                     return found[:limit]
         return found
+
+
+slot_set: Final = lru_cache(maxsize=4)(SlotSet)
+"""Returns a shared `SlotSet`. Building one takes milliseconds, and a handover needs the same set several times."""

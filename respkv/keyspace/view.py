@@ -15,7 +15,7 @@ from typing import Final
 
 from respkv import errors
 from respkv.keyspace.idle import IdleTimes
-from respkv.keyspace.slots import SlotRecord, SlotSet, decode_slot_record, load_slot_record
+from respkv.keyspace.slots import SlotRecord, decode_slot_record, load_slot_record, slot_set
 from respkv.keyspace.strings import LargeStringCache
 from respkv.keyspace.suspension import Suspender
 from respkv.keyspace.system import (
@@ -74,7 +74,7 @@ class ReadView:
         self._source: Engine | Batch = engine
         self.slot_record = SlotRecord()
         """The shard's migration state as of the last applied entry."""
-        self.hidden = SlotSet(frozenset())
+        self.hidden = slot_set(frozenset())
         """The slots whose keys are not listed, counted, expired or evicted (`respkv.keyspace.slots`)."""
         self.use_slot_record(load_slot_record(engine))
 
@@ -259,7 +259,7 @@ class ReadView:
         """Adopts the slot record that the last applied entry has written, and hides the slots that it names."""
         self.slot_record = record
         if record.hidden != self.hidden.slots:
-            self.hidden = SlotSet(record.hidden)
+            self.hidden = slot_set(record.hidden)
 
     def read_slot_record(self) -> SlotRecord:
         """The slot record, including a change by the open write transaction."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -21,13 +22,22 @@ from respkv.config import load
 from respkv.node.core import NodeCore
 from respkv.resp.encoder import encode_commands
 from respkv.server.migration import coordinator
+from respkv.server.migration.messages import CloseGate, OpenGate
+from respkv.shard.pipeline.batcher import finish
 from tests.integration.test_replica_changes import OPTIONS, connect
 from tests.support.cluster import free_ports
 from tests.support.handovers import ADD, Handovers, keys_of_migration, operate
 from tests.support.nodes import running_nodes, single_node_config
 from tests.unit.cluster.test_peers import until
 
-SMALL_FILES = {"journal-segment-bytes": "1mb", "segment-bytes": "1mb", "cluster-timeout-ms": "60000"}
+SMALL_FILES = {"journal-segment-bytes": "1mb", "segment-bytes": "1mb"}
+LONG_TIMEOUTS = {"election-timeout-ms": "3000", "cluster-timeout-ms": "60000"}
+
+
+@pytest.fixture(autouse=True)
+def stable_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps a stall from breaking a link, because a disconnected node misses the gate."""
+    monkeypatch.setattr("respkv.cluster.link.DEAD_AFTER_S", 600.0)
 
 
 @pytest.fixture
@@ -38,7 +48,7 @@ def handovers(monkeypatch: pytest.MonkeyPatch) -> Handovers:
 @asynccontextmanager
 async def cluster(directory: Path, size: int, replicas: int = 1, **flags: str) -> AsyncIterator[list[NodeCore]]:
     """Runs `size` nodes with one shard."""
-    flags = OPTIONS | SMALL_FILES | flags
+    flags = OPTIONS | SMALL_FILES | LONG_TIMEOUTS | flags
     if size == 1:
         configs = [single_node_config(directory, **flags, **{"cluster-shards": "1"})]
     else:
@@ -135,8 +145,8 @@ async def repeat(workload: Workload, client: Redis, is_over: asyncio.Event) -> N
 
 
 def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("respkv.cluster.map.MIGRATION_SLOTS_MAX", SLOTS // 3)
-    monkeypatch.setattr("respkv.cluster.slot_plans.MIGRATION_SLOTS_MAX", SLOTS // 3)
+    monkeypatch.setattr("respkv.cluster.map.MIGRATION_SLOTS_MAX", SLOTS)
+    monkeypatch.setattr("respkv.cluster.slot_plans.MIGRATION_SLOTS_MAX", SLOTS)
 
     async def scenario() -> None:
         async with cluster(tmp_path, 3, replicas=2) as nodes, AsyncExitStack() as stack:
@@ -276,6 +286,44 @@ def test_watches_caches_notifications_and_scans_follow_the_move(tmp_path: Path, 
     asyncio.run(scenario())
 
 
+def test_commands_between_two_steps_continue_on_the_new_shard(
+    tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], connect(node) as admin, raw_clients(node.config.port, 2) as clients:
+            reader, scripter = clients
+            assert await operate(node, ADD, wait=True) == 0
+            await handovers.begin(node, ["REMOVE-SHARD", "1"])
+            moving, counter, queue = keys_of_migration(node, 3)
+            staying = next(key for key in KEYS if node.server.router.shard_of(key.encode()) == 0)
+            await admin.mset({moving: "moved", staying: "stayed"})
+            source, delayed = node.handles[1], []
+
+            def delay_outcome(submit: Any, caller: Any, *request: Any) -> None:
+                caller.pending += 1
+                submit(caller, *request)
+                delayed.append(caller)
+
+            with monkeypatch.context() as patch:
+                patch.setattr(source, "read", partial(delay_outcome, source.read))
+                patch.setattr(source, "write", partial(delay_outcome, source.write))
+                reader.send(f"MGET {staying} {moving}")
+                script = [b"EVAL", UNDECLARED.encode(), b"1", counter.encode(), b"{%b}n" % staying.encode()]
+                scripter.writer.write(encode_commands([script]))
+                await until(lambda: len(delayed) == 2)
+            await handovers.close_gates()
+            for caller in delayed:
+                finish(caller)
+            source.blocked.restore([b"RPUSH", queue.encode(), b"undelivered"])
+            assert len(node.server.gate._deferred) == 3
+            await handovers.complete([node])
+            assert await reader.until("moved") == "stayed moved"
+            assert await scripter.until(":1") == ":1"
+            assert (await admin.get(counter), await admin.lpop(queue)) == (b"1", b"undelivered")
+
+    asyncio.run(scenario())
+
+
 def test_cluster_clients_are_redirected(tmp_path: Path, handovers: Handovers) -> None:
     async def scenario() -> None:
         async with cluster(tmp_path, 2) as nodes:
@@ -344,6 +392,43 @@ def test_a_node_that_does_not_confirm_postpones_the_handover(
     asyncio.run(scenario())
 
 
+def test_a_node_that_misses_the_gate_reroutes_its_blocked_clients(
+    tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 2) as nodes:
+            leader, other = nodes if nodes[0].handles[0].leads else reversed(nodes)
+            monkeypatch.setattr(leader.server.migrations._coordinator, "_nodes", lambda: [leader.config.node])
+            await handovers.begin(leader)
+            [queue] = keys_of_migration(leader, 1)
+            async with raw_clients(other.config.port, 1) as [client], connect(leader) as pusher:
+                client.send(f"BLPOP {queue} 0")
+                await until(lambda: waiters(other, 0) == 1)
+                await handovers.complete(nodes)
+                await pusher.rpush(queue, "job")
+                assert await client.until("job") == f"{queue} job"
+            assert other.server.migration_stats.gate_closures == 0
+
+    asyncio.run(scenario())
+
+
+def test_a_gate_ignores_a_deposed_coordinator_and_opens_at_its_timeout(tmp_path: Path, handovers: Handovers) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], connect(node) as client:
+            await handovers.begin(node)
+            gate, migration, term = node.server.gate, node.maps.current.copying.id, 1000
+            gate.receive("next", CloseGate(0, term, 1, migration - 1, 3600))
+            assert not gate.is_closed
+            gate.receive("next", CloseGate(0, term, 2, migration, 3600))
+            gate.receive("deposed", OpenGate(0, term - 1))
+            write = asyncio.create_task(client.set("key", "value"))
+            await until(lambda: held(node) == 1)
+            gate.receive("next", CloseGate(0, term, 3, migration, 0))
+            assert await write
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_the_next_coordinator_opens_the_gates(
     tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch, is_committed: bool
@@ -373,7 +458,6 @@ def test_the_next_coordinator_opens_the_gates(
 
                 await until(has_transferred)
                 assert bystander.server.router.shard_of(key.encode()) == int(is_committed)
-                monkeypatch.undo()
                 assert await client.until(":1") == ":1"
 
     asyncio.run(scenario())

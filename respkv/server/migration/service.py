@@ -16,7 +16,7 @@ from respkv.cluster import steps
 from respkv.cluster.map import Change, ClusterMap, Migration
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ShardReport
-from respkv.keyspace.slots import SlotSet
+from respkv.keyspace.slots import slot_set
 from respkv.net.schema import Message, parse_message
 from respkv.server.membership.changes import Changes
 from respkv.server.migration.coordinator import HandoverCoordinator, move_of
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
+_COUNT_KEYS_TICKS: Final = 10
 _STATE_EVENTS: Final = {
     "copying": "migration_started",
     "handed_over": "migration_handed_over",
@@ -91,7 +92,8 @@ class Migrations:
         self._movers: list[Mover] = []
         self._change: Change | None = None  # the running change, if it moves slots
         self._migration: Migration | None = None
-        self._slots: SlotSet | None = None  # of that migration; built on first use
+        self._keys: int | None = None  # about how many keys it moves; None if they must be counted again
+        self._ticks = 0
         self._is_due = False
         self._progress: object = None
         self._logged_phase: tuple[int, Phase] | None = None
@@ -107,7 +109,7 @@ class Migrations:
             self._reclaim(self._change)
         if migration != self._migration:
             self._log_transition(self._migration, migration)
-            self._slots = None
+            self._keys = None
         self._change, self._migration = change, migration
         self._movers += [Mover(handle, self._target_handle) for handle in self._handles[len(self._movers) :]]
         move, ended_id = None, cluster_map.revision
@@ -142,6 +144,9 @@ class Migrations:
 
     def tick(self) -> None:
         """Drives retries and timeouts. Call it about ten times per second."""
+        self._ticks += 1
+        if self._ticks % _COUNT_KEYS_TICKS == 0:
+            self._keys = None
         for mover in self._movers:
             mover.tick()
         self._wake_if_active()
@@ -159,12 +164,12 @@ class Migrations:
         if not self._is_due:
             return
         self._is_due = False
-        if (progress := self._read_progress()) != self._progress:
-            self._progress = progress
-            self._on_progress()
         self._changes.tick()
         self._gate.review()
         self._coordinator.advance()
+        if (progress := self._read_progress()) != self._progress:
+            self._progress = progress
+            self._on_progress()
         self.is_active = self._is_due or self._change is not None
 
     def end_iteration(self) -> None:
@@ -212,8 +217,9 @@ class Migrations:
         if status.phase is Phase.DROPPING:  # a cancellation that is not committed yet may hide no slots
             return replace(report, hidden_slots=len(migration.slots))
         assert handle.state.writer is not None
-        self._slots = self._slots or SlotSet(frozenset(migration.slots))
-        keys, is_ready = self._slots.estimate_keys(handle.state.writer.engine), status.phase is Phase.READY
+        if self._keys is None:
+            self._keys = slot_set(frozenset(migration.slots)).estimate_keys(handle.state.writer.engine)
+        keys, is_ready = self._keys, status.phase is Phase.READY
         return replace(
             report,
             migration=migration.id,

@@ -56,7 +56,7 @@ class Shards(Protocol):
 
     @property
     def owning(self) -> Sequence[int]:
-        """The shards that own slots, and the target of a slot migration."""
+        """The shards that own slots."""
 
     def wait(self) -> None:
         """Waits until every submitted command has its reply."""

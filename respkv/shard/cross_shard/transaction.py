@@ -201,7 +201,6 @@ class _ClientShards:
         """
         if isinstance(step := step_of(args), StreamStart):
             return self.submit(self.shard_of(step.key), args)
-        # A migration's target is included, because it may own slots before this node's map shows that.
         parts = [self.submit(shard, args) for shard in self.owning]
         return lambda: [part() for part in parts]
 

@@ -11,7 +11,7 @@ from copy import copy
 from itertools import compress
 from typing import Final
 
-from respkv.keyspace.slots import Attempt, SlotSet
+from respkv.keyspace.slots import Attempt, slot_set
 from respkv.keyspace.system import PARTS_BUCKET, is_name, part_key, part_of
 from respkv.shard.migration.rows import RowReader, StringStream
 from respkv.shard.protocol.migration import Row, Stage
@@ -53,7 +53,7 @@ class SlotCopy:
         self.is_ready = self.is_void = False
         self._engine = engine
         self._announce_stall = announce_stall
-        self._slot_set = SlotSet(slots)
+        self._slot_set = slot_set(slots)
         self._buckets = self._slot_set.whole_buckets | self._slot_set.shared_buckets | {PARTS_BUCKET}
         self._reader = RowReader(engine, attempt)
         self._scan: Iterator[list[bytes]] | None = self._slot_set.scan(engine)

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from respkv.keyspace.collections.orphans import Orphans
-from respkv.keyspace.slots import SlotRecord, SlotSet
+from respkv.keyspace.slots import SlotRecord, slot_set
 from respkv.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import SingleCaller
@@ -30,7 +30,7 @@ Requests = Iterator[list[bytes]]
 
 def _requests(engine: Engine, record: SlotRecord) -> Requests:
     """Yields the operations that complete the drop. Each must be committed before the next one is built."""
-    for keys in SlotSet(record.dropping).scan(engine):
+    for keys in slot_set(record.dropping).scan(engine):
         for start in range(0, max(1, len(keys)), DROP_KEYS):
             yield request_args(DropKeys(keys[start : start + DROP_KEYS]))
     yield request_args(DropKeys([]))  # it executes only after the last deletion is applied

@@ -20,7 +20,7 @@ from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.memory import SLICE_BYTES
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.db import Db
-from respkv.keyspace.slots import SlotSet, load_slot_record
+from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.raft.clock import Clock
@@ -252,7 +252,7 @@ class Machine:
         if record.epoch != before.epoch:
             self.migration.copy = None
             self._advance_clock()
-            self._forget_moved_keys(SlotSet(record.hidden ^ before.hidden))
+            self._forget_moved_keys(slot_set(record.hidden ^ before.hidden))
             self.slot_epoch = record.epoch
             self.on_slot_epoch()
 

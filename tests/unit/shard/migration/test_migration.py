@@ -238,7 +238,7 @@ def test_transactions_on_all_shards_skip_a_drained_shard(world: ShardWorld) -> N
     world.on(1, "SET {own}left v")
     world("SET {own}k v")
     cross_shard = world.nodes["a"].cross_shard
-    world.ownership = world.ownership._replace(owning=(0, 2), writable=(0, 2))
+    world.ownership = world.ownership._replace(owning=(0, 2))
     cross_shard.follow(world.ownership)
     assert [world(line) for line in ("DBSIZE", "SWAPDB 0 1", "FLUSHALL")] == [1, OK, OK]
     assert world.on(0, exec_args([], [step_args(TakeSnapshot())], CROSS_OP))[0] == [0, 2]
