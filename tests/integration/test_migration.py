@@ -9,6 +9,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from redis.asyncio import Redis
@@ -163,6 +164,25 @@ def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path, monkeypatch: pyt
             assert [shard.id for shard in nodes[0].topology.live_shards] == [0, 2]
             assert not any(replica.machine.db.hidden for node in nodes for replica in node.replicas.values())
             assert sum(node.server.migration_stats.slots_moved for node in nodes) > SLOTS
+
+    asyncio.run(scenario())
+
+
+def test_steps_follow_each_other_without_ticks(
+    tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("respkv.cluster.slot_plans.MIGRATION_SLOTS_MAX", SLOTS // 4)
+
+    async def scenario() -> None:
+        async with cluster(tmp_path, 2) as nodes, connect(nodes[0]) as client:
+            await client.mset({f"key{number}": number for number in range(100)})
+            await handovers.begin(nodes[0])
+            await handovers.close_gates()
+            for node in nodes:
+                monkeypatch.setattr(node.server.migrations, "tick", lambda: None)
+                monkeypatch.setattr(node.server, "changes", Mock(wraps=node.server.changes, tick=lambda: None))
+            await handovers.complete(nodes)
+            assert sum(node.server.migration_stats.handovers for node in nodes) == 2
 
     asyncio.run(scenario())
 
@@ -370,7 +390,7 @@ def test_a_long_script_postpones_the_gate(tmp_path: Path, handovers: Handovers) 
     asyncio.run(scenario())
 
 
-def test_a_node_that_does_not_confirm_postpones_the_handover(
+def test_a_command_in_flight_postpones_the_handover(
     tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(coordinator, "FIRST_LIMIT_S", 0.01)
@@ -379,15 +399,20 @@ def test_a_node_that_does_not_confirm_postpones_the_handover(
         async with cluster(tmp_path, 2) as nodes:
             leader, other = nodes if nodes[0].handles[0].leads else reversed(nodes)
             await handovers.begin(leader)
-            with monkeypatch.context() as patch:
-                patch.setattr(other.server.gate, "confirm_if_drained", lambda _send: None)
-                handovers.release()
-                await until(lambda: leader.server.migration_stats.handover_retries >= 2)
-                await until(lambda: other.config.node in other.server.changes.status().change.waiting_for)
-                async with connect(other) as client:
-                    assert await client.set("key", "value")
-                assert leader.server.migration_stats.handovers == 0
-            await handovers.complete(nodes)
+            [key] = keys_of_migration(leader, 1)
+            async with connect(other) as delayed, connect(leader) as client:
+                with monkeypatch.context() as patch:
+                    patch.setattr(other.handles[0].forwarding, "forward_all", lambda _node: None)
+                    write = asyncio.create_task(delayed.incr(key))
+                    await until(lambda: bool(other.server.busy_clients()))
+                    handovers.release()
+                    await until(lambda: leader.server.migration_stats.handover_retries >= 2)
+                    reason = f"postponed because commands are still in flight on {other.config.node}"
+                    await until(lambda: reason in other.server.changes.status().change.waiting_for)
+                    assert await client.incr(key) == 1
+                    assert leader.server.migration_stats.handovers == 0
+                await handovers.complete(nodes)
+                assert await write == 2
 
     asyncio.run(scenario())
 
