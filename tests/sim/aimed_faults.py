@@ -1,4 +1,4 @@
-"""Faults that hit a node right after it has taken a step of a membership change or of a cross-shard round.
+"""Faults that hit a node right after it has taken a step of a membership change, a cross-shard round or a migration.
 
 The steps of a change are the proposal and the publication of a map, the append of each kind of configuration entry, and
 its commit. Each fault ends within `LASTS_S`, so that the protocol goes on under the same or a new leader.
@@ -7,6 +7,7 @@ its commit. Each fault ends within `LASTS_S`, so that the protocol goes on under
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,10 @@ ROUND_STEPS = (
     "settle proposed", "settle committed",
 )  # fmt: skip
 RECOVERY_STEPS = ("outcome requested", "abort proposed", "settle proposed")
+MIGRATION_STEPS = (
+    "import proposed", "part proposed", "gate closed", "release proposed", "acquire proposed", "handover proposed",
+    "handover applied", "drop proposed", "end of drop proposed", "cancel proposed",
+)  # fmt: skip
 
 
 def aim_at_round(world: World, rng: random.Random) -> None:
@@ -33,9 +38,41 @@ def aim_at_round(world: World, rng: random.Random) -> None:
 
     def on_step(node: SimNode, kind: str) -> None:
         if awaited and kind == awaited[0]:
-            faults.after_round_step(node, awaited.pop(0))
+            faults.after_protocol_step(node, awaited.pop(0))
 
     world.round_step = on_step
+
+
+def aim_at_migration(world: World, rng: random.Random) -> None:
+    """Injects a fault at the next occurrence of one of the `MIGRATION_STEPS`."""
+    faults = AimedFaults(world, random.Random(rng.random()))
+    _await_migration_step(world, rng.choice(MIGRATION_STEPS), faults.after_protocol_step)
+
+
+def miss_the_gate(world: World, rng: random.Random) -> None:
+    """Disconnects a node from the coordinator when the gates next close. It still reaches the other nodes."""
+    name, seconds = rng.choice(world.names), rng.random() * LASTS_S
+
+    def disconnect(coordinator: SimNode, _kind: str) -> None:
+        if name != coordinator.name:
+            world.event_log.record(name, "misses the gate")
+            world.at(world.now, None, partial(world.network.cut_off, coordinator.name, name, notice=True))
+            world.at(world.now + seconds, None, world.network.heal)
+
+    _await_migration_step(world, "gate closed", disconnect)  # the coordinator closes its own gate first
+
+
+def _await_migration_step(world: World, step: str, strike: Callable[[SimNode, str], None]) -> None:
+    """Calls `strike` at the next occurrence of `step`. Faults that were aimed earlier keep waiting for theirs."""
+    awaited, earlier = [step], world.migration_step
+
+    def on_step(node: SimNode, kind: str) -> None:
+        if kind in awaited:
+            strike(node, awaited.pop())
+        else:
+            earlier(node, kind)
+
+    world.migration_step = on_step
 
 
 class AimedFaults:
@@ -45,10 +82,10 @@ class AimedFaults:
         self._world = world
         self._rng = rng or random.Random(f"aimed {world.seed}")
 
-    def after_round_step(self, node: SimNode, kind: str) -> None:
+    def after_protocol_step(self, node: SimNode, kind: str) -> None:
         """Hits the node that has taken the step, or the leader of any shard, which may be the round's other side."""
         world, rng = self._world, self._rng
-        leader = world.leader_of(rng.randrange(world.scenario.shards))
+        leader = world.leader_of(rng.choice(world.shards))
         target = leader.host if leader is not None and rng.random() < 0.4 else node
         strike = rng.choice((self._strike, self._strike, self._strike, self._transfer_leadership, self._reset_links))
         world.at(world.now + rng.choice(DELAYS_S[:3]) * rng.random(), None, partial(strike, target, kind))
@@ -61,6 +98,8 @@ class AimedFaults:
 
     def _reset_links(self, node: SimNode, kind: str) -> None:
         world = self._world
+        if node.name not in world.nodes:
+            return
         world.event_log.record(node.name, f"fault after {kind}", "connection reset")
         for other in world.names:
             if self._rng.random() < 0.7:

@@ -1,7 +1,7 @@
-"""The simulated operator, who requests membership changes from any node through its real `server.changes`.
+"""The simulated operator, who requests membership and shard changes from any node through its real `server.changes`.
 
 Requests are made blindly while faults are injected, so many are refused, time out or race with each other. Afterwards
-the operator replaces a lost machine, and every change must complete.
+the operator replaces a lost machine and cancels a migration that wrong clocks block. Every other change must complete.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from respkv.cluster import planner
+from respkv.cluster import planner, shard_planner
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.planner import Decision, Request
 from respkv.reply import RespError
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 NODES_MAX = 6
+SHARDS_MAX = 4
 FINISH_S = 60.0
 
 
@@ -45,6 +46,9 @@ class Operator:
             "replicas": self._set_replicas,
             "move": self._move,
             "address": self._set_address,
+            "add shard": self._add_shard,
+            "remove shard": self._remove_shard,
+            "rebalance": lambda _seen: shard_planner.rebalance,
             "cancel": lambda _seen: partial(planner.cancel, rolls_back=self._rng.random() < 0.6),
         }
 
@@ -72,7 +76,7 @@ class Operator:
     def make_random_requests(self) -> None:
         """Makes a request now and then until the faults end."""
         world, rng = self._world, self._rng
-        if world.faults_ended:
+        if world.faults_ended or world.event_log.counts["request accepted"] >= world.scenario.requests_max:
             return
         world.at(world.now + rng.random() * world.scenario.request_s, None, self.make_random_requests)
         if nodes := [node for node in world.up() if node.own_directory is None]:
@@ -105,7 +109,7 @@ class Operator:
 
     def _set_replicas(self, seen: ClusterMap) -> Request | None:
         world = self._world
-        if all(len(replicas) == self._count for replicas in seen.placement):
+        if all(len(shard.replicas) == self._count for shard in seen.topology.live_shards):
             self._count = next(self._counts)
         if self._count > len(seen.node_ids):
             return self._join(seen)
@@ -116,12 +120,22 @@ class Operator:
         return partial(planner.set_replicas, count=self._count)
 
     def _move(self, seen: ClusterMap) -> Request | None:
-        shard = self._rng.choice(seen.topology.shards)
+        shard = self._rng.choice(seen.topology.live_shards)
         targets = [name for name in seen.node_ids if name not in shard.replicas]
         if not targets:
             return self._join(seen)
         source, target = self._rng.choice(shard.replicas), self._rng.choice(targets)
         return partial(planner.move, shard=shard.id, source=source, target=target)
+
+    def _add_shard(self, seen: ClusterMap) -> Request:
+        if len(seen.topology.live_shards) >= max(SHARDS_MAX, self._world.scenario.shards + 1):
+            return self._remove_shard(seen)
+        return partial(shard_planner.add, shard=len(seen.topology.shards))
+
+    def _remove_shard(self, seen: ClusterMap) -> Request:
+        if len(seen.topology.live_shards) == 1:
+            return self._add_shard(seen)
+        return partial(shard_planner.remove, shard=self._rng.choice(seen.topology.live_shards[1:]).id)
 
     def _set_address(self, seen: ClusterMap) -> Request:
         node = self._rng.choice(seen.topology.nodes)
@@ -160,10 +174,19 @@ class Operator:
             newest = world.cluster_map
             members = [node for node in world.up() if node.name in newest.node_ids]
             if members and not self.is_waiting:
-                request = planner.upgrade if newest.version < NEWEST_VERSION else None
+                request: Request | None = planner.upgrade if newest.version < NEWEST_VERSION else None
+                if self._is_blocked_by_clocks():
+                    world.event_log.record("", "blocked by clocks")
+                    request = partial(planner.cancel, rolls_back=False)
                 if request := self._replace_lost(newest) if self._lost(newest) else request:
                     self.submit(self._rng.choice(members), request)
             world.run(0.3)
+
+    def _is_blocked_by_clocks(self) -> bool:
+        """Whether a handover waits for the clocks of two shards to agree. After a clock fault, that can take hours."""
+        leader = self._world.leader_of(0)
+        report = leader.host.server.changes.view().reports.get(leader.node) if leader is not None else None
+        return report is not None and "clock is" in report.handover_problem
 
     def _unfinished(self) -> str:
         world = self._world
@@ -176,8 +199,8 @@ class Operator:
             return f"the machines are {world.names}, but the members {''.join(newest.node_ids)}"
         if behind := [name for name, node in world.nodes.items() if not node.up or node.core.maps.current != newest]:
             return f"the newest map is not in effect on {behind}"
-        if pending := [shard.id for shard in world.topology.shards if not world.is_at_target(shard.id)]:
+        if pending := [shard.id for shard in newest.topology.shards if not world.is_at_target(shard.id)]:
             return f"the replicas of shards {pending} are not those of the map"
-        if any(world.leader_of(shard.id) is None for shard in world.topology.shards):
+        if any(world.leader_of(shard) is None for shard in world.shards):
             return "a shard has no leader"
         return ""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import hiredis
 
 from respkv.server.clients.connection import Connection
+from respkv.shard.protocol.migration import outdated_routing
 from tests.sim.invariants import Broken
 from tests.sim.linearizable import FOREVER, Operation
 from tests.sim.model import BLOCKING, CLEARS, SCRIPTS, TRANSACTIONS, Failure, commands_of, keys_of, reply_of
@@ -69,6 +70,8 @@ class Client:
         self.waiting: list[Operation] = []
         self._replies: list[Any] = []
         self._unsent: list[bytes] = []
+        self._database = 0
+        self._selects: dict[Operation, int] = {}  # the operations that follow a SELECT whose reply is outstanding
         self._incarnation = 0
         self._receives_at = 0.0
         self._watch_times = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
@@ -120,6 +123,7 @@ class Client:
         self.node = up[0] if crowded else self._rng.choice(up)
         self._incarnation = self.node.incarnation
         self._reader = hiredis.Reader()
+        self._database, self._selects = 0, {}
         return True
 
     # -- commands
@@ -141,7 +145,12 @@ class Client:
         world = self.world
         session = (self.number, len(world.history.operations))
         self.waiting = [world.history.invoke(self.number, args, world.now, session) for args in commands]
-        self._unsent = _chunks(commands)
+        assert self.node is not None
+        world.slot_tables[session] = [self.node.core.topology.slots]
+        for operation in self.waiting:
+            if (database := world.workload.database_of(operation.args)) != self._database:
+                self._database = self._selects[operation] = database
+        self._unsent = _chunks(self.waiting, self._selects)
         self._send_next()
         timeout_s = world.timeout_ms / 1000 + TIMEOUT_MARGIN_S + sum(map(_wait_s, commands))
         if timeout_s < FOREVER:
@@ -183,6 +192,10 @@ class Client:
             return
         self._reader.feed(data)
         while self.waiting and (reply := self._reader.gets()) is not False:
+            if self._selects.pop(self.waiting[0], None) is not None:
+                if reply != b"OK":
+                    raise Broken(f"SELECT has failed: {reply}")
+                continue
             self._replies.append(reply)
             if len(self._replies) == WATCH_AND_GET and _watches(self.waiting[0].args):
                 self._send_after_watch()
@@ -199,6 +212,8 @@ class Client:
     def _complete(self, operation: Operation, reply: Any) -> None:
         error = isinstance(reply, Exception)
         scenario = self.world.scenario
+        if error and str(reply) == outdated_routing().text:
+            self.world.event_log.counts["refused as outdated"] += 1
         if error and operation.args[0] in CLEARS and scenario.shards > 1 and not scenario.cross_shard:
             return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
         operation.complete(self.world.now, reply_of(operation.args, str(reply) if error else reply, error=error))
@@ -254,12 +269,14 @@ def _watches(args: Sequence[bytes]) -> bool:
     return args[0] == b"TRANSACTION" and args[1] != b""
 
 
-def _chunks(commands: list[list[bytes]]) -> list[bytes]:
+def _chunks(operations: list[Operation], selects: dict[Operation, int]) -> list[bytes]:
     """Encodes the commands, split wherever the client must wait for WATCH and GET before it sends a transaction."""
     chunks = [b""]
-    for args in commands:
-        for number, words in enumerate(_sent(args)):
-            if number == WATCH_AND_GET and _watches(args):
+    for operation in operations:
+        if operation in selects:
+            chunks[-1] += encoded([b"SELECT", b"%d" % selects[operation]])
+        for number, words in enumerate(_sent(operation.args)):
+            if number == WATCH_AND_GET and _watches(operation.args):
                 chunks.append(b"")
             chunks[-1] += encoded(words)
     return chunks

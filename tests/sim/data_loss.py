@@ -19,7 +19,7 @@ VOTERS_MIN = 3
 def has_recovered(world: World) -> bool:
     """Returns whether the cluster has full redundancy again after the last loss."""
     damaged = world.damaged
-    if damaged is not None and all(world.is_at_target(shard.id) for shard in world.topology.shards):
+    if damaged is not None and all(map(world.is_at_target, world.shards)):
         is_back = damaged.up and damaged.core.maps.current == world.cluster_map
         if is_back or damaged.name in world.cluster_map.removed:
             world.damaged = None
@@ -46,7 +46,7 @@ def _choose_victim(world: World, rng: random.Random) -> SimNode | None:
     if not has_recovered(world) or world.cluster_map.revision <= world.shrink_requested_at + 1:
         return None
     members = [name for name in world.names if name in world.cluster_map.node_ids]
-    expendable = [name for name in members if all(_tolerates_loss(world, s.id, name) for s in world.topology.shards)]
+    expendable = [name for name in members if all(_tolerates_loss(world, shard, name) for shard in world.shards)]
     if expendable:
         world.damaged = world.nodes[rng.choice(expendable)]
     return world.damaged

@@ -96,6 +96,9 @@ class Controls:
         else:
             self._hold_from[link] = starting_with.__struct_config__.tag
 
+    def held(self, link: str) -> list[Any]:
+        return list(self._held[link])
+
     def release(self, link: str) -> None:
         """Delivers the held messages in order, within one loop iteration of the receiver."""
         node = self.world.nodes[link[1]]

@@ -8,7 +8,7 @@ from functools import partial
 
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
-from tests.sim.aimed_faults import aim_at_round
+from tests.sim.aimed_faults import aim_at_migration, aim_at_round, miss_the_gate
 from tests.sim.data_loss import DATA_LOSS
 from tests.sim.node import SimNode
 from tests.sim.operator_mistakes import MISTAKES, restore_own_directory
@@ -259,6 +259,8 @@ _FAULTS: dict[str, Fault] = {
     "disk error": _disk_error,
     "corruption": _corrupt_record,
     "round step": aim_at_round,
+    "migration step": aim_at_migration,
+    "missed gate": miss_the_gate,
     **_NETWORK_FAULTS,
     **DATA_LOSS,
     **MISTAKES,

@@ -18,6 +18,8 @@
 - A request that was certainly not applied is not failed before its deadline.
 - At the end, all replicas hold the same data and no key that expired long ago.
 - A process never fails unless a disk fault or an operator mistake was injected.
+
+`tests.sim.slot_ownership` checks the invariants of slot migration.
 """
 
 from __future__ import annotations
@@ -251,11 +253,11 @@ class InvariantChecker:
     def check_converged(self) -> None:
         """Checks, long after the last fault, that all replicas are identical and nothing is left in flight."""
         world = self._world
-        for shard in world.topology.shards:
-            digests = {replica.node: replica.digest() for replica in world.replicas_of(shard.id)}
+        for shard in world.shards:
+            digests = {replica.node: replica.digest() for replica in world.replicas_of(shard)}
             if len(set(digests.values())) != 1:
-                raise Broken(f"shard {shard.id}: the replicas differ: {digests}")
-            for replica in world.replicas_of(shard.id):
+                raise Broken(f"shard {shard}: the replicas differ: {digests}")
+            for replica in world.replicas_of(shard):
                 if replica.group.leader:
                     world.act(replica.host, partial(self._check_expired, replica))
         for node in world.nodes.values():

@@ -26,7 +26,7 @@ The work is bounded: a group that needs more than `steps_max` steps is reported 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
@@ -53,7 +53,7 @@ class Operation:
     completed: float = FOREVER
     reply: Any = None
     outcome: Outcome = "unknown"
-    shard: int | None = None
+    shard: Hashable = None
 
     def complete(self, at: float, reply: Any) -> None:
         """Records the reply: a value in the format of `model`, or a `Failure` whose code determines the outcome."""
@@ -325,7 +325,7 @@ class _Search:
     def _candidates_at(self, position: int, done: frozenset[int]) -> Iterator[int]:
         """Yields the operations that may take effect next: those that wait for no earlier one of their session."""
         for line in self._returns[position].lines:
-            busy: set[int | None] = set()
+            busy: set[Hashable] = set()
             for number in line:
                 if number in done:
                     continue

@@ -37,6 +37,21 @@ def violations(operations: Sequence[Operation], left: Sequence[Operation]) -> It
         yield f"{len(lost)} list items are lost, with only {unknown_pops:.0f} unknown pops: {sorted(lost)}"
 
 
+def narrow_woken_pops(operations: Sequence[Operation]) -> None:
+    """Reduces a blocking pop to the list that served it, if a transaction may have filled several of its lists at once.
+
+    As in Redis, the list that was pushed to first then serves it, whereas the model takes its first non-empty list.
+    """
+    transactions = [operation for operation in operations if operation.args[0] in model.TRANSACTIONS]
+    for pop in operations:
+        if pop.args[0] in _POPS & model.BLOCKING and isinstance(pop.reply, list):
+            concurrent = (
+                each for each in transactions if each.invoked < pop.completed and pop.invoked < each.completed
+            )
+            if any(len(set(model.keys_of(each.args)) & set(model.keys_of(pop.args))) > 1 for each in concurrent):
+                pop.args = (pop.args[0], pop.reply[0], pop.args[-1])
+
+
 def without_abandoned_pops(operations: Sequence[Operation], abandoned_pops: Sequence[Operation]) -> list[Operation]:
     """Returns the operations that touch no key to which an item may have been pushed back."""
     touched = {_tag(key) for operation in abandoned_pops for key in model.keys_of(operation.args)}

@@ -58,7 +58,13 @@ from respkv.storage.bitcask import reading
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.cache import ReadCache
-from tests.sim import cluster_mutations, cross_shard_mutations, membership_mutations  # noqa: F401 - they register bugs
+from tests.sim import (  # noqa: F401 - they register bugs
+    cluster_mutations,
+    cross_shard_mutations,
+    forwarding_mutations,
+    membership_mutations,
+    migration_mutations,
+)
 from tests.sim.planting import MUTATIONS, mutation
 from tests.sim.scenario import FAULTS, LARGE_VALUES, MISTAKES, Scenario
 from tests.sim.simulation import Result, run

@@ -546,6 +546,9 @@ class SimNode:
             if any(Orphans(replica.engine, set()).find()):
                 found.append(f"{where}: orphaned pages of collections")
         found += self._round_leftovers()
+        gate = self.server.gate
+        if gate.is_closed or gate._held or gate._deferred:
+            found.append("a closed gate, or clients that it holds")
         held = {f"shard-{shard}" for shard in self.replicas}
         stray = [path.name for path in sorted(self.disk.root.glob("shard-*")) if path.name not in held]
         found += [f"the directory {name}" for name in stray if QUARANTINE_SUFFIX not in name]

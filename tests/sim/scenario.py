@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -40,11 +41,17 @@ MISTAKES = {"backup": 3.0, "stale restore": 4.0, "swap directories": 1.0, "copy 
 # The operator's requests (`tests.sim.changes`) and their relative weights.
 REQUESTS = {"join": 1.0, "replace": 3.0, "remove": 1.5, "replicas": 4.0, "move": 3.0, "address": 0.3, "cancel": 0.4}
 
+# The requests that move slots, and those that disturb them, in the scenarios with migrations.
+SHARD_REQUESTS = {"add shard": 5.0, "remove shard": 4.0, "rebalance": 2.0, "cancel": 1.2}
+
 # Faults that destroy one node's data (`tests.sim.data_loss`), in the scenarios that change members.
 DATA_LOSS = {"disk loss": 6.0, "machine loss": 2.0}
 
 CHANGES_FROM = 100_000_000  # the first seed that changes members
 CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
+MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
+LARGE_CLUSTER_FROM = 390_000_000  # the first of those seeds with `LARGE_CLUSTER_NODES` nodes
+LARGE_CLUSTER_NODES = 30
 SLOTS = 64  # a small keyspace makes scans of all slots cheap
 
 LARGE_VALUES: dict[str, Any] = {
@@ -99,12 +106,17 @@ class Scenario:
     page_items: int = 512  # items per page of a collection
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
     cross_shard: bool = False  # clients start at cluster version 2, where commands are atomic across shards
+    migrates: bool = False  # slots may move, so they are assigned by the real ring instead of in stripes
+    part_rows: int = 4  # records per part of a migration
+    databases: tuple[int, ...] = (0,)  # the groups of keys are distributed over these
+    preloads: bool = False  # keys of every type are written before the faults begin, and read at the end
     watch_delay_s: float = 0.0  # the maximum delay between WATCH and EXEC
     inherits: bool = False  # the journals start with uncommitted entries of version 0.1.0
     mistakes: bool = False  # an operator mixes up the nodes' directories
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
     request_s: float = 1.0  # the maximum time between two requests
+    requests_max: float = math.inf  # the operator stops when this many requests have been accepted
     replica_counts: tuple[int, ...] = (1, 3, 5, 3)  # the cycle that `shard replicas` requests follow
     aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
     script: str = ""  # a directed scenario (`tests.sim.directed`), which replaces the random faults and requests
@@ -177,7 +189,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:
     if not bias:
         scenario = replace(scenario, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
         scenario = _with_changes(_with_mistakes(_with_more_kinds(scenario, seed), seed), seed)
-        scenario = _with_cross_shard_workload(scenario, seed)
+        scenario = _with_migrations(_with_cross_shard_workload(scenario, seed), seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -237,8 +249,8 @@ def _with_changes(scenario: Scenario, seed: int) -> Scenario:
 
 
 def crosses_shards(seed: int) -> bool:
-    """The 100 million seeds from `CROSS_SHARD_FROM` on have the cross-shard workload, and so do 7 in 19 higher ones."""
-    return seed >= CROSS_SHARD_FROM and (seed < CROSS_SHARD_FROM + CHANGES_FROM or seed % 19 < 7)
+    """The 200 million seeds from `CROSS_SHARD_FROM` on have the cross-shard workload, and so do 7 in 19 higher ones."""
+    return seed >= CROSS_SHARD_FROM and (seed < MIGRATIONS_FROM + CHANGES_FROM or seed % 19 < 7)
 
 
 def _with_cross_shard_workload(scenario: Scenario, seed: int) -> Scenario:
@@ -268,6 +280,53 @@ def _with_cross_shard_workload(scenario: Scenario, seed: int) -> Scenario:
         inherits=False,
         leader_stays=False,
     )
+
+
+def moves_slots(seed: int) -> bool:
+    """The 100 million seeds from `MIGRATIONS_FROM` on add and remove shards, and so do 4 in 19 higher ones."""
+    return seed >= MIGRATIONS_FROM and (seed < MIGRATIONS_FROM + CHANGES_FROM or seed % 19 < 4)
+
+
+def _with_migrations(scenario: Scenario, seed: int) -> Scenario:
+    """Adds shard changes to a cross-shard scenario, and faults that are aimed at the steps of a migration."""
+    if not moves_slots(seed):
+        return scenario
+    rng = random.Random(f"migrations {seed}")
+    requests = {name: weight * rng.choice((0.5, 1, 2)) for name, weight in SHARD_REQUESTS.items()}
+    faults = scenario.faults | {"round step": 2.0, "missed gate": 10.0, "nothing": 6.0, "heal": 14.0, "start": 18.0}
+    faults["migration step"] = rng.choice((0.5, 1, 3)) * sum(faults.values())
+    if scenario.mib != Scenario.mib:  # a string is copied in chunks only if it exceeds 4 KiB
+        scenario = replace(
+            scenario, mib=2000, message_bytes=2000, window_bytes=16000, value_bytes=(1, 1, 1, 99, 1500, 5000)
+        )
+    scenario = replace(
+        scenario,
+        migrates=True,
+        preloads=True,
+        shards=rng.choice((1, 1, 2, 3)),
+        part_rows=rng.choice((2, 8, 512)),
+        databases=rng.choice(((0,), (0, 1), (15, 0, 1))),
+        kinds=(*scenario.kinds, *rng.sample(("string", "long", "sorted set", "hash", "list", "expiring"), 2)),
+        keys=rng.choice((2, 4)),
+        clients=3,
+        think_s=rng.choice((0.05, 0.15)),
+        requests={name: weight / 8 for name, weight in scenario.requests.items()} | requests,
+        request_s=1.0,
+        aimed=min(scenario.aimed, 0.01),
+        faults=faults,
+        steps=rng.choice((16, 24)),
+        step_s=2.5,
+        one_wrong_clock=False,
+    )
+    return _with_large_cluster(scenario) if LARGE_CLUSTER_FROM <= seed < MIGRATIONS_FROM + CHANGES_FROM else scenario
+
+
+def _with_large_cluster(scenario: Scenario) -> Scenario:
+    """Adds one shard to a large cluster. The run is short, because every new map costs a message per pair of nodes."""
+    return replace(
+        scenario, nodes=LARGE_CLUSTER_NODES, shards=3, replicas=5, requests={"add shard": 1.0}, requests_max=1,
+        request_s=0.2, steps=8, step_s=0.5,
+    )  # fmt: skip
 
 
 def _with_stable_leader(scenario: Scenario) -> Scenario:

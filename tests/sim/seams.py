@@ -6,11 +6,12 @@ exist fails immediately, so that no real clock or thread remains in the simulati
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import random
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -18,9 +19,14 @@ import structlog
 from pysyncobj.node import Node as LibraryNode
 
 import respkv.server.commands  # noqa: F401 - fills the command table
+from respkv.cluster import map as map_module
 from respkv.cluster import ring as ring_module
+from respkv.cluster import slot_plans
 from respkv.cluster import timeofday as timeofday_module
+from respkv.cluster import topology as topology_module
 from respkv.cluster.slots import slot_of
+from respkv.cluster.topology import Topology
+from respkv.keyspace import slots as slots_module
 from respkv.keyspace.collections import memory as memory_module
 from respkv.keyspace.collections import pages as pages_module
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
@@ -38,8 +44,13 @@ from respkv.raft.log import ShardLog
 from respkv.server.dispatch import blocking as blocking_module
 from respkv.server.dispatch import cross_shard as cross_shard_module
 from respkv.server.membership.record import MapRecord
+from respkv.server.migration.gate import Gate
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.cross_shard.participant import Participant, Phase
+from respkv.shard.migration import copy as copy_module
+from respkv.shard.migration import dropper as dropper_module
+from respkv.shard.migration import handover as handover_module
+from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import batcher as batches_module
 from respkv.shard.pipeline import leader as leader_module
 from respkv.shard.pipeline import reads as reads_module
@@ -48,6 +59,7 @@ from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.reads import Attempt, Read, Reads
 from respkv.shard.protocol import entry as entry_module
 from respkv.shard.protocol import large_values as large_values_module
+from respkv.shard.protocol import migration as requests
 from respkv.shard.replica import gc as cleanup_module
 from respkv.shard.replica import maintenance as maintenance_module
 from respkv.shard.replica import placement as placement_module
@@ -56,9 +68,12 @@ from respkv.shard.replica import replica as replica_module
 from respkv.shard.replica import store as store_module
 from respkv.shard.state import executor as executor_module
 from respkv.shard.state import machine as machine_module
+from respkv.shard.state.migration import MigrationOps
 from respkv.shard.state.script_calls import Script
 from respkv.storage import record as record_module
 from respkv.storage.bitcask import bitcask as bitcask_module
+from respkv.storage.bitcask import live as live_module
+from respkv.storage.bitcask import maintenance as cask_maintenance_module
 from respkv.storage.bitcask import reading as reading_module
 from respkv.system.threads import SLICE_PAUSE_S, Done, Job, Wait
 from tests.sim.scenario import SLOTS, Scenario
@@ -71,6 +86,7 @@ if TYPE_CHECKING:
 JUMP_ACCEPTED_AFTER_S = 1.5
 KNOWN_SEEDS = 1000  # the recorded seeds are below this, and must keep their behaviour
 PAGES_BYTES = 5000  # the page cache of collections, in every third seed above KNOWN_SEEDS
+_uncached_tokens = ring_module.tokens.__wrapped__
 
 
 def few_slots(key: bytes) -> int:
@@ -82,6 +98,45 @@ def few_buckets(key: bytes) -> int:
     """Replaces `respkv.keyspace.system.bucket_of`."""
     bucket = bucket_of(key)
     return few_slots(key) if bucket < RECORDS_BUCKET else bucket
+
+
+def live_locations(buckets: list[Any]) -> Iterator[list[int]]:
+    """Replaces `respkv.storage.bitcask.live.locations`. It yields the same slices, but skips empty buckets in bulk.
+
+    Nearly all buckets are empty here, and visiting them one by one would take a third of the simulation's time.
+    """
+    entries: list[int] = []
+    start = number = 0
+    while number < len(buckets):
+        slice_end = start - (len(entries) - live_module.SLICE_KEYS) // live_module._BUCKET_COST
+        window = buckets[number:slice_end]
+        number = next(itertools.compress(itertools.count(number), window), number + len(window) - 1)
+        entries += buckets[number].values()
+        number += 1
+        if len(entries) + (number - start) * live_module._BUCKET_COST >= live_module.SLICE_KEYS:
+            yield from live_module._slices(entries)
+            entries, start = [], number
+    yield from live_module._slices(entries)
+
+
+def slot_table_seams(*, migrates: bool) -> list[tuple[Any, str, Any]]:
+    """Returns the patches that assign the `SLOTS` slots to shards: by a ring of that size, or else in stripes."""
+    if migrates:
+        return [
+            *((module, "SLOTS", SLOTS) for module in (ring_module, topology_module, map_module, slot_plans)),
+            (slot_plans, "MIGRATION_SLOTS_MAX", SLOTS // 4),
+            (ring_module, "tokens", _uncached_tokens),
+        ]
+    return [(ring_module, "owners", _stripes), (Topology, "_ranges", property(_stripe_ranges))]
+
+
+def _stripes(tokens: Sequence[Any]) -> tuple[int, ...]:
+    return tuple(slot % len(tokens) for slot in range(SLOTS))
+
+
+def _stripe_ranges(topology: Topology) -> tuple[Any, ...]:
+    count = len(topology.shards)
+    return tuple(tuple((slot, slot) for slot in range(shard, SLOTS, count)) for shard in range(count))
 
 
 class SortedNodes(set[LibraryNode]):
@@ -248,6 +303,16 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
             world.invariants.check_timestamp(self, now_ms)
             return now_ms
 
+        def apply(self, index: int, term: int, now_ms: int, columns: Any, result: Any = None) -> None:
+            super().apply(index, term, now_ms, columns, result)
+            if world.scenario.migrates:  # an entry that holds only an intent bypasses `_applied`
+                world.slot_ownership.applied(self, columns)
+
+        def _applied(self, term: int, columns: Any, result: Any) -> None:
+            super()._applied(term, columns, result)
+            if world.scenario.migrates:
+                world.slot_ownership.applied(self, columns)
+
     return SimMachine
 
 
@@ -257,8 +322,11 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             world.invariants.added(self, command, idx, term)
             super().add(command, idx, term)
             node = world.current
-            if command[0] == CONFIGURATION and node is not None and (group := node.replicas[self.shard].group).leader:
-                world.change_step(node, _kind_of_entry(group.configuration, Configuration.from_entry(command)))
+            replica = node.replicas.get(self.shard) if node is not None and command[0] == CONFIGURATION else None
+            if replica is not None and replica.group.leader:
+                world.change_step(
+                    replica.host, _kind_of_entry(replica.group.configuration, Configuration.from_entry(command))
+                )
 
         __hash__ = ShardLog.__hash__
 
@@ -345,7 +413,10 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (InFlightBatches, "fail", fail),
         *_map_writes(world),
         *_round_steps(world),
-        (ring_module, "owners", lambda tokens: tuple(slot % len(tokens) for slot in range(SLOTS))),
+        *slot_table_seams(migrates=world.scenario.migrates),
+        *(_migration_seams(world) if world.scenario.migrates else ()),
+        (live_module, "locations", live_locations),
+        (cask_maintenance_module, "locations", live_locations),
         (Script, "check", lambda self: None),
         (Script, "call", call),
         (cleanup_module, "asyncio", _Asyncio(world)),
@@ -404,6 +475,37 @@ def _round_steps(world: World) -> list[tuple[Any, str, Any]]:
     ]
 
 
+def _migration_seams(world: World) -> list[tuple[Any, str, Any]]:
+    """Returns the patches that shrink a migration's limits, and report its steps (`aimed_faults.MIGRATION_STEPS`)."""
+
+    def reporting(place: Any, name: str, step_of: Callable[..., str]) -> tuple[Any, str, Any]:
+        def function(*args: Any) -> Any:
+            result = original(*args)
+            world.took_migration_step(step_of(*args))
+            return result
+
+        original = getattr(place, name)
+        return place, name, function
+
+    steps = {
+        requests.Import: "import", requests.Release: "release", requests.Acquire: "acquire", requests.Cancel: "cancel",
+        requests.DropKeys: "drop", requests.FinishDrop: "end of drop",
+    }  # fmt: skip
+    is_ready = vars(Sender)["is_ready"].fget
+    return [
+        (copy_module, "PART_ROWS", world.scenario.part_rows),
+        (copy_module, "LARGE_BYTES", 1000),
+        (copy_module, "PROBED_PAGES_MAX", 4),
+        (slots_module, "SCAN_STEP_KEYS", 8),
+        (dropper_module, "DROP_KEYS", 4),
+        (Sender, "is_ready", property(lambda self: is_ready(self) and not world.delays_handover)),
+        reporting(MigrationOps, "run", lambda _self, data: f"{steps[type(requests.decode_request(data))]} proposed"),
+        reporting(MigrationOps, "stage", lambda *_: "part proposed"),
+        reporting(Gate, "_close", lambda *_: "gate closed"),
+        reporting(handover_module, "_execute", lambda *_: "handover proposed"),
+    ]
+
+
 def _large_value_limits(mib: int) -> list[tuple[Any, str, Any]]:
     """Returns patches that scale every MiB-sized limit on the path of a large value down to `mib` bytes."""
     if mib == Scenario.mib:
@@ -425,13 +527,22 @@ def _large_value_limits(mib: int) -> list[tuple[Any, str, Any]]:
 
 
 @contextmanager
+def patched(seams: list[tuple[Any, str, Any]]) -> Iterator[None]:
+    """Sets the named attribute of each module or class for the duration of the block."""
+    saved = [(place, name, place.__dict__[name]) for place, name, _ in seams]
+    for place, name, value in seams:
+        setattr(place, name, value)
+    try:
+        yield
+    finally:
+        for place, name, value in saved:
+            setattr(place, name, value)
+
+
+@contextmanager
 def installed(world: World) -> Iterator[None]:
     """Applies all patches and redirects logging to `world`, for the duration of the block."""
     random.seed(world.seed)  # for the library's election timeouts, request numbers and the entries' seeds
-    chosen = _seams(world)
-    saved = [(place, name, place.__dict__[name]) for place, name, _ in chosen]
-    for place, name, value in chosen:
-        setattr(place, name, value)
     configuration = structlog.get_config()
 
     def tell(_logger: Any, _method: str, event: dict[str, Any]) -> Any:
@@ -444,10 +555,9 @@ def installed(world: World) -> Iterator[None]:
         cache_logger_on_first_use=False,
     )
     try:
-        yield
+        with patched(_seams(world)):
+            yield
     finally:
-        for place, name, value in saved:
-            setattr(place, name, value)
         structlog.configure(**configuration)
 
 

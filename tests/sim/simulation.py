@@ -88,6 +88,7 @@ def _describe(world: World) -> str:
                 f"  shard {shard}: {group.log.voter_status.name}, term {group.term}, leader {group.leader_id},"
                 f" applied {group.applied} of {group.log.last_index}, configuration {group.configuration_index}:"
                 f" {list(configuration.voters)} + {list(configuration.non_voters)} {replica.progress().waiting_for}"
+                + (f" {replica.machine.db.slot_record}" if world.scenario.migrates else "")
             )
     return "\n".join(lines)
 
@@ -100,6 +101,8 @@ def _run(world: World) -> None:
     if scenario.cross_shard:
         _await_newest_version(world)
     world.clients = [Client(world, number) for number in range(scenario.clients)]
+    if scenario.preloads:
+        _preload(world)
     operator = Operator(world)
     if scenario.script:
         directed.run(world, operator)
@@ -119,6 +122,7 @@ def _run(world: World) -> None:
         raise Broken(violation)
     if scenario.cross_shard:
         _note_shards(world)
+        list_check.narrow_woken_pops(operations)
     verdict = check(list_check.without_abandoned_pops(operations, world.abandoned_pops), steps_max=CHECK_STEPS_MAX)
     world.event_log.counts["undecided"] += len(verdict.undecided)
     if verdict.violations:
@@ -126,11 +130,24 @@ def _run(world: World) -> None:
 
 
 def _note_shards(world: World) -> None:
-    """Marks the operations that use a single shard. A pipeline does not order those of different shards."""
+    """Marks the operations that use a single shard. A pipeline does not order those of different shards.
+
+    If slots moved while a pipeline was in flight, the mark lists an operation's shards before and after each move.
+    """
     for operation in world.history.operations:
-        shards = {world.topology.slots[seams.few_slots(key)] for key in model.keys_of(operation.args)}
-        if len(shards) == 1 and operation.args[0] not in model.SCRIPTS:
-            operation.shard = shards.pop()
+        slots = [seams.few_slots(key) for key in model.keys_of(operation.args)]
+        shards = tuple(frozenset(table[slot] for slot in slots) for table in world.slot_tables[operation.session])
+        if any(len(each) == 1 for each in shards) and operation.args[0] not in model.SCRIPTS:
+            operation.shard = shards
+
+
+def _preload(world: World) -> None:
+    loader = Client(world, len(world.clients))
+    loader.stopped = True
+    world.clients.append(loader)
+    world.run_until(loader.connect, SETTLE_S, "a node accepts clients")
+    loader.send(world.workload.preload())
+    world.run_until(lambda: not loader.waiting, SETTLE_S, "the first keys are written")
 
 
 def _await_newest_version(world: World) -> None:
@@ -158,7 +175,7 @@ def _end_faults(world: World) -> None:
         operator_mistakes.restore_own_directory(node)
     world.faults_ended = True
     world.elected = lambda _node: None
-    world.round_step = lambda _node, _kind: None
+    world.round_step = world.migration_step = lambda _node, _kind: None
     network.drop = network.duplicate = network.reorder = network.again = 0.0
     network.latency_s = Scenario.latency_s
     for node in list(world.nodes.values()):
@@ -214,10 +231,10 @@ def _read_all(world: World) -> list[Operation]:
 def _check_converged(world: World) -> None:
     def has_converged() -> bool:
         return all(
-            len({replica.group.applied for replica in world.replicas_of(shard.id)}) == 1
-            and world.is_at_target(shard.id)
-            and sum(replica.group.leader for replica in world.replicas_of(shard.id)) == 1
-            for shard in world.topology.shards
+            len({replica.group.applied for replica in world.replicas_of(shard)}) == 1
+            and world.is_at_target(shard)
+            and sum(replica.group.leader for replica in world.replicas_of(shard)) == 1
+            for shard in world.shards
         )
 
     world.run_until(has_converged, SETTLE_S, "all replicas have the same applied index")
@@ -228,3 +245,5 @@ def _check_converged(world: World) -> None:
         f"nothing is left in flight: {[node.leftovers() for node in world.nodes.values()]}",
     )
     world.invariants.check_converged()
+    if world.scenario.migrates:
+        world.slot_ownership.check_converged()

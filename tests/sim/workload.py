@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from tests.sim import cross_shard_workload
-from tests.sim.model import BLOCKING, NEXT
+from tests.sim.model import BLOCKING, NEXT, keys_of
 from tests.sim.scenario import Scenario
 
 LARGE_BYTES = 1100  # above this size a partial update is stored as a delta
@@ -262,6 +263,26 @@ class Workload:
     def _value(self, rng: random.Random) -> bytes:
         self._written += 1
         return (b"v%d." % self._written).ljust(rng.choice(self._scenario.value_bytes), b".")
+
+    def database_of(self, args: Sequence[bytes]) -> int:
+        """Returns the database of a command's keys. It depends on their group, the first number in their names."""
+        databases = self._scenario.databases
+        group = re.search(rb"\d+", b"".join(keys_of(args)[:1])) if len(databases) > 1 else None
+        return databases[int(group[0]) % len(databases) if group else 0]
+
+    def preload(self) -> list[list[bytes]]:
+        """Returns writes of keys that `command` never uses: strings, expiring ones, large ones and collections."""
+        commands = [[b"SET", b"s%d" % number, b"v"] for number in range(100, 124)]
+        for number in range(100, 103):
+            pairs = [word for name in _NAMES for word in (name, b"%d" % number)]
+            commands += [
+                [b"SET", b"e%d" % number, b"v", b"EX", b"1000"],
+                [b"SET", b"l%d" % number, b"v".ljust(5000, b".")],
+                [b"APPEND", b"l%d" % number, b"v"],
+                [b"HSET", b"h%d" % number, *pairs],
+                [b"RPUSH", b"q%d" % number, *(b"%b%d" % (name, number) for name in _NAMES)],
+            ]
+        return commands
 
     def command(self, rng: random.Random, *, may_wait: bool = True) -> list[bytes]:
         scenario, value = self._scenario, partial(self._value, rng)

@@ -25,6 +25,8 @@ from tests.sim.linearizable import History, Operation
 from tests.sim.network import Network
 from tests.sim.node import SimNode, SimReplica, address_of
 from tests.sim.scenario import Scenario
+from tests.sim.seams import patched, slot_table_seams
+from tests.sim.slot_ownership import SlotOwnership
 from tests.sim.watch_check import WatchedExec
 from tests.sim.workload import Workload
 
@@ -37,8 +39,9 @@ Event = tuple[float, int, SimNode | None, int, Action]
 
 
 @cache
-def _topology(names: str, shards: int, replicas: int) -> Topology:
-    return Topology.build(map(address_of, names), shards, replicas, cluster_id="sim")
+def _topology(names: str, shards: int, replicas: int, *, migrates: bool) -> Topology:
+    with patched(slot_table_seams(migrates=migrates)):
+        return Topology.build(map(address_of, names), shards, replicas, cluster_id="sim")
 
 
 class World:
@@ -49,7 +52,9 @@ class World:
         topology, founders: the topology with which the cluster was founded, and its nodes.
         cluster_map: the newest map that any node has adopted.
         change_step: called with the node and the kind of each step of a membership change, as the step is taken.
-        round_step: the same for each step of a cross-shard round.
+        round_step, migration_step: the same for each step of a cross-shard round, and of a slot migration.
+        delays_handover: set by a script, so that no source reports that it is ready for its handover.
+        slot_tables: by pipeline, the slot tables that its node may have used to route it.
     """
 
     def __init__(self, seed: int, scenario: Scenario, root: Path) -> None:
@@ -68,14 +73,18 @@ class World:
         self.sync_s = scenario.sync_s
         self.inline_sync = scenario.inline_sync
         self.names = string.ascii_letters[: scenario.nodes]
-        self.topology = _topology(self.names, scenario.shards, scenario.replicas)
+        self.topology = _topology(self.names, scenario.shards, scenario.replicas, migrates=scenario.migrates)
         self.cluster_map = ClusterMap.initial(self.topology)
         self.change_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
         self.round_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
+        self.migration_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
+        self.delays_handover = False
+        self.slot_tables: dict[object, list[tuple[int, ...]]] = {}
         self.damaged: SimNode | None = None  # the node that has lost its data, until the cluster has recovered
         self.shrink_requested_at = -1  # the revision at the last request for fewer than three replicas
         self.event_log = EventLog(lambda: self.now)
         self.invariants = InvariantChecker(self)
+        self.slot_ownership = SlotOwnership(self)
         self.history = History()
         self.watched_execs: list[WatchedExec] = []
         self.abandoned_pops: list[
@@ -240,12 +249,21 @@ class World:
         """Notes the map with which a node starts, and each one that it adopts."""
         if node.own_directory is None:
             self.invariants.check_map(node, cluster_map)
+            for client in self.clients:
+                if client.node is node and client.waiting:
+                    self.slot_tables[client.waiting[0].session].append(cluster_map.topology.slots)
             if cluster_map.revision > self.cluster_map.revision:
                 before, self.cluster_map = self.cluster_map.last_change, cluster_map
                 if (ended := cluster_map.last_change) != before and ended is not None:
                     outcome = "cancelled" if ended.is_cancelled else "completed"
                     self.event_log.record("", f"{outcome}: {' '.join(ended.title.split()[:2])}", ended.title)
                 self.change_step(node, "map published")
+
+    def took_migration_step(self, kind: str) -> None:
+        """Notes that the running process has taken one of `tests.sim.aimed_faults.MIGRATION_STEPS`."""
+        assert self.current is not None
+        self.event_log.record(self.current.name, kind)
+        self.migration_step(self.current, kind)
 
     def ended(self, node: SimNode) -> None:
         """Disconnects the clients of a process that has ended, and restarts it if faults are over."""
@@ -254,6 +272,11 @@ class World:
         for client in self.clients:
             if client.node is node:
                 self.at(self.now, None, partial(client.lost, node.incarnation))
+
+    @property
+    def shards(self) -> list[int]:
+        """The shards of the newest map that have not been removed."""
+        return [shard.id for shard in self.cluster_map.topology.live_shards]
 
     def replicas_of(self, shard: int) -> list[SimReplica]:
         """Returns the shard's replicas on running or paused nodes. A misplaced directory is not a replica."""

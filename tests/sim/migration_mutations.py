@@ -1,0 +1,267 @@
+"""Planted bugs in slot migration, which each remove a rule of `docs/migration-design.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from respkv.keyspace.collections.orphans import Orphans
+from respkv.keyspace.system import CLUSTER_MAP
+from respkv.keyspace.view import ReadView
+from respkv.keyspace.write_txn import WriteTxn
+from respkv.node.journal_sync import JournalSync
+from respkv.server.membership.changes import Changes
+from respkv.server.migration import gate
+from respkv.server.migration.coordinator import HandoverCoordinator
+from respkv.server.migration.gate import Gate
+from respkv.server.migration.messages import GateDrained
+from respkv.server.server import Server
+from respkv.shard.cross_shard.exclusive import ExclusiveRound
+from respkv.shard.cross_shard.participant import Participant
+from respkv.shard.migration import handover
+from respkv.shard.migration.copy import SlotCopy
+from respkv.shard.migration.rows import RowReader
+from respkv.shard.pipeline.epochs import Screened, SlotEpochs
+from respkv.shard.pipeline.forward_server import ForwardServer
+from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.reads import Reads
+from respkv.shard.protocol.operations import system_op
+from respkv.shard.state import migration as ops
+from respkv.shard.state.locks import Locks
+from respkv.shard.state.machine import Machine
+from tests.sim import directed_migration as scripts
+from tests.sim.membership_mutations import Replace
+from tests.sim.planting import Plant, mutation
+
+
+def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
+    """Declares a mutation that a directed scenario finds."""
+    return mutation(about, **scripts.SCENARIO | {"script": script.__name__} | bias)
+
+
+# --- copying ---
+
+
+@found_in(scripts.writes_during_the_copy, "rule 6: a key that is written during the copy is not copied again")
+def writes_not_copied_again(replace: Replace) -> None:
+    replace(SlotCopy, "_mark_dirty", lambda *_: None)
+
+
+@found_in(scripts.write_in_flight_as_the_gate_closes, "rule 9: the handover omits the last changes")
+def handover_without_last_changes(replace: Replace) -> None:
+    replace(SlotCopy, "final_rows", lambda _self: [])
+
+
+@found_in(scripts.writes_during_the_copy, "rule 19: staged keys are listed")
+def hidden_keys_listed(replace: Replace) -> None:
+    replace(ReadView, "use_slot_record", lambda self, record: setattr(self, "slot_record", record))
+
+
+@found_in(scripts.source_restarts, "rule 2: an attempt begins before the keys of the previous one are dropped")
+def attempt_begins_before_drop(replace: Replace) -> None:
+    replace(ops, "_may_open", lambda _record: True)
+
+
+@found_in(scripts.flush_of_the_source, "rule 7: an attempt continues after a flush of the source")
+def source_flush_ignored(replace: Replace) -> None:
+    replace(SlotCopy, "_on_flush", lambda _self: None)
+
+
+@found_in(scripts.flush_of_the_target, "rule 8: an attempt continues after a flush of the target")
+def target_flush_ignored(replace: Replace) -> None:
+    replace(WriteTxn, "_abort_import", lambda _self: None)
+
+
+@found_in(scripts.collection_leaves_and_returns, "rule 14: staged pages without a root are swept")
+def staged_pages_swept(replace: Replace) -> None:
+    replace(Orphans, "_is_staged", lambda _self, _key: False)
+
+
+# --- delayed requests ---
+
+
+@found_in(scripts.delayed_part, "rule 4: a part is written twice")
+def part_written_twice(replace: Replace) -> None:
+    replace(ops, "_is_duplicate", lambda _record, _number: False)
+
+
+@found_in(scripts.requests_of_ended_migrations, "rule 1: an attempt that has ended is opened again")
+def ended_attempt_reopened(replace: Replace) -> None:
+    replace(ops, "_is_superseded", lambda _record, _attempt: False)
+
+
+@found_in(scripts.requests_of_ended_migrations, "rule 3: parts of any attempt are written")
+def parts_of_any_attempt(replace: Replace) -> None:
+    replace(ops, "_is_open", lambda _record, _attempt: True)
+
+
+@found_in(scripts.requests_of_ended_migrations, "rule 15: a staged collection keeps its id")
+def collection_keeps_its_id(replace: Replace) -> None:
+    replace(RowReader, "_staged_family", lambda _self, family: family)
+
+
+@found_in(scripts.requests_of_ended_migrations, "rule 16: a cancellation affects later migrations")
+def cancellation_of_any_migration(replace: Replace) -> None:
+    replace(ops, "_cancels", lambda _record, _migration: True)
+
+
+@found_in(scripts.requests_of_ended_migrations, "rule 17: a request deletes keys whose slot is not being dropped")
+def drop_of_any_slot(replace: Replace) -> None:
+    replace(ops, "_is_dropping", lambda _record, _key: True)
+
+
+@found_in(scripts.delayed_end_of_a_drop, "rule 18: the end of an earlier drop ends the current one")
+def end_of_any_drop(replace: Replace) -> None:
+    replace(ops, "_is_same_drop", lambda _record, _drop_id: True)
+
+
+# --- the handover ---
+
+
+@found_in(scripts.cancellation_before_the_handover, "rule 11: the handover commits although the map has changed")
+def handover_ignores_map(replace: Replace) -> None:
+    def update_map(local: Any, planned: handover.Handover) -> None:
+        local.run(system_op(CLUSTER_MAP, planned.known_revision, planned.cluster_map))
+
+    replace(handover, "_update_map", update_map)
+
+
+@found_in(scripts.source_stays_prepared, "rule 12: a prepared handover locks only the keys that it writes")
+def reads_during_handover(replace: Replace) -> None:
+    replace(Locks, "_is_handover", lambda _self, _written: False)
+
+
+@found_in(scripts.source_clock_is_ahead, "rule 13: the target's clock stays behind the source's")
+def target_clock_not_advanced(replace: Replace) -> None:
+    replace(Machine, "_advance_clock", lambda _self: None)
+
+
+@found_in(scripts.write_during_a_slow_handover, "rule 10: shard 0 proposes writes while its handover is in flight")
+def writes_behind_handover(replace: Replace) -> None:
+    advance = ExclusiveRound.advance
+    replace(ExclusiveRound, "advance", lambda self: advance(self) and not (self._job and self._job.is_proposed))
+
+
+@found_in(scripts.watched_key_leaves_and_returns, "rule 20: a watch outlasts the handover of its key")
+def watches_outlast_handover(replace: Replace) -> None:
+    replace(Machine, "_forget_moved_keys", lambda _self, _moved: None)
+
+
+@found_in(scripts.target_loses_power, "a migration obeys `appendfsync no`", appendfsync="no")
+def migration_not_synced(replace: Replace) -> None:
+    replace(JournalSync, "follow", lambda _self, _cluster_map: None)
+
+
+# --- routing ---
+
+
+@found_in(scripts.outdated_requests, "rule 21: the leader executes batches of any slot epoch")
+def batches_of_any_epoch(replace: Replace) -> None:
+    replace(SlotEpochs, "screen", lambda _self, queue: Screened(list(queue), [], []))
+
+
+@found_in(scripts.outdated_requests, "rule 21: the leader answers queued reads of any slot epoch")
+def reads_of_any_epoch(replace: Replace) -> None:
+    replace(Reads, "_mismatched_epochs", lambda _self: set())
+
+
+@found_in(scripts.outdated_requests, "rule 21: forwarded reads of any slot epoch take the fast path")
+def forwarded_reads_of_any_epoch(replace: Replace) -> None:
+    replace(ForwardServer, "_is_routed_like_local_reads", lambda _self, _message: True)
+
+
+@found_in(scripts.source_lacks_the_new_map, "rule 22: the leader executes scripts with an outdated slot table")
+def leader_map_not_awaited(replace: Replace) -> None:
+    replace(SlotEpochs, "is_current", lambda self, slot_epoch: slot_epoch == self._state.slot_epoch)
+
+
+@found_in(scripts.source_lacks_the_new_map, "rule 25: lease reads continue with an outdated slot table")
+def lease_reads_with_old_map(replace: Replace) -> None:
+    bind_lease = LeaderHint.bind_lease
+    replace(LeaderHint, "bind_lease", lambda self, *, is_usable: bind_lease(self, is_usable=True))
+
+
+@found_in(scripts.write_after_a_failover, "rule 24: a new leader proposes plain SETs at once", nodes=3, replicas=3)
+def sets_before_slot_epoch_is_known(replace: Replace) -> None:
+    replace(LeaderRole, "_knows_slot_epoch", property(lambda _self: True))
+
+
+@found_in(
+    scripts.transaction_after_a_failover, "rule 26: a participant executes rounds of any epoch", nodes=3, replicas=3
+)
+def rounds_of_any_epoch(replace: Replace) -> None:
+    replace(Participant, "_matches_slot_epoch", lambda _self, _part: True)
+
+
+# --- the gate ---
+
+
+@found_in(scripts.write_while_the_gate_is_closed, "a closed gate holds no client")
+def gate_holds_nothing(replace: Replace) -> None:
+    replace(Gate, "hold", lambda *_: False)
+
+
+@found_in(scripts.write_while_the_gate_is_closed, "the gate obeys an earlier leader of shard 0")
+def gate_obeys_old_leader(replace: Replace) -> None:
+    def receive(self: Gate, *args: Any) -> None:
+        self._term = 0
+        original(self, *args)
+
+    original = Gate.receive
+    replace(Gate, "receive", receive)
+
+
+@found_in(scripts.write_while_the_gate_is_closed, "the new map does not open the gate")
+def gate_ignores_new_map(replace: Replace) -> None:
+    review = Gate.review
+    replace(Gate, "review", lambda self: review(self) if self._maps.current.copying else None)
+
+
+@found_in(scripts.write_in_flight_as_the_gate_closes, "a node confirms the gate with requests in flight")
+def gate_confirmed_early(replace: Replace) -> None:
+    replace(gate, "_has_requests_in_flight", lambda _handle: False)
+
+
+@found_in(scripts.write_in_flight_as_the_gate_closes, "the handover starts after the first confirmation")
+def confirmations_not_awaited(replace: Replace) -> None:
+    def on_drained(self: HandoverCoordinator, _node: str, message: GateDrained) -> None:
+        for node in self._nodes():
+            original(self, node, message)
+
+    original = HandoverCoordinator.on_drained
+    replace(HandoverCoordinator, "on_drained", on_drained)
+
+
+@found_in(scripts.delayed_confirmation, "a confirmation of an earlier closure counts")
+def confirmation_of_any_closure(replace: Replace) -> None:
+    original = HandoverCoordinator.on_drained
+    replace(
+        HandoverCoordinator, "on_drained", lambda self, node, _: original(self, node, GateDrained(0, self._attempts))
+    )
+
+
+@found_in(scripts.delayed_confirmation, "the gates stay closed while a confirmation is missing")
+def gates_not_reopened(replace: Replace) -> None:
+    replace(HandoverCoordinator, "_postpone", lambda *_: None)
+
+
+@found_in(scripts.coordinator_fails_with_the_gates_closed, "the gate has no timeout")
+def gate_without_timeout(replace: Replace) -> None:
+    review = Gate.review
+    replace(Gate, "review", lambda self: None if self._maps.current.copying else review(self))
+
+
+@found_in(scripts.coordinator_restarts_after_the_handover, "a new coordinator opens the gates before it has the map")
+def gates_opened_before_new_map(replace: Replace) -> None:
+    replace(Changes, "is_map_pending", property(lambda _self: False))
+
+
+@found_in(scripts.blocked_clients, "blocked clients keep waiting on the source")
+def blocked_clients_not_rerouted(replace: Replace) -> None:
+    replace(Gate, "reroute_blocked", lambda _self, _slots: None)
+
+
+@found_in(scripts.blocked_clients, "a node that has missed the gate does not reroute its blocked clients")
+def rerouted_only_at_the_gate(replace: Replace) -> None:
+    replace(Server, "_on_slots_moved", lambda _self, _slots: None)

@@ -1,0 +1,90 @@
+"""Checks that at most one shard serves a slot, and that no shard keeps keys of slots that it does not own.
+
+Ownership is derived from the slot records in the shards' logs, not from the cluster map, so that the two can be
+compared. Reads from the wrong shard are left to the linearizability check.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from respkv.keyspace.slots import SlotRecord, slot_of_stored
+from respkv.keyspace.system import BUCKETS, INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
+from respkv.storage.record import CLEAR_FIELD, Columns
+from tests.sim.invariants import Broken
+
+if TYPE_CHECKING:
+    from respkv.shard.state.machine import Machine
+    from tests.sim.world import World
+
+
+@dataclass
+class _Shard:
+    """A shard's state as of the newest entry that any of its replicas has applied."""
+
+    applied: int = 0
+    record: SlotRecord = field(default_factory=SlotRecord)
+    slots: set[int] = field(default_factory=set)
+    is_prepared: bool = False
+
+
+class SlotOwnership:
+    """Follows which slots each shard owns."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    @cached_property
+    def _shards(self) -> dict[int, _Shard]:
+        shards: dict[int, _Shard] = defaultdict(_Shard)
+        for slot, shard in enumerate(self._world.topology.slots):
+            shards[shard].slots.add(slot)
+        return shards
+
+    def applied(self, machine: Machine, columns: Columns) -> None:
+        """Checks the records of an entry that `machine` has just applied, unless another replica has applied it."""
+        node, engine = self._world.current, machine.engine
+        assert node is not None
+        number = next(number for number, replica in node.replicas.items() if replica.engine is engine)
+        shard, record = self._shards[number], machine.db.slot_record
+        if engine.applied <= shard.applied or node.own_directory is not None:
+            return
+        shard.applied, shard.is_prepared = engine.applied, engine.has(INTENT_KEY, RECORDS_BUCKET)
+        before = shard.record
+        if SLOT_RECORD_KEY in columns.keys:
+            shard.record = record
+        if shard.record.epoch != before.epoch:
+            self._hand_over(number, gained=before.importing - record.hidden, lost=record.dropping - before.dropping)
+            self._world.took_migration_step("handover applied")
+        is_staging = SLOT_RECORD_KEY in columns.keys and record.epoch == before.epoch
+        for key in columns.keys[columns.fields[:1] == [CLEAR_FIELD] :]:
+            slot = slot_of_stored(key)
+            is_staged = is_staging and slot in before.importing
+            is_dropped = slot in before.dropping | record.dropping and not engine.has(key, engine.bucket_of(key))
+            if slot >= 0 and slot not in shard.slots and not is_staged and not is_dropped:
+                raise Broken(f"shard {number} writes {key!r} at {engine.applied}, but does not own its slot {slot}")
+
+    def _hand_over(self, number: int, gained: frozenset[int], lost: frozenset[int]) -> None:
+        """The target may settle the handover first. The source is then still prepared, so it serves nothing."""
+        for other, shard in self._shards.items():
+            if other != number and shard.slots & gained and not shard.is_prepared:
+                raise Broken(f"shards {number} and {other} both serve the slots {sorted(shard.slots & gained)}")
+        self._shards[number].slots = (self._shards[number].slots | gained) - lost
+
+    def check_converged(self) -> None:
+        """Checks, after the last change, that the shards agree with the map and store only their own keys."""
+        topology = self._world.cluster_map.topology
+        for shard in topology.shards:
+            slots = {slot for slot, owner in enumerate(topology.slots) if owner == shard.id}
+            if self._shards[shard.id].slots != slots:
+                raise Broken(f"shard {shard.id} owns the slots {self._shards[shard.id].slots}, in the map {slots}")
+            for replica in self._world.replicas_of(shard.id):
+                where, record = f"shard {shard.id} on {replica.node}", replica.machine.db.slot_record
+                if record.epoch != shard.slot_epoch or record.hidden:
+                    raise Broken(f"{where} has {record}, but the map has the slot epoch {shard.slot_epoch}")
+                stored = [key for _, keys in replica.engine.scan(range(BUCKETS)) for key in keys]
+                if stray := [key for key in stored if slot_of_stored(key) not in {-1, *slots}]:
+                    raise Broken(f"{where} stores keys of slots that it does not own: {stray}")
