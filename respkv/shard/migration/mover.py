@@ -44,7 +44,6 @@ class Status(NamedTuple):
     Attributes:
         copied_keys, copied_bytes: what the current attempt has read, including pages and keys that were read again.
         problem: why the copy is not advancing, for the operator; empty if it is.
-        is_target_full: the problem is that the target is out of memory or disk space.
     """
 
     migration: int
@@ -52,7 +51,6 @@ class Status(NamedTuple):
     copied_keys: int = 0
     copied_bytes: int = 0
     problem: str = ""
-    is_target_full: bool = False
 
 
 class Mover:
@@ -118,7 +116,7 @@ class Mover:
             return Status(move.id, Phase.COPYING)
         keys, size = (0, 0) if sender.copy is None else (sender.copy.copied_keys, sender.copy.copied_bytes)
         phase = Phase.READY if sender.is_ready else Phase.COPYING
-        return Status(move.id, phase, keys, size, sender.problem, sender.is_target_full)
+        return Status(move.id, phase, keys, size, sender.problem)
 
     def _leading(self) -> Machine | None:
         """Returns the shard's state machine if this node leads it and has applied an entry of its term."""

@@ -36,7 +36,6 @@ class Sender:
     Attributes:
         copy: the current attempt, if any.
         problem: why the copy is not advancing; empty if it is.
-        is_target_full: the problem is that the target is out of memory or disk space.
     """
 
     def __init__(
@@ -49,7 +48,6 @@ class Sender:
     ) -> None:
         self.copy: SlotCopy | None = None
         self.problem = ""
-        self.is_target_full = False
         self._machine = machine
         self._slots = slots
         self._target = target
@@ -110,7 +108,7 @@ class Sender:
     def _on_outcome(self, copy: SlotCopy, is_part: bool, reply: Reply) -> None:
         if not self._is_current(copy):
             return
-        self._is_in_flight, self.problem, self.is_target_full = False, "", False
+        self._is_in_flight, self.problem = False, ""
         if isinstance(reply, RespError):
             self._on_error(reply)
         elif reply == ACCEPTED:
@@ -124,8 +122,7 @@ class Sender:
             self.problem = "the target shard has ended the attempt, so the copy starts again"
 
     def _on_error(self, error: RespError) -> None:
-        self.is_target_full = errors.is_misconf(error) or error.text.startswith("OOM ")
-        if self.is_target_full:
+        if errors.is_misconf(error) or error.text.startswith("OOM "):
             self.problem, self._backoff_ticks = f"the target shard has no room: {error.text}", BACKOFF_TICKS
         else:
             self.problem = f"the target shard is unavailable: {error.text}"

@@ -220,14 +220,14 @@ class MigrationOps:
             raise _abort(f"the source shard's clock is {skew_ms} ms ahead of the target's; wait until they agree")
 
     def _install_code(self, code: dict[bytes, bytes]) -> None:
-        """Adds the source's scripts, and replaces the function libraries with the source's."""
+        """Adds the source's scripts and function libraries that this shard lacks.
+
+        Its own libraries stay, because they may be newer: a cluster client loads a library on one node at a time.
+        """
         db = self._db
-        for key in db.system_keys(library_key(b"")):
-            if key not in code:
-                db.written.delete(key)
         for key, source in code.items():
             db.suspender.check()
-            if db.system_value(key) != source:
+            if not db.has_record(key):
                 db.written.put(key, source, TYPE)
         self._scripts.invalidate()
 

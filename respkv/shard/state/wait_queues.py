@@ -32,6 +32,7 @@ from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw, without_peek
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.migration import outdated_routing
+from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of, wrap_like
 
 _SERVED_MAX: Final = 10_000
@@ -57,11 +58,14 @@ Served = tuple[Name, Any]
 """A served client and its reply."""
 
 
+def _keys_of(command: list[bytes]) -> Sequence[bytes]:
+    """Returns all keys of a blocking command, including BLMOVE's destination, without their database prefix."""
+    return keys_of(without_peek(command_of(command)[1]))
+
+
 def _has_moved(command: list[bytes], owns: Callable[[Sequence[bytes]], bool]) -> bool:
-    """Whether a client that registers again waits for a key that has moved to another shard since it was routed."""
-    wait = wait_of(without_peek(command_of(command)[1]))
-    assert wait is not None
-    return not owns(wait.keys)
+    """Whether a client that registers again names a key that has moved to another shard since it was routed."""
+    return not owns(_keys_of(command))
 
 
 class WaitQueues:
@@ -240,8 +244,13 @@ class WaitQueues:
         self._drop(lambda waiter: waiter.name[0] == node)
 
     def drop_keys(self, is_moved: Callable[[bytes], bool]) -> None:
-        """Drops the waiters that wait for any key that `is_moved` selects, because another shard now owns it."""
-        self._drop(lambda waiter: any(map(is_moved, waiter.conditions)))
+        """Drops the waiters whose command names a key that `is_moved` selects, because another shard now owns it."""
+
+        def names_moved_key(waiter: Waiter) -> bool:
+            prefix = prefix_of(command_of(waiter.command)[0])
+            return any(is_moved(prefix + key) for key in _keys_of(waiter.command))
+
+        self._drop(names_moved_key)
 
     def _drop(self, is_dropped: Callable[[Waiter], bool]) -> None:
         for waiter in list(filter(is_dropped, self._waiters.values())):

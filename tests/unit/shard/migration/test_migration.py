@@ -25,7 +25,9 @@ from respkv.shard.migration.mover import Phase
 from respkv.shard.pipeline.batcher import DiscardingCaller
 from respkv.shard.protocol.blocking import Block
 from respkv.shard.protocol.cross_shard import CROSS_OP, VALIDATE_OP
+from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP
+from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from respkv.shard.state.restriction import Restriction
 from tests.support.one_leader import watched
@@ -182,14 +184,16 @@ def test_a_large_item_announces_a_stall_and_moves_whole(world: ShardWorld, monke
     assert (len(stalls), world("HSTRLEN {a}h f")) == (1, 2 << 20)
 
 
-def test_scripts_and_libraries_reach_the_target(world: ShardWorld) -> None:
+def test_the_target_gets_the_scripts_and_libraries_that_it_lacks(world: ShardWorld) -> None:
     sha = world.on(1, [b"SCRIPT", b"LOAD", b"return 5"])
     world.on(1, [b"FUNCTION", b"LOAD", LIBRARY % (b"new", b"f")])
-    world.on(0, [b"FUNCTION", b"LOAD", LIBRARY % (b"deleted", b"g")])
+    world.on(1, [b"FUNCTION", b"LOAD", LIBRARY % (b"both", b"old")])
+    world.on(0, [b"FUNCTION", b"LOAD", LIBRARY % (b"both", b"g")])  # a cluster client loads it on each shard in turn
+    world.on(0, [b"FUNCTION", b"LOAD", LIBRARY % (b"own", b"h")])
     world.on(0, [b"EVAL", b"return 1", b"0"])  # fills the target's cache
     world.migrate(1, 0, A)
-    assert (world.on(0, [b"EVALSHA", sha, b"0"]), world.on(0, "FCALL f 0")) == (5, 7)
-    assert "not found" in world.on(0, "FCALL g 0").text
+    assert world.on(0, [b"EVALSHA", sha, b"0"]) == 5
+    assert [world.on(0, f"FCALL {name} 0") for name in "fgh"] == [7, 7, 7]
 
 
 @pytest.mark.parametrize(("resource", "error"), [("memory", errors.oom()), ("disk", errors.misconf("it is full"))])
@@ -199,7 +203,7 @@ def test_a_full_target_stops_the_copy_until_it_has_room(world: ShardWorld, resou
     target.refuse(resource, Restriction(error, Growth.ADDS))
     world.begin(1, 2, A)
     status = world.until(lambda: (status := world.status()).problem and status)
-    assert (status.phase, status.is_target_full) == (Phase.COPYING, True)
+    assert status.phase is Phase.COPYING
     assert status.problem == f"the target shard has no room: {error.text}"
     assert len(world.machine(2).engine) == 0
     target.refuse(resource, None)
@@ -321,6 +325,19 @@ def test_watches_waiters_and_reads_of_moved_keys_end(world: ShardWorld) -> None:
     world.end()
     world.migrate(2, 1, A)
     assert [world.on(1, exec_args([each], [])) for each in watches] == [NULL_ARRAY, []]
+
+
+@pytest.mark.parametrize("database", [0, 3])
+def test_a_blocked_move_does_not_push_to_a_key_that_has_moved(world: ShardWorld, database: int) -> None:
+    move = sent_by(database, b"", [b"BLMOVE", b"{b}from", b"{a}to", b"LEFT", b"LEFT", b"0"])
+    _, known, *_ = world.on(1, Block("a", 1, 0, -1, move).encode())
+    world.migrate(1, 2, A)
+    assert world("RPUSH {b}from element", database) == 1
+    assert world("LRANGE {b}from 0 -1", database) == [b"element"]
+    machine = world.machine(1)
+    again = Block("a", 1, 0, known, move).encode()
+    reply = machine.wait_queues.block(again, machine.db, pytest.fail, owns=lambda keys: b"{a}to" not in keys)
+    assert reply == outdated_routing()
 
 
 @pytest.mark.parametrize("restarts", [False, True])
