@@ -330,7 +330,7 @@ class Server:
     def follow(self, cluster_map: ClusterMap) -> None:
         """Passes a new cluster map to the components that depend on the nodes, the shards or the slot table."""
         router, topology = self.router, cluster_map.topology
-        was_sharded, moved = router.only_handle is None, moved_slots(router.topology, topology)
+        owners, moved = len(router.owning_handles), moved_slots(router.topology, topology)
         for shard in topology.shards:
             self.handles[shard.id].route(shard.slot_epoch)
         router.follow(topology)
@@ -345,7 +345,7 @@ class Server:
             self._set_hooks(handle)
             self.notifier.add_shard(handle)
             self.script_flushes.add_shard(handle)
-        if added or was_sharded != (router.only_handle is None):
+        if added or owners != len(router.owning_handles):
             self._configure(self.config.config)
         if cluster_map.has_changed:
             self.shared_users.keep_file()
@@ -366,7 +366,7 @@ class Server:
 
     def _set_hooks(self, handle: ShardHandle) -> None:
         handle.hooks.on_slow = self.timekeeper.applied_slowly
-        handle.hooks.backlog = NodeBacklog(self.peers)
+        handle.hooks.backlog = NodeBacklog(self.peers, is_draining=lambda: self.gate.is_closed)
         handle.blocked.restore = partial(route_restore, self.router, self.gate)
 
     def replica_changed(self, shard: int, replica: Replica | None) -> None:

@@ -5,6 +5,8 @@ A reply is *undelivered* from when it is produced until it has been sent. Shards
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from respkv.cluster.peers import Peers
 from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
@@ -15,10 +17,14 @@ class NodeBacklog(Backlog):
     """Tells a node's shards the size of a client's undelivered replies.
 
     A client is a connection, or the name of another node that forwards commands to this one.
+
+    `is_draining` returns whether a slot handover is waiting for all requests in flight. The reads of slow clients are
+    then forwarded too, because a client that never reads its replies would block the handover indefinitely.
     """
 
-    def __init__(self, peers: Peers) -> None:
+    def __init__(self, peers: Peers, is_draining: Callable[[], bool]) -> None:
         self._peers = peers
+        self._is_draining = is_draining
 
     def undelivered_bytes(self, client: Connection | str) -> int:
         if not isinstance(client, str):
@@ -29,4 +35,4 @@ class NodeBacklog(Backlog):
         return isinstance(client, str) or client.writer.memory.make_room(client, size, reserved_bytes)
 
     def is_congested(self, client: Connection | str) -> bool:
-        return not isinstance(client, str) and client.is_write_blocked
+        return not isinstance(client, str) and client.is_write_blocked and not self._is_draining()

@@ -56,7 +56,7 @@ class ScriptBridge:
         handlers: Handlers,
     ) -> None:
         self.renamed = renamed
-        self.is_sharded = router.only_handle is None
+        self.is_sharded = len(router.owning_handles) > 1
         self._shard = shard
         self._router = router
         self._timekeeper = timekeeper

@@ -113,6 +113,11 @@ class _Limit:
         return _Share(held_bytes, excess_bytes * held_bytes // max(1, self.used_bytes - self._fixed_bytes) + 1)
 
 
+def _is_migrating(replica: Replica) -> bool:
+    """Whether the shard owns no slots, or stores keys of slots that it does not own."""
+    return not replica.shard.tokens or bool(replica.machine.db.hidden)
+
+
 class Evictor:
     """Enforces `maxmemory` and `max-data-bytes` on one node.
 
@@ -230,7 +235,8 @@ class Evictor:
             return False
         began_at = time.perf_counter()
         led = [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
-        found = not led
+        # A shard that is receiving or giving away slots may have no victims, while the other shards' leaders evict.
+        found = not led or (len(led) < len(self._replicas) and all(map(_is_migrating, led)))
         for replica in led:
             found = self._evict(replica) or found
         self._record_latency("eviction-cycle", time.perf_counter() - began_at)

@@ -38,7 +38,7 @@ class ScriptServer(Protocol):
 
     @property
     def is_sharded(self) -> bool:
-        """Whether there are other shards."""
+        """Whether more than one shard owns slots."""
 
     def has(self, keys: Sequence[bytes]) -> bool:
         """Whether all of `keys` belong to this shard."""

@@ -1,0 +1,109 @@
+"""Slot migration combined with scripts, eviction, slow clients and restarts, on in-process nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.resp.encoder import encode_commands
+from tests.integration.test_migration import cluster
+from tests.integration.test_replica_changes import connect
+from tests.support.handovers import Handovers, keys_of_migration
+from tests.support.nodes import running_nodes
+from tests.unit.cluster.test_peers import until
+
+
+@pytest.fixture
+def handovers(monkeypatch: pytest.MonkeyPatch) -> Handovers:
+    return Handovers(monkeypatch)
+
+
+def test_a_script_from_a_node_that_does_not_know_the_second_shard_yet_may_use_all_keys(
+    tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = "redis.call('SORT', 'list', 'BY', 'weight:*') return redis.call('KEYS', '*')"
+
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], connect(node) as client:
+            await client.rpush("list", 1)
+            await handovers.begin(node)
+            with monkeypatch.context() as patch:  # routes the script as a node with the previous map does
+                patch.setattr(node.server.router, "only_handle", node.handles[0])
+                assert await client.eval(script, 0) == [b"list"]
+            [moving] = keys_of_migration(node, 1)
+            await client.rename("list", moving)
+            await handovers.complete([node])
+            assert await client.eval(script, 0) == [moving.encode()]
+
+    asyncio.run(scenario())
+
+
+def test_a_cache_at_its_limit_accepts_writes_on_the_leader_of_a_new_shard(tmp_path: Path, handovers: Handovers) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 2, replicas=2, **{"maxmemory-policy": "allkeys-random"}) as nodes:
+            async with connect(nodes[0]) as client:
+                await client.mset({f"key{number}": "value" * 100 for number in range(50)})
+            await handovers.begin(nodes[0])
+
+            def exceed_limit() -> bool:
+                """Lowers the limit of the node that leads only the new shard, or else transfers that leadership."""
+                for node, other in (nodes, nodes[::-1]):
+                    group: Any = node.handles[1].group
+                    if group.readable and other.handles[0].leads:
+                        node.server.evictor.configure(replace(node.config, max_data_bytes=1000))
+                        assert node.server.evictor.exceeded_s[1] > 0
+                        assert (node.server.evictor.is_full, node.handles[0].restriction) == (False, None)
+                        return True
+                    if group.readable and group.transferring is None:
+                        group.transfer(other.config.node)
+                return False
+
+            await until(exceed_limit)
+
+    asyncio.run(scenario())
+
+
+def test_a_client_that_does_not_read_its_replies_does_not_block_the_handover(
+    tmp_path: Path, handovers: Handovers
+) -> None:
+    value, count = b"v" * 50_000, 500
+
+    async def scenario() -> None:
+        async with cluster(tmp_path, 2) as nodes:
+            [forwarder] = [node for node in nodes if 0 not in node.replicas]
+            await handovers.begin(forwarder)
+            [key] = keys_of_migration(forwarder, 1)
+            async with connect(forwarder) as client:
+                await client.set(key, value)
+            reader, writer = await asyncio.open_connection("127.0.0.1", forwarder.config.port)
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+            writer.write(encode_commands([[b"GET", key.encode()]] * count))
+            await until(lambda: any(each.is_write_blocked for each in forwarder.server.clients.values()))
+            await handovers.complete(nodes)
+            reply = b"$%d\r\n%b\r\n" % (len(value), value)
+            for _ in range(count):
+                assert await reader.readexactly(len(reply)) == reply
+            writer.close()
+
+    asyncio.run(scenario())
+
+
+def test_a_copy_starts_again_after_a_restart_of_a_single_node(tmp_path: Path, handovers: Handovers) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], connect(node) as client:
+            await handovers.begin(node)
+            kept, deleted = keys_of_migration(node, 2)
+            await client.mset({kept: "old", deleted: "old"})
+            await until(lambda: len(node.replicas[1].engine) == 2)
+        async with running_nodes(node.config) as [node], connect(node) as client:
+            await client.set(kept, "new")
+            await client.delete(deleted)
+            await handovers.complete([node])
+            assert await client.mget(kept, deleted) == [b"new", None]
+
+    asyncio.run(scenario())
