@@ -247,9 +247,6 @@ class Database:
     def memory_usage(self, key: bytes, samples: int) -> int:
         return self._db.memory_usage(self._prefix + key, samples)
 
-    def disk_order(self, key: bytes) -> int:
-        return self._db.disk_order(self._prefix + key)
-
     def notify(self, kind: int, event: bytes, key: bytes) -> None:
         self._db.notify(kind, event, self._prefix + key)
 

@@ -12,6 +12,7 @@ import random
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from heapq import merge
 from itertools import chain, islice
 from operator import itemgetter
@@ -23,6 +24,7 @@ from respkv.keyspace.sampling import CachedSample
 from respkv.keyspace.system import buckets_of, prefix_of
 from respkv.keyspace.view import ReadView
 from respkv.storage.engine import hash_of
+from respkv.storage.errors import Damaged
 
 _RANDOM_TRIES_MAX: Final = 100
 _EXPIRIES_SAMPLED: Final = 1000
@@ -76,11 +78,20 @@ class Keys:
         whole, shared = hidden.buckets_in(self._number)
         stride = 1 + sum(map(count, shared)) // _HIDDEN_SAMPLED
         sampled = islice(chain.from_iterable(chain.from_iterable(map(lists, shared))), 0, None, stride)
-        return max(0, total - sum(map(count, whole)) - stride * sum(map(hidden.covers, sampled)))
+        with suppress(Damaged):  # the engine has reported it, and INFO must keep working
+            total -= stride * sum(map(hidden.covers, sampled))
+        return max(0, total - sum(map(count, whole)))
 
     def __iter__(self) -> Iterator[bytes]:
         for _, keys in self._live(self._buckets):
             yield from self._without_prefix(keys)
+
+    def in_disk_order(self) -> Iterator[bytes]:
+        """Yields the stored keys, including expired ones, in the best order for reading all values. It may block."""
+        hidden, start = self._db.hidden, len(self._prefix)
+        for key in self._db.engine.in_disk_order(self._buckets):
+            if not (hidden and hidden.covers(key)):
+                yield key[start:]
 
     def in_slot(self, slot: int) -> Iterator[bytes]:
         at = slot // self._slots_per_bucket
@@ -172,8 +183,12 @@ class Keys:
                 is_candidate = db.engine.bucket_of(key) in self._buckets
             if is_candidate and db.exists(key) and not db.hidden.covers(key):
                 return key[len(self._prefix) :]
-        left = list(self)  # nearly all keys are expired, deleted or hidden
-        return rng.choice(left) if left else None
+        chosen, seen = None, 0  # nearly all keys are expired, deleted or hidden: reservoir sampling over the rest
+        for _, keys in self._live(self._buckets):
+            seen += len(keys)
+            if keys and (position := rng.randrange(seen)) < len(keys):
+                chosen = next(islice(keys, position, None))[len(self._prefix) :]
+        return chosen
 
     def expiry_figures(self) -> tuple[int, int]:
         """For INFO keyspace: the number of keys with an expiry, and the average time to live of a sample in ms."""
@@ -186,8 +201,11 @@ class Keys:
 
     def _sample_expiries(self, size: int) -> list[int]:
         engine = self._db.engine
-        keys = self._db.hidden.exclude(list(islice(engine.expiring(self._buckets), size)))
-        return [engine.expiry(key) or 0 for key in keys]
+        try:
+            keys = self._db.hidden.exclude(list(islice(engine.expiring(self._buckets), size)))
+            return [engine.expiry(key) or 0 for key in keys]
+        except Damaged:  # the engine has reported it, and INFO must keep working
+            return []
 
     def _without_prefix(self, stored: Iterable[bytes]) -> list[bytes]:
         """Strips the database prefix from stored keys."""

@@ -30,7 +30,9 @@ _TIMERS_SAMPLED_MAX: Final = 10_000
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
-    """An estimate of the memory that the keys of a shard use."""
+    """An estimate of the memory that the keys of a shard use, or of the engine's buffers if the keys are on disk."""
+    if not db.engine.has_keys_in_memory:
+        return db.engine.index_bytes()
     count = len(db.engine)
     if not count:
         return 0

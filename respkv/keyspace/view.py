@@ -170,10 +170,6 @@ class ReadView:
         """The LFU counter of a key (`respkv.keyspace.usage`); None unless the eviction policy is LFU."""
         return self.usage.count(key) if isinstance(self.usage, Frequency) else None
 
-    def disk_order(self, key: bytes) -> int:
-        """A sort key: reading keys in this order reads the disk sequentially."""
-        return self.engine.disk_order(key)
-
     # --- strings
 
     def string(self, key: bytes) -> bytes | None:

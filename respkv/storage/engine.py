@@ -196,7 +196,7 @@ class ExpiryIndex(Protocol):
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         """The number of due keys in `buckets`. It takes a bounded time, so it may be an estimate if more than 500 keys
-        have an expiry."""
+        have an expiry. Corruption is passed to `Engine.on_damage`, but not raised."""
 
     def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
         """`sample_size` distinct keys that have an expiry, or all if there are fewer. See `Engine.sample`."""
@@ -214,6 +214,9 @@ class Engine(Protocol):
     synced: int
     """The index up to which the data is known to be durable."""
     closed: bool
+    has_keys_in_memory: bool
+    """Whether all keys are indexed in memory. If not, a lookup may read the disk, and callers must not keep memory in
+    proportion to the number of keys either."""
     cache: ReadCache
     """Strings that were read recently. The engine keeps it consistent with writes."""
     on_damage: Callable[[Damaged], None]
@@ -270,7 +273,7 @@ class Engine(Protocol):
         """The metadata of `key` if its value has at least `LARGE_BYTES`, otherwise None."""
 
     def is_short(self, key: bytes) -> bool:
-        """Whether `key` is stored as a single record of less than 4 KiB."""
+        """Whether `key` is stored as a single record of less than 4 KiB. False if corruption prevents the lookup."""
 
     def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
         """Starts a streaming read of `key`. Returns None if the value is smaller than `value_bytes_min`, if it is a
@@ -356,8 +359,9 @@ class Engine(Protocol):
         """Yields the records of all keys, including hidden and expired ones: each base, followed by its deltas.
         Appending them to an empty engine reproduces the data. The iterator is valid until the next write."""
 
-    def disk_order(self, key: bytes) -> int:
-        """A sort key: reading keys in this order reads the disk sequentially."""
+    def in_disk_order(self, buckets: range) -> Iterator[bytes]:
+        """Yields the keys of `buckets` in an order in which reading their values reads the disk sequentially. It may
+        block to sort them. The iterator is valid until the next write."""
 
     # --- expiries
 

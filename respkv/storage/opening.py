@@ -14,7 +14,7 @@ from respkv.fileio.finding import Finding
 from respkv.storage.bitcask import check as bitcask_check
 from respkv.storage.bitcask import formats as bitcask_formats
 from respkv.storage.bitcask.bitcask import Bitcask
-from respkv.storage.directory import BITCASK, ROCKSDB, engine_of, require_engine
+from respkv.storage.directory import BITCASK, ROCKSDB, ROCKSDB_PREFIX, engine_of, require_engine
 from respkv.storage.engine import BucketLayout, Engine, EngineOptions
 from respkv.storage.errors import EngineUnavailable
 from respkv.storage.rocksdb import files as rocksdb_files
@@ -24,6 +24,7 @@ __all__ = [
     "DEFAULT_ENGINE",
     "ENGINES",
     "check_directory",
+    "count_files",
     "engine_of",
     "last_index",
     "open_engine",
@@ -107,6 +108,11 @@ def last_index(path: Path) -> int:
 
         return check.last_index(path)
     return bitcask_check.last_index(path)
+
+
+def count_files(path: Path) -> int:
+    """The approximate `Engine.file_count` of the directory `path`, which is not opened."""
+    return sum(1 for pattern in ("*.data", f"{ROCKSDB_PREFIX}*/*.sst") for _ in path.glob(pattern))
 
 
 def refuse_newer(path: Path) -> None:

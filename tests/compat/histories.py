@@ -22,7 +22,7 @@ from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
 from tests.compat.targets import Command, comparable, plain
-from tests.support.engines import open_test_engine
+from tests.support.engines import compact, open_test_engine
 
 TYPES: Final = "hlsztx"
 """A key's first letter gives its usual type: hash, list, set, sorted set, text, or `x` for any type."""
@@ -252,7 +252,7 @@ class ReplicasTarget:
                 self.machines.reverse()
                 self.paths.reverse()
             case 2 | 3:
-                rng.choice(self.machines).engine.merge()
+                compact(rng.choice(self.machines).engine)
             case 4:
                 which = rng.randrange(2)
                 self.machines[which].engine.close()

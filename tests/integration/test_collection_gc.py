@@ -13,6 +13,7 @@ from respkv.keyspace.collections.orphans import PARTS_MAX, Orphans, remove_orpha
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PARTS_BUCKET
 from tests.support.cluster import wait_until
+from tests.support.engines import compact
 from tests.support.one_shard import OneShard
 from tests.support.running import Wire, respkv
 
@@ -25,7 +26,7 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 
 
 def parts(shard: OneShard) -> int:
-    return len(shard.engine.buckets[PARTS_BUCKET])
+    return shard.engine.bucket_size(PARTS_BUCKET)
 
 
 def add(shard: OneShard, key: bytes, count: int) -> None:
@@ -76,7 +77,7 @@ def test_a_collection_renamed_or_modified_during_gc_keeps_its_parts(shard: OneSh
     assert not any(steps)
     assert not any(orphans.find())
     add(shard, b"b", 9000)
-    shard.engine.merge()
+    compact(shard.engine)
     assert not any(orphans.find())
     assert parts(shard) > before
     assert shard("SCARD b") == 9000

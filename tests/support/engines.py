@@ -11,12 +11,23 @@ from pathlib import Path
 from typing import Any
 
 from respkv.keyspace.system import LAYOUT
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.engine import Engine
 from respkv.storage.opening import open_engine
 
 ENGINE = os.environ.get("RESPKV_TEST_ENGINE") or None  # read at import, because RESPKV_ variables are hidden from tests
 
 
-def open_test_engine(path: Path, **options: Any) -> Engine:
-    """Opens a shard's data. A new directory gets the selected engine."""
-    return open_engine(path, ENGINE, **LAYOUT, **options)
+def open_test_engine(path: Path, engine: str | None = None, **options: Any) -> Engine:
+    """Opens a shard's data with `engine`, by default the selected one."""
+    return open_engine(path, engine or ENGINE, **LAYOUT, **options)
+
+
+def compact(engine: Engine) -> None:
+    """Rewrites the engine's files without their dead records, and waits for that."""
+    if isinstance(engine, Bitcask):
+        engine.merge()  # unlike `reclaim`, it also moves the records of files without garbage
+        return
+    engine.reclaim(wholly=True)
+    for job in filter(None, engine.maintain()):
+        job()

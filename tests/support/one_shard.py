@@ -32,8 +32,8 @@ def writing(db: Db) -> Iterator[None]:
 class OneShard:
     """A `Db` over a real data directory. Its clock stays at `NOW_MS` until a test changes it."""
 
-    def __init__(self, directory: Path) -> None:
-        self.engine = open_test_engine(directory, segment_bytes=8 << 20, cache_bytes=100_000)
+    def __init__(self, directory: Path, engine: str | None = None) -> None:
+        self.engine = open_test_engine(directory, engine, segment_bytes=8 << 20, cache_bytes=100_000)
         self.db = Db(self.engine)
         self.db.now_ms = NOW_MS
         self.context = Context(seed=1)

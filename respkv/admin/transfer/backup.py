@@ -32,6 +32,7 @@ from respkv.keyspace.rdb import streams
 from respkv.keyspace.rdb.packed import UNPORTABLE_ITEM_BYTES
 from respkv.keyspace.system import LAYOUT
 from respkv.shard.state.machine import Machine
+from respkv.storage.errors import StorageError
 from respkv.storage.opening import open_engine
 from respkv.system import platform
 
@@ -278,11 +279,14 @@ class _Export:
                     f"the snapshot of shard {snapshot.shard} was lost ({error}); run the export again. It starts again "
                     "by itself if the temporary directory (TMPDIR) has room for twice the data files of all shards"
                 ) from None
-        with open_engine(path, **LAYOUT) as engine:
-            machine = Machine(engine)
-            if snapshot.shard == 0:
-                self._writer.add_libraries(machine.scripts.libraries.dump())
-            self._write_keys(machine, (_PROGRESS_SCALE - 1) * snapshot.size_bytes / max(1, len(engine)))
+        try:
+            with open_engine(path, **LAYOUT) as engine:
+                machine = Machine(engine)
+                if snapshot.shard == 0:
+                    self._writer.add_libraries(machine.scripts.libraries.dump())
+                self._write_keys(machine, (_PROGRESS_SCALE - 1) * snapshot.size_bytes / max(1, len(engine)))
+        except StorageError as error:
+            raise ClientError(f"the snapshot of shard {snapshot.shard} cannot be read: {error}") from None
         shutil.rmtree(path)
 
     def _write_keys(self, machine: Machine, progress_per_key: float) -> None:

@@ -18,7 +18,7 @@ def live_keys(shard: Db, now_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]
     shard.now_ms = 0
     for number in range(DATABASES_MAX):
         db = shard.database(number)
-        for name in sorted(db.keys, key=db.disk_order):
+        for name in db.keys.in_disk_order():
             expire_ms = db.expire_at_ms(name)
             if not 0 < expire_ms <= now_ms:
                 payload = payload_of(db, name)

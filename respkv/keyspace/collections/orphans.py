@@ -5,8 +5,9 @@ expiring a collection removes only its *root*, the page that is stored under the
 size. The leader later finds the remaining pages and removes them in separate Raft log entries, a few at a time
 (`respkv.shard.replica.gc`).
 
-All page keys are scanned at startup and whenever a collection has disappeared. Otherwise only one *name part* per
-collection is checked: part 0, which holds the collection's key.
+A search checks one *name part* per collection: part 0, which holds the collection's key. If the engine has its keys in
+memory, the name parts are remembered too, and all page keys are scanned only at startup and when a collection has
+disappeared. Otherwise every search finds the name parts by scanning, and searches are spaced out by their cost.
 
 The pages that a slot migration is staging are not orphans, even if their root is missing.
 """
@@ -27,6 +28,8 @@ PARTS_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
 _KEYS_PER_STEP: Final = 5000  # keys examined per step
 _READS_PER_STEP: Final = 10  # roots read per step
+_GONE_MAX: Final = 100_000  # collections whose pages one scan looks for
+_STEPS_PER_ROUND: Final = 30  # about 3 % of the CPU at one round per second
 _Seen = tuple[int, bytes, int]  # the name part's version, the collection's key, and its root's base version
 _UNSEEN: Final[_Seen] = (-1, b"", -1)
 
@@ -44,7 +47,15 @@ class Orphans:
         self._seen: dict[bytes, _Seen] = {}  # by name part
         self._has_names = False
         self._clean_at = -1  # the last applied index at which there were no orphans
+        self._steps_owed = 0  # the cost of the last search on disk, minus what the skipped rounds have paid
         self._importing: tuple[int, frozenset[int]] = (-1, frozenset())  # an applied index, and its staged slots
+
+    def skips_round(self) -> bool:
+        """Whether a caller that searches once a second should skip this round, because the last search was costly."""
+        self._steps_owed = max(0, self._steps_owed - _STEPS_PER_ROUND)
+        if self._steps_owed:
+            self._new_names.clear()  # a search on disk does not use them
+        return self._steps_owed > 0
 
     def find(self) -> Iterator[list[bytes]]:
         """Yields lists, possibly empty, of the internal keys of orphaned pages. Finding each list takes at most about a
@@ -52,6 +63,39 @@ class Orphans:
         applied = self._engine.applied
         if applied == self._clean_at:
             return
+        is_clean = True
+        for gone in self._gone_in_memory() if self._engine.has_keys_in_memory else self._gone_on_disk():
+            if gone:
+                is_clean = False
+                yield from self._parts_of(gone)
+            else:
+                yield []
+        if is_clean:
+            self._clean_at = applied
+
+    def _gone_on_disk(self) -> Iterator[list[bytes]]:
+        """Like `_gone_in_memory`, but its memory does not grow with the number of collections."""
+        gone: list[bytes] = []
+        self._steps_owed = 0
+        for parts in self._all_parts():
+            names = list(filter(is_name, parts))
+            for start in range(0, max(1, len(names)), _READS_PER_STEP):
+                gone += filter(self._is_gone, names[start : start + _READS_PER_STEP])
+                self._steps_owed += 1
+                self._new_names.clear()
+                yield []
+            if len(gone) >= _GONE_MAX:
+                yield gone
+                gone = []
+        if gone:
+            yield gone
+
+    def _is_gone(self, name: bytes) -> bool:
+        version = self._engine.record_version(name)
+        return version is not None and self._owner(name, version, _UNSEEN) is None
+
+    def _gone_in_memory(self) -> Iterator[list[bytes]]:
+        """Yields the name parts of the collections that no longer exist, and an empty list after each step."""
         if not self._has_names:
             for parts in self._all_parts():
                 self._seen.update(dict.fromkeys(filter(is_name, parts), _UNSEEN))
@@ -76,9 +120,7 @@ class Orphans:
                 reads = 0
                 yield []
         if gone:
-            yield from self._parts_of(gone)
-        else:
-            self._clean_at = applied
+            yield gone
 
     def _owner(self, name: bytes, version: int, seen: _Seen) -> _Seen | None:
         """Checks the collection whose name part is `name`. Returns None if it no longer exists, and otherwise its key

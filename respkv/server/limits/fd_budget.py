@@ -18,6 +18,7 @@ from respkv.cluster.peers import HANDSHAKES_MAX
 from respkv.config import Config, ConfigError
 from respkv.fileio.disk import Disk
 from respkv.net.listener import ACCEPTS_PER_ITERATION
+from respkv.storage.opening import count_files
 from respkv.system import platform
 
 DESCRIPTORS_MAX: Final = 1 << 20  # the default ceiling on Linux
@@ -90,7 +91,7 @@ def check(config: Config) -> None:
 
 def count_data_files(directory: Path) -> int:
     """Counts the data files in the directory of a node that is not running."""
-    return sum(1 for _ in directory.glob("shard-*/*.data"))
+    return sum(map(count_files, directory.glob("shard-*/")))
 
 
 def check_maxclients(config: Config, data_files: int, nodes: int = 0) -> None:

@@ -66,8 +66,8 @@ def next_range(engine: Engine, first: int) -> range:
     """
     everything = range(engine.bucket_count)
     left = min(RANGE_KEYS, RANGE_BYTES * engine.key_count(everything) // max(1, engine.live_bytes))
-    for bucket, keys in engine.scan(everything[first:]):
-        left -= len(keys)
+    for bucket in filter(engine.bucket_size, everything[first:]):
+        left -= engine.bucket_size(bucket)
         if left <= 0:
             return range(first, bucket + 1)
     return range(first, everything.stop)

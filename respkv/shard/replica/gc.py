@@ -67,7 +67,7 @@ class GarbageCollector(Caller):
 
     async def _remove_orphans(self) -> None:
         handle, machine = self._handle, self._handle.state.writer
-        if machine is None or handle.group is None or not handle.group.readable:
+        if machine is None or handle.group is None or not handle.group.readable or machine.orphans.skips_round():
             return
         for keys in machine.orphans.find():
             if machine is not handle.state.writer or not handle.group.readable:

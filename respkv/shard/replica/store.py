@@ -12,7 +12,7 @@ import structlog
 
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.keyspace.system import LAYOUT, TYPE, SystemRecord, pack, system_key, unpack
+from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, TYPE, SystemRecord, pack, system_key, unpack
 from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
@@ -187,6 +187,7 @@ class ReplicaStore:
         """Passes a newly opened engine to `on_open`, and returns the Raft configuration that is stored in it."""
         try:
             configuration = read_configuration(engine)
+            engine.has(INTENT_KEY, RECORDS_BUCKET)  # the state machine cannot be created if this lookup fails
         except Damaged:
             engine.close()
             raise

@@ -40,6 +40,7 @@ from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Columns
 from respkv.storage.engine import Engine, LargeValueReader
+from respkv.storage.errors import Damaged
 from respkv.storage.record import LargeRecord
 
 _NEVER: Final = float("inf")
@@ -402,4 +403,7 @@ class Machine:
 
     def due(self, limit: int) -> list[bytes]:
         """Returns up to `limit` expired keys, for the leader to propose their removal."""
-        return self.db.hidden.due_outside(self.db.deadlines, self.time.now_ms(), limit)
+        try:
+            return self.db.hidden.due_outside(self.db.deadlines, self.time.now_ms(), limit)
+        except Damaged:  # the engine has reported it to the replica
+            return []

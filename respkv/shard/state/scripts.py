@@ -26,6 +26,7 @@ from respkv.shard.protocol.transaction import transaction_of
 from respkv.shard.state.libraries import Libraries
 from respkv.shard.state.script_calls import Running, Script, ScriptHost
 from respkv.shard.state.settings import MachineSettings
+from respkv.storage.errors import Damaged
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
@@ -161,7 +162,10 @@ class Scripts:
 
     def counts(self) -> tuple[int, int, int]:
         """Returns the numbers of stored scripts, of functions compiled on this node, and of stored libraries."""
-        scripts, libraries = (len(self._db.system_keys(key(b""))) for key in (script_key, library_key))
+        try:
+            scripts, libraries = (len(self._db.system_keys(key(b""))) for key in (script_key, library_key))
+        except Damaged:  # the engine has reported it, and INFO must keep working
+            scripts = libraries = 0
         return scripts, self.libraries.function_count, libraries
 
     def is_loaded(self, sha: bytes) -> bool:

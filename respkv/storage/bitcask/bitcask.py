@@ -91,6 +91,8 @@ class Bitcask(KeydirQueries):
     corrupt, and `OSError` if I/O fails.
     """
 
+    has_keys_in_memory = True
+
     def __init__(
         self,
         path: Path | str,

@@ -75,9 +75,11 @@ class KeydirQueries(Reader):
         entry = self.buckets[self.bucket_of(key)].get(key)
         return None if entry is None else links(entry)[-1]
 
-    def disk_order(self, key: bytes) -> int:
-        """A sort key that orders keys by file and offset. Keys with deltas come last."""
-        return self.buckets[self.bucket_of(key)].get(key, 0)
+    def in_disk_order(self, buckets: range) -> Iterator[bytes]:
+        """Yields the keys of `buckets` by file and offset. Keys with deltas come last."""
+        keys = [key for _, part in self.scan(buckets) for key in part]
+        keys.sort(key=lambda key: self.buckets[self.bucket_of(key)].get(key, 0))
+        return iter(keys)
 
     # --- counting, listing and sampling
 

@@ -9,6 +9,7 @@ from itertools import accumulate, groupby
 from typing import Final
 
 from respkv.storage.engine import SCAN_KEYS_MAX
+from respkv.storage.errors import Damaged
 from respkv.storage.rocksdb import rows
 from respkv.storage.rocksdb.database import Database
 from respkv.storage.rocksdb.metadata import Counts, Metadata
@@ -153,6 +154,12 @@ class Deadlines:
                 found = self._database.keys(found[-1] + b"\0", rows.deadline_row(section, now_ms + 1), _READ_MAX)
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
+        try:
+            return self._estimate_due(buckets, now_ms)
+        except Damaged:
+            return 0
+
+    def _estimate_due(self, buckets: range, now_ms: int) -> int:
         counted = 0
         for section in self._layout.sections_of(buckets):
             found = self._first_due(section, now_ms, _READ_MAX)

@@ -9,7 +9,8 @@ from typing import Final, Literal
 
 from respkv.storage import record
 from respkv.storage.cache import ReadCache
-from respkv.storage.engine import LARGE_BYTES, Measure, StoredRecord, hash_of
+from respkv.storage.engine import LARGE_BYTES, Measure, StoredRecord
+from respkv.storage.errors import Damaged
 from respkv.storage.record import STRING, Record, make_record
 from respkv.storage.rocksdb import rows
 from respkv.storage.rocksdb.database import Database
@@ -128,7 +129,10 @@ class Reader:
         return Measure(head.type, head.expire_ms, length) if length >= LARGE_BYTES else None
 
     def is_short(self, key: bytes) -> bool:
-        head = self._head(key)
+        try:
+            head = self._head(key)
+        except Damaged:
+            return False
         return head is not None and head.chain is None
 
     def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
@@ -229,8 +233,8 @@ class Reader:
             for key, head in view.heads():
                 yield from view.values.records(key, head)
 
-    def disk_order(self, key: bytes) -> int:
-        return self.bucket_of(key) << 64 | hash_of(key)
+    def in_disk_order(self, buckets: range) -> Iterator[bytes]:
+        return self._keys.keys(buckets)
 
     # --- expiries
 

@@ -48,6 +48,7 @@ class RocksDB(Reader):
     Raises `Locked`, `WrongEngine`, `NewerFormat`, `Damaged` or `OSError`.
     """
 
+    has_keys_in_memory = False
     expiry_index_bytes = 0
 
     def __init__(

@@ -1,0 +1,124 @@
+"""The keyspace on an engine that keeps its keys on disk: memory is bounded, and any lookup can hit corruption."""
+
+from __future__ import annotations
+
+import random
+import tracemalloc
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from respkv.admin.transfer.dumping import live_keys
+from respkv.keyspace.collections import orphans, pages
+from respkv.keyspace.collections.orphans import Orphans, remove_orphans
+from respkv.keyspace.system import PARTS_BUCKET, script_key
+from respkv.keyspace.victims import keys_bytes
+from respkv.server.verification.coordinator import next_range
+from respkv.shard.state.machine import Machine
+from respkv.storage.errors import Damaged
+from tests.support.engines import compact
+from tests.support.one_shard import NOW_MS, OneShard
+
+
+@pytest.fixture
+def shard(tmp_path: Path) -> Iterator[OneShard]:
+    shard = OneShard(tmp_path, "rocksdb")
+    yield shard
+    shard.engine.close()
+
+
+def peak_bytes(work: Callable[[], object]) -> int:
+    tracemalloc.start()
+    try:
+        work()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def add_large_sets(shard: OneShard, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 4)
+    with shard.batch():
+        shard.db.set_string(b"other", b"")
+    for number in range(count):
+        shard(f"SADD set{number} a b c d e f g h i j")
+    assert shard.engine.bucket_size(PARTS_BUCKET) > 2 * count
+
+
+def test_an_export_does_not_list_all_keys_first(shard: OneShard) -> None:
+    keys = [b"%01000d" % number for number in range(4000)]
+    with shard.batch():
+        shard.db.set_strings(keys, [b"v"] * len(keys))
+    assert peak_bytes(lambda: next(live_keys(shard.db, NOW_MS))) < 1_000_000
+    assert sorted(name for _, name, _, _ in live_keys(shard.db, NOW_MS)) == keys
+
+
+def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(
+    shard: OneShard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("respkv.keyspace.keys._RANDOM_TRIES_MAX", 0)
+    shard("MSET a 1 {b}1 1 {b}2 1")
+    shard("SET expired 1 PX 1")
+    shard.db.now_ms += 10
+    rng = random.Random(1)
+    found = Counter(shard.db.keys.random(rng) for _ in range(150))
+    assert found.keys() == {b"a", b"{b}1", b"{b}2"}
+    assert min(found.values()) > 30
+
+
+def test_the_orphan_search_remembers_no_collections(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(orphans, "_GONE_MAX", 3)
+    add_large_sets(shard, monkeypatch, 60)
+    parts = shard.engine.bucket_size(PARTS_BUCKET)
+    search = Orphans(shard.engine, shard.db.pages.new_names)
+    assert not any(search.find())
+    assert not search._seen
+    assert not shard.db.pages.new_names
+    shard("DEL " + " ".join(f"set{number}" for number in range(40)))
+    for keys in filter(None, search.find()):
+        with shard.batch():
+            remove_orphans(shard.db, keys)
+    assert shard.engine.bucket_size(PARTS_BUCKET) == parts // 3
+    assert all(shard(f"SMISMEMBER set{number} a e j") == [1, 1, 1] for number in range(40, 60))
+
+
+def test_a_costly_orphan_search_postpones_the_next(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(orphans, "_STEPS_PER_ROUND", 1)
+    add_large_sets(shard, monkeypatch, 30)
+    search = Orphans(shard.engine, shard.db.pages.new_names)
+    assert not search.skips_round()
+    steps = len(list(search.find()))
+    assert steps >= 3
+    assert [search.skips_round() for _ in range(steps)] == [True] * (steps - 1) + [False]
+
+
+def test_timers_and_statistics_survive_corrupt_keys(shard: OneShard) -> None:
+    """A node treats an exception from its timers as fatal, and must still be able to report its state."""
+    engine, reported = shard.engine, []
+    with shard.batch():
+        shard.db.written.put(script_key(b"0" * 40), b"return 1")
+    for number in range(50):
+        shard(f"SET key{number} value PX 1000")
+    machine = Machine(engine, lambda: NOW_MS + 2000)
+    machine.update_read_time()
+    compact(engine)
+    for file in engine.path.rglob("*.sst"):
+        with file.open("r+b") as opened:
+            opened.write(bytes(file.stat().st_size))
+    engine.on_damage = reported.append
+    with pytest.raises(Damaged):
+        deque(engine.verify(), maxlen=0)  # empties the block cache
+    reported.clear()
+
+    assert machine.due(10) == []
+    assert reported
+    assert not machine.is_short(b"key1")
+    assert machine.db.keys.estimate_count() == 50
+    assert machine.db.keys.expiry_figures() == (50, 0)
+    assert machine.scripts.counts() == (0, 0, 0)
+    assert keys_bytes(machine.db, random.Random(1)) == engine.index_bytes()
+    assert next_range(engine, 0) == range(engine.bucket_count)
+    with pytest.raises(Damaged):
+        machine.read([b"KEYS", b"*"])
