@@ -21,7 +21,7 @@ FROM python:3.13-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY respkv ./respkv
-RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir .
+RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir '.[rocksdb]'
 
 FROM python:3.13-slim
 # /data belongs to group root, because `--user 1000` and platforms that assign a user id run with that group.

@@ -35,11 +35,12 @@ def run(directory: Path, engine: str) -> int:
     require_stopped_node(directory, "convert")
     if not (directory / "journal").is_dir():
         raise ConfigError(str(directory), "its journal is missing; start the node to repair it, and then convert it")
-    if os.geteuid() == 0 and directory.stat().st_uid != 0:
-        raise ConfigError(str(directory), "the node could not open files created by root; run this command as its user")
     try:
         with locked(directory):
-            _convert_node(directory, engine)
+            try:
+                _convert_node(directory, engine)
+            finally:
+                _restore_owner(directory)
     except JournalInUse as error:
         raise ConfigError(str(directory), f"{error}; stop the node first") from None
     except Damaged as error:
@@ -102,6 +103,19 @@ def _needed_bytes(shards: list[Path]) -> int:
             peak_bytes = max(peak_bytes, growth_bytes)
             growth_bytes -= _size_of(shard)
     return peak_bytes + RESERVE_BYTES
+
+
+def _restore_owner(directory: Path) -> None:
+    """Gives the shards' files that root has created to the owner of `directory`, so that the node can open them."""
+    owner = directory.stat()
+    if os.geteuid() != 0 or owner.st_uid == 0:
+        return
+    for shard in replica_directories(directory):
+        for _, subdirectories, files, parent_fd in os.fwalk(shard):  # follows no symbolic links
+            for name in (*subdirectories, *files):
+                status = os.lstat(name, dir_fd=parent_fd)
+                if status.st_uid == 0 and (name in subdirectories or status.st_nlink == 1):
+                    os.chown(name, owner.st_uid, owner.st_gid, dir_fd=parent_fd, follow_symlinks=False)
 
 
 def _size_of(directory: Path) -> int:

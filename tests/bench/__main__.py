@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Annotated, Literal
@@ -20,7 +21,7 @@ from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import application_report, catchup, collections, machine, maintenance
+from tests.bench import application_report, catchup, collections, engines, machine, maintenance
 from tests.bench import large as large_values
 from tests.bench.applications import ApplicationBench, choose_workloads
 from tests.bench.collections import KINDS
@@ -338,6 +339,51 @@ def memory(*, keys: int = 1_000_000) -> int:
         f"serving {figures.restart_seconds:.1f} s after the start"
     )
     return 0
+
+
+@app.command(name="engines")
+def compare_engines(
+    *,
+    keys: PositiveInt = 5_000_000,
+    bitcask_keys: PositiveInt = 5_000_000,
+    rounds: PositiveInt = 7,
+    seconds: PositiveFloat = 2.0,
+    compaction_keys: int = 1_000_000,
+    compaction_seconds: PositiveFloat = 60.0,
+) -> int:
+    """Compare RocksDB with Bitcask, and count elections during compaction: about 10 minutes.
+
+    Parameters
+    ----------
+    keys
+        Number of keys for the memory, startup and throughput measurements.
+    bitcask_keys
+        Bitcask gets at most this many, so that they fit in memory.
+    rounds
+        Number of alternating SET and GET measurements; the medians are printed.
+    seconds
+        Duration of each run.
+    compaction_keys
+        Number of keys on three RocksDB replicas, with values of 500 bytes; 0 omits that part.
+    compaction_seconds
+        How long those keys are overwritten before a full compaction is requested.
+    """
+    report = partial(print, flush=True)
+    counts, elections = {"bitcask": min(keys, bitcask_keys), "rocksdb": keys}, 0
+    with _prepared(Load("", pipeline=1, seconds=seconds)) as (bench, facts):
+        if bench.driver.binary is None:
+            raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+        try:
+            engines.compare(bench.directory, bench.driver, counts, bench.load, rounds, report)
+            if compaction_keys > 0:
+                path = bench.directory / "replicas"
+                elections = engines.compaction_elections(
+                    path, bench.driver, compaction_keys, compaction_seconds, report
+                )
+        except DriverError as error:
+            raise SystemExit(str(error)) from error
+    print(", ".join(f"{name}: {value}" for name, value in facts.items()))
+    return 1 if elections else 0
 
 
 @app.command

@@ -54,7 +54,7 @@ class Disk:
 
     def fill(self, leave: int = 0) -> None:
         """Fills the file system with an unrelated file, leaving `leave` bytes free."""
-        with (self.path / "ballast").open("wb", buffering=0) as file:
+        with (self.path / "ballast").open("ab", buffering=0) as file:
             try:
                 while shutil.disk_usage(self.path).free > leave:
                     file.write(bytes(1 << 16))

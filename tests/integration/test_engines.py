@@ -203,11 +203,8 @@ def test_a_cluster_that_may_include_older_releases_must_be_upgraded_first(node: 
     assert "respkv change upgrade" in capsys.readouterr().err
 
 
-def test_root_does_not_convert_the_node_of_another_user(
-    node: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
-    if os.geteuid() == 0:
+def test_files_that_root_has_converted_belong_to_the_nodes_user(node: Path) -> None:
+    if os.geteuid() == 0:  # any other user creates files that it owns
         os.chown(node, 1, 1)
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert main(["convert", str(node), "--to", "rocksdb"]) == 2
-    assert "as its user" in capsys.readouterr().err
+    assert main(["convert", str(node), "--to", "rocksdb"]) == 0
+    assert {path.stat().st_uid for path in node.glob("shard-*/**/*")} == {node.stat().st_uid}
