@@ -37,11 +37,19 @@ LOWEST := unit/shard/test_messages integration/test_cli unit/cluster/test_codec 
 # These compatibility tests run a second time, against Redis 8.
 NEWER := command_docs redis_8 import_export
 
+# These tests run a second time, on the RocksDB engine.
+ROCKSDB := $(addprefix tests/compat/test_, \
+	differential.py::test_replies_match_redis differential.py::test_replicas_end_in_the_same_state_as_redis \
+	differential.py::test_every_node_of_a_cluster_matches_redis transactions.py hashes_and_sets.py sorted_sets.py \
+	streams.py import_export.py::test_an_rdb_file_round_trips_through_import_and_export) \
+	tests/integration/test_migration.py::test_a_cluster_grows_and_shrinks_under_load
+
 SEED ?= 0
 SECONDS ?= 60
 ENGINE ?= seeds
 
-.PHONY: run test test-all test-core test-extended test-redis-8 tools lint libraries lowest lock sim bench crash fuzz clean
+.PHONY: run test test-all test-core test-extended test-rocksdb test-redis-8 tools lint libraries lowest
+.PHONY: lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
@@ -52,7 +60,7 @@ test: lint test-core
 # The installations run beside the linters and not beside tests, which their disk writes would stall.
 test-all:
 	@$(MAKE) --no-print-directory -j2 lint tools .venv-lowest/.stamp
-	@.ci/suites test-core test-extended test-redis-8 lowest
+	@.ci/suites test-core test-extended test-rocksdb test-redis-8 lowest
 
 tools:
 	@.ci/redis
@@ -67,6 +75,9 @@ test-core: .venv/.stamp-dev
 
 test-extended: .venv/.stamp-dev
 	$(BIN)/pytest $(PARALLEL) tests/crash tests/released tests/fuzz tests/property tests/models tests/compat
+
+test-rocksdb: .venv/.stamp-dev
+	RESPKV_TEST_ENGINE=rocksdb $(BIN)/pytest $(PARALLEL) $(ROCKSDB)
 
 test-redis-8: .venv/.stamp-dev
 	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" \

@@ -28,6 +28,7 @@ from respkv.shard.protocol.operations import EXPIRE_OP, SWEEP_OP
 from respkv.shard.protocol.runs import Ops, sent_by
 from respkv.shard.replica.checksum import Checksum
 from respkv.shard.state.machine import Machine
+from tests.support.engines import compact
 from tests.support.one_leader import Leader, leading
 from tests.support.shard_world import SHARDS, ShardWorld, shard_world
 
@@ -169,7 +170,7 @@ class Scenario:
             engines = [node.machines[shard].engine for node in world.nodes.values()]
             world.until(lambda engines=engines: len({engine.applied for engine in engines}) == 1)
             engines[0].reclaim(wholly=True)
-            engines[0].merge()
+            compact(engines[0])
             assert len(set(map(_checksum, engines))) == 1
             assert set(machine.engine.keys_in(PARTS_BUCKET)) == set(_reachable_pages(machine))
 

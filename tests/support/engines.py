@@ -1,7 +1,7 @@
 """Selects the storage engine for whole test suites: `RESPKV_TEST_ENGINE=rocksdb pytest tests/compat`.
 
-It applies to the nodes of a `TestCluster`, and to the in-process shards that are opened with `open_test_engine`. Tests
-of Bitcask's own files, or of settings that the selected engine refuses, pass only with the default.
+It applies to the nodes of `TestCluster` and `running_nodes`, and to the shards that are opened with `open_test_engine`.
+Tests of Bitcask's own files, or of settings that the selected engine refuses, pass only with the default.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ import asyncio
 import gc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from respkv.config import Config, load
@@ -13,6 +14,7 @@ from respkv.node.core import NodeCore
 from respkv.node.node import Node
 from respkv.shard.pipeline.batcher import Caller
 from tests.support.cluster import free_ports
+from tests.support.engines import ENGINE
 from tests.support.running import TEST_OPTIONS
 from tests.unit.cluster.test_peers import until
 
@@ -49,7 +51,7 @@ def _has_applied_its_log(node: Node) -> bool:
 async def running_nodes(*configs: Config) -> AsyncIterator[list[NodeCore]]:
     """Starts nodes, and yields them once every replica has applied its leader's first entry. Stops them afterwards."""
     thresholds = gc.get_threshold()
-    nodes = [Node(config) for config in configs]
+    nodes = [Node(replace(config, engine=ENGINE or config.engine)) for config in configs]
     await asyncio.gather(*(node.start() for node in nodes))
     try:
         shards = nodes[0].core.topology.live_shards
