@@ -1,10 +1,11 @@
-"""A thin wrapper of `rocksdict` that configures RocksDB and translates its errors. No other module imports it.
+"""Wraps `rocksdict`, which no other module imports: configures RocksDB and translates its errors.
 
 It avoids these pitfalls of the library:
 
 - `items()` and `keys()` end silently at a corrupt block, so only raw iterators are used, and their status is checked.
 - The iterator of a `Snapshot` sees later writes; a plain iterator does not.
 - An iterator borrows its upper bound without keeping it alive, and keeps the whole database open until it is freed.
+- A corrupt MANIFEST can send RocksDB into an endless loop (see `manifest`).
 - Unless `column_families` is passed, a reopened database takes its options from its files and gets an 8 MiB cache.
 - Writes, point reads, iterators, opening and checkpoints hold the GIL. RocksDB's write stalls are therefore configured
   out of reach (see `throttle`), and checkpoints are not used (see `snapshot`).
@@ -23,6 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import rocksdict
 
 from respkv.storage.errors import Damaged, Failed, Locked, StorageError
+from respkv.storage.rocksdb.manifest import check_record_types
 
 MEMTABLE_BYTES: Final = 32 << 20
 _MULTI_GET_MIN: Final = 8
@@ -124,6 +126,7 @@ class Database:
     def open(self, path: Path) -> None:
         """Opens the database again after `close`; its files may have been moved to `path` meanwhile."""
         self.path = path
+        check_record_types(path, self._reported_path or path)
         try:
             self._db = rocksdict.Rdict(str(path), self._options, {"default": self._options}, self._access)
         except Exception as error:  # noqa: BLE001 - rocksdict raises plain `Exception`
@@ -190,6 +193,7 @@ class Database:
                 before = current.read_bytes()
             except FileNotFoundError:
                 raise Damaged(current, 0, "it is missing") from None
+            check_record_types(self.path, self._reported_path or self.path)
             try:
                 rocksdict.Rdict.list_cf(str(self.path), self._options)
             except Exception as error:  # noqa: BLE001
@@ -206,10 +210,10 @@ class Database:
         except Exception as error:  # noqa: BLE001
             raise self._translate(error) from None
 
-    def flush(self) -> None:
-        """Blocks until all earlier writes are durable."""
+    def flush(self, *, wait: bool = True) -> None:
+        """Starts a new memtable and, with `wait`, blocks until all earlier writes are durable."""
         try:
-            self._db.flush(True)
+            self._db.flush(wait)
         except Exception as error:  # noqa: BLE001
             raise self._translate(error) from None
 

@@ -17,6 +17,7 @@ from respkv.storage.rocksdb.rows import DEADLINE_KEY_AT, KEY_AT, Layout
 
 _READ_MIN: Final = 64
 _READ_MAX: Final = 1024  # rows; reading them takes about a millisecond
+_READ_BUCKETS_MAX: Final = 32
 _SAMPLE_WINDOW: Final = 64
 _ESTIMATE_SAMPLES: Final = 100
 _HASHES: Final = 1 << 64
@@ -36,11 +37,21 @@ class KeyTable:
         self._ends: tuple[int, range, list[int]] = (-1, range(0), [])  # sequence, buckets and their cumulative counts
 
     def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, list[bytes]]]:
-        """Implements `Engine.scan`."""
+        """Implements `Engine.scan`.
+
+        RocksDB steps over tombstones one by one, with the GIL held. Each read is therefore limited to a few buckets,
+        and buckets that are empty, as after a slot migration or a mass deletion, are skipped by their counts.
+        """
         if not self._counts.within(buckets):
             return
-        first = next(filter(self._counts.by_bucket.__getitem__, buckets))
-        start, stop = rows.position(self._table, first, first_hash), rows.position(self._table, buckets.stop)
+        has_keys = self._counts.by_bucket.__getitem__
+        while (first := next(filter(has_keys, buckets), None)) is not None:
+            last = next(filter(has_keys, reversed(range(first, buckets.stop)[:_READ_BUCKETS_MAX])))
+            yield from self._read(rows.position(self._table, first, first_hash), rows.position(self._table, last + 1))
+            buckets, first_hash = range(last + 1, buckets.stop), 0
+
+    def _read(self, start: bytes, stop: bytes) -> Iterator[tuple[int, list[bytes]]]:
+        """Yields the keys with row keys from `start` up to, but excluding, `stop`, grouped by bucket."""
         limit, is_complete = _READ_MIN, False
         while not is_complete:
             read_at, found = self._metadata.last, self._database.keys(start, stop, limit)

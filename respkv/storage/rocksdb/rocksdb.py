@@ -33,6 +33,8 @@ from respkv.storage.rocksdb.throttle import Throttle
 from respkv.storage.rocksdb.update import Update
 
 BLOCK_CACHE_BYTES_MIN: Final = 32 << 20
+CLEARS_PER_MEMTABLE: Final = 64
+"""After each clear, the next read indexes all range tombstones in the memtable again, so their number is limited."""
 _FILE_BYTES_MIN: Final = 1 << 20
 _FILE_BYTES_MAX: Final = 64 << 20
 _ROW_OVERHEAD_BYTES: Final = 40  # roughly what a head or an index row takes on disk, beyond the key's records
@@ -72,12 +74,13 @@ class RocksDB(Reader):
         self.on_damage: Callable[[Damaged], None] = lambda _: None
         self.closed = self.is_busy = self.is_loading = self._failed = False
         self.reserve_bytes = self.written_bytes = self._synced_bytes = 0
+        self._write_corruption: Damaged | None = None  # found by a compaction; RocksDB then rejects all writes
         self._disk = disk or Disk()
         self._sync_lock = threading.Lock()
         self._unsynced = snapshot.UnsyncedEntries()
         self._compaction: Compaction | None = None
         self._reclaim_requested = self._reclaim_wholly = self._is_reclaiming = False
-        self._idle_calls = 0
+        self._idle_calls = self._clears = 0
         with ExitStack() as on_error:
             self._lock_fd = directory.acquire(path, directory.ROCKSDB, self._disk)
             on_error.callback(os.close, self._lock_fd)
@@ -205,10 +208,14 @@ class RocksDB(Reader):
         summary, size_bytes = update.summary, sum(columns.sizes)
         self._metadata.write(update.batch, summary)
         try:
+            if summary.cleared:
+                self._clears += 1
+                if self._clears % CLEARS_PER_MEMTABLE == 0:
+                    self._database.flush(wait=False)
             self._database.write(update.batch)
         except BaseException as error:
-            self._failed = True
-            if isinstance(error, Damaged):  # found by a compaction
+            self._fail_with(error)
+            if isinstance(error, Damaged):
                 self.on_damage(error)
             raise
         self._metadata.advance(summary)
@@ -228,12 +235,21 @@ class RocksDB(Reader):
         self._idle_calls = 0
 
     def _check_writable(self) -> None:
+        if (corruption := self._write_corruption) is not None and not self.closed:
+            self.on_damage(corruption)
+            raise corruption.with_traceback(None)  # not `Failed`, because the caller can repair corruption
         if self._failed:
             raise Failed(f"an earlier write to {self.path} failed")
         if self.closed:
             raise Failed(f"{self.path} is closed")
 
     def fail(self) -> None:
+        self._failed = True
+
+    def _fail_with(self, error: BaseException) -> None:
+        """Rejects further writes after a write or flush has raised `error`. May run in any thread."""
+        if isinstance(error, Damaged):
+            self._write_corruption = error
         self._failed = True
 
     # --- durability
@@ -250,8 +266,8 @@ class RocksDB(Reader):
                 if index > self._recorded_synced:
                     files.write_state(self._database.path, index, self._disk)
                     self._recorded_synced = index
-        except BaseException:
-            self._failed = True
+        except BaseException as error:
+            self._fail_with(error)
             raise
 
     def synced_to(self, point: PendingSync) -> None:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import pytest
+import rocksdict
 
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
@@ -16,6 +19,7 @@ from respkv.storage.batch import Batch
 from respkv.storage.errors import Damaged, NewerFormat
 from respkv.storage.opening import check_directory, open_engine, refuse_newer, unsupported_settings
 from respkv.storage.rocksdb import metadata, rows
+from respkv.storage.rocksdb.rocksdb import CLEARS_PER_MEMTABLE
 from respkv.storage.rocksdb.throttle import DELAY_MAX_S, STEP_BYTES, STEP_DELAY_S, Throttle
 from tests.contract.test_engine import ALL, FIRST, LARGE, LAYOUT, entry, fill_large_bucket, put, put_every_kind, run
 
@@ -57,6 +61,95 @@ def test_verification_notices_a_file_that_was_deleted_while_open(tmp_path: Path)
         next(store.glob("*.sst")).unlink()
         with pytest.raises(Damaged, match="missing"):
             run(engine.verify())
+
+
+# RocksDB would loop forever with the GIL held, so the test needs a process that it can kill.
+FLIP_RECORD_TYPE = """
+import pathlib, sys
+from respkv.storage.errors import Damaged
+from respkv.storage.opening import open_engine
+
+path, layout = pathlib.Path(sys.argv[1]), dict(buckets=1, bucket_of=len, hidden=range(0), groups=[])
+with open_engine(path, "rocksdb", **layout) as engine:
+    manifest = next(path.rglob("MANIFEST-*"))
+    data = bytearray(manifest.read_bytes())
+    second_record = 7 + int.from_bytes(data[4:6], "little")
+    data[second_record + 6] ^= 4
+    manifest.write_bytes(data)
+    try:
+        list(engine.verify())
+    except Damaged as corruption:
+        print((corruption.file, corruption.offset) == (manifest, second_record))
+try:
+    open_engine(path, **layout)
+except Damaged as corruption:
+    print((corruption.file, corruption.offset) == (manifest, second_record))
+"""
+
+
+def test_a_corrupt_record_type_in_the_manifest_is_reported_instead_of_hanging(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FLIP_RECORD_TYPE, str(tmp_path)]
+    assert subprocess.check_output(command, timeout=100).split() == [b"True", b"True"]
+
+
+def test_a_manifest_of_several_blocks_is_accepted(tmp_path: Path) -> None:
+    key = b"0" * 40_000  # the MANIFEST stores each file's highest row key
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, key, expire_ms=5)
+    with open_rocksdb(tmp_path) as engine:
+        assert next(tmp_path.rglob("MANIFEST-*")).stat().st_size > len(key)
+        run(engine.verify())
+        assert key in engine
+
+
+@pytest.mark.parametrize("first", ["append", "sync"])
+def test_corruption_that_a_compaction_found_is_raised_by_every_later_write(tmp_path: Path, first: str) -> None:
+    """A replica repairs itself after `Damaged`, but stops the node after `Failed`."""
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0a", b"0b", b"0c", value=LARGE)
+    file = next(tmp_path.rglob("*.sst"))
+    data = bytearray(file.read_bytes())
+    data[len(LARGE) * 3 // 2] ^= 1  # in the second value, which opening does not read
+    file.write_bytes(data)
+    with open_rocksdb(tmp_path) as engine:
+        reported: list[Damaged] = []
+        engine.on_damage = reported.append
+        put(engine, b"0new")
+        engine.reclaim(wholly=True)
+        run(engine.maintain())
+        writes = {"append": lambda: put(engine, b"0new"), "sync": lambda: engine.sync_point().run()}
+        for name in (first, "append", "sync"):
+            with pytest.raises(Damaged):
+                writes[name]()
+        assert {corruption.file for corruption in reported} == {file}
+
+
+def test_a_scan_does_not_step_over_the_tombstones_of_emptied_buckets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_on_tombstones(new_options: Any = rocksdict.ReadOptions) -> Any:
+        options = new_options()
+        options.set_max_skippable_internal_keys(10)
+        return options
+
+    layout: Any = {"buckets": 1000, "bucket_of": int, "hidden": range(0), "groups": []}
+    keys = [b"%d" % bucket for bucket in range(1000)]
+    with open_engine(tmp_path, "rocksdb", **layout) as engine:
+        put(engine, *keys, expire_ms=5)
+        with entry(engine) as batch:
+            for key in keys[100:500] + keys[600:]:
+                batch.remove(key)
+        monkeypatch.setattr(rocksdict, "ReadOptions", fail_on_tombstones)
+        assert list(engine) == list(engine.expiring(range(1000))) == keys[:100] + keys[500:600]
+
+
+def test_repeated_clears_do_not_accumulate_range_tombstones_in_the_memtable(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        for _ in range(CLEARS_PER_MEMTABLE + 2):
+            put(engine, b"0key")
+            with entry(engine) as batch:
+                batch.clear()
+        assert engine._database.statistic("num-entries-active-mem-table") < CLEARS_PER_MEMTABLE
 
 
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
