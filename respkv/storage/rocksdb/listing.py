@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from itertools import accumulate, groupby
 from typing import Final
 
@@ -20,6 +20,7 @@ _READ_MAX: Final = 1024  # rows; reading them takes about a millisecond
 _READ_BUCKETS_MAX: Final = 32
 _SAMPLE_WINDOW: Final = 64
 _ESTIMATE_SAMPLES: Final = 100
+_RANGE_FLOORS_MAX: Final = 32
 _HASHES: Final = 1 << 64
 
 
@@ -122,6 +123,9 @@ class Deadlines:
 
     Removed keys leave tombstones at the start of the index until they are compacted. Each section therefore has a
     *floor*, a row key below which it has no rows, and searches start there.
+
+    The expired keys of slots that are being migrated stay in the index, and searches for the other slots would read
+    them again and again. A range of buckets whose search has skipped many rows therefore gets a floor of its own.
     """
 
     def __init__(
@@ -133,18 +137,24 @@ class Deadlines:
         self._counts = metadata.expiring
         self._expiry = expiry
         self._floors = [rows.deadline_row(section) for section in range(len(layout.sections))]
+        self._range_floors: dict[tuple[int, range], bytes] = {}  # by section and buckets
         self._first_section = 0
 
-    def added(self, row_keys: Iterable[bytes]) -> None:
+    def added(self, row_keys: list[bytes]) -> None:
         """Lowers the floors for rows that were added to the index."""
         floors = self._floors
         for row_key in row_keys:
             floors[row_key[1]] = min(row_key, floors[row_key[1]])
+        for (section, buckets), floor in self._range_floors.items():
+            for row_key in filter(floor.__gt__, row_keys):
+                if row_key[1] == section and rows.bucket_in_deadline(row_key) in buckets:
+                    self._range_floors[section, buckets] = min(row_key, self._range_floors[section, buckets])
 
     def raise_floors(self, now_ms: int) -> None:
         """Skips the tombstones up to `now_ms`, so that they do not accumulate on a replica that never calls `due`."""
         for section in range(len(self._floors)):
             self._first_due(section, now_ms, 1)
+        self._range_floors = {key: floor for key, floor in self._range_floors.items() if floor > self._floors[key[0]]}
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
         found: list[bytes] = []
@@ -157,12 +167,20 @@ class Deadlines:
 
     def due_in(self, buckets: range, now_ms: int) -> Iterator[list[bytes]]:
         for section in self._layout.sections_of(buckets):
-            found = self._first_due(section, now_ms, _READ_MAX)
-            while found:
-                yield [row_key[DEADLINE_KEY_AT:] for row_key in found if rows.bucket_in_deadline(row_key) in buckets]
-                if len(found) < _READ_MAX:
-                    break
-                found = self._database.keys(found[-1] + b"\0", rows.deadline_row(section, now_ms + 1), _READ_MAX)
+            if not self._first_due(section, now_ms, 1):
+                continue
+            start = max(self._floors[section], self._range_floors.get((section, buckets), b""))
+            stop, has_matched = rows.deadline_row(section, now_ms + 1), False
+            while start < stop:
+                found = self._database.keys(start, stop, _READ_MAX)
+                keys = [row_key[DEADLINE_KEY_AT:] for row_key in found if rows.bucket_in_deadline(row_key) in buckets]
+                start = found[-1] + b"\0" if len(found) == _READ_MAX else stop
+                has_matched = has_matched or bool(keys)
+                if not has_matched and len(found) == _READ_MAX:
+                    if len(self._range_floors) >= _RANGE_FLOORS_MAX:
+                        self._range_floors.clear()
+                    self._range_floors[section, buckets] = start
+                yield keys
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         try:
@@ -186,11 +204,9 @@ class Deadlines:
 
     def _first_due(self, section: int, now_ms: int, limit: int) -> list[bytes]:
         """The first `limit` row keys of `section` that are due. Raises its floor."""
-        if not self._counts.by_section[section]:
-            return []
         stop = rows.deadline_row(section, now_ms + 1)
         if self._floors[section] >= stop:
             return []
-        found = self._database.keys(self._floors[section], stop, limit)
+        found = self._database.keys(self._floors[section], stop, limit) if self._counts.by_section[section] else []
         self._floors[section] = found[0] if found else stop
         return found

@@ -152,6 +152,21 @@ def test_repeated_clears_do_not_accumulate_range_tombstones_in_the_memtable(tmp_
         assert engine._database.statistic("num-entries-active-mem-table") < CLEARS_PER_MEMTABLE
 
 
+def test_searches_for_due_keys_do_not_reread_those_of_other_buckets(tmp_path: Path) -> None:
+    def search() -> list[list[bytes]]:
+        """Each list is the result of one read."""
+        return list(engine.deadlines.due_in(range(1), 9))
+
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, *[b"1:%d" % number for number in range(2500)], expire_ms=5)
+        put(engine, b"0late", expire_ms=7)
+        assert search() == [[], [], [b"0late"]]
+        run(engine.maintain())
+        assert search() == [[b"0late"]]
+        put(engine, b"0early", expire_ms=3)
+        assert search() == search() == [[b"0early"], [], [b"0late"]]
+
+
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     checkedfile.write(written_store(tmp_path) / "state", {"format": 2}, Disk())
     for use in (refuse_newer, open_rocksdb):
