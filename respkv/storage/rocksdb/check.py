@@ -67,9 +67,8 @@ def _read_only(path: Path) -> Iterator[Database | None]:
         yield None
         return
     with tempfile.TemporaryDirectory(prefix="respkv-check-") as links:
-        for pattern in ("*.sst", "MANIFEST-*", "CURRENT"):
-            for file in store.glob(pattern):
-                Path(links, file.name).symlink_to(file.absolute())
+        for file in files.database_files(store):
+            Path(links, file.name).symlink_to(file.absolute())
         with closing(Database(Path(links), read_only=True, reported_path=store)) as database:
             require_synced(database, store, synced)
             yield database

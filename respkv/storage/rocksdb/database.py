@@ -7,8 +7,8 @@ It avoids these pitfalls of the library:
 - An iterator borrows its upper bound without keeping it alive, and keeps the whole database open until it is freed.
 - A corrupt MANIFEST can send RocksDB into an endless loop (see `manifest`).
 - Unless `column_families` is passed, a reopened database takes its options from its files and gets an 8 MiB cache.
-- Writes, point reads, iterators, opening and checkpoints hold the GIL. RocksDB's write stalls are therefore configured
-  out of reach (see `throttle`), and checkpoints are not used (see `snapshot`).
+- Writes, point reads, iterators, opening and checkpoints hold the GIL. RocksDB's write stalls are therefore given
+  very high thresholds (see `throttle`), and checkpoints are not used (see `snapshot`).
 """
 
 from __future__ import annotations

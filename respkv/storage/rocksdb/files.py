@@ -4,9 +4,10 @@
 | ------------------------ | -------------------------------------------------------------------------------- |
 | `rocksdb-<random>/`      | the *store*: RocksDB's own files                                                 |
 | `rocksdb-<random>/state` | the format version, and the last index that is known to be durable               |
-| `000001.0.data/`         | an empty directory that stops older versions (`respkv.storage.directory`)        |
+| `000001.0.data/`         | the *guard*: an empty directory, which older versions refuse to open             |
 
-RocksDB takes a truncated MANIFEST for an interrupted write and silently opens an older state; `state` exposes that.
+RocksDB treats a truncated MANIFEST as an interrupted write and silently opens older data. The index in `state` lets
+the engine detect that.
 
 The name of the store is random because a frozen view keeps a closed database alive. When that is finally released,
 RocksDB deletes the files that it does not know in its directory, which must not hold a newer database by then.
@@ -29,6 +30,7 @@ from respkv.storage.formats import refuse_newer_file
 FORMAT: Final = 1
 SNAPSHOT_MAGIC: Final = b"RKVROCK1"
 STATE_NAME: Final = "state"
+_DATABASE_PATTERNS: Final = ("*.sst", "MANIFEST-*", "CURRENT")
 
 
 class _State(msgspec.Struct):
@@ -58,10 +60,15 @@ def make_store(path: Path, disk: Disk) -> Path:
     return store
 
 
+def database_files(path: Path) -> list[Path]:
+    """The files in the directory `path` that RocksDB needs to open a database. It recreates its other files."""
+    return [file for pattern in _DATABASE_PATTERNS for file in path.glob(pattern)]
+
+
 def is_new(path: Path) -> bool:
     """Whether no database was ever created in the data directory `path`. The guard is created before the database."""
     store = find_store(path)
-    return not (path / GUARD_NAME).exists() and not (store and any(store.glob("[0-9CM]*")))
+    return not (path / GUARD_NAME).exists() and not (store and database_files(store))
 
 
 def add_guard(path: Path, disk: Disk) -> None:

@@ -35,8 +35,8 @@ class Compaction:
         self._thread: threading.Thread | None = None
 
     def run(self, has_room: Callable[[int], bool]) -> Iterator[Callable[[], None]]:
-        """Yields jobs until the compaction is complete; a later call continues a dropped one. A range is skipped unless
-        `has_room` for the size of its files."""
+        """Yields jobs until the compaction is complete; if the iterator is dropped, the next call resumes. A key range
+        is skipped if `has_room` returns False for the total size of its files."""
         while True:
             while self._thread is not None and self._thread.is_alive():
                 yield partial(self._thread.join, _WAIT_S)
@@ -60,8 +60,8 @@ def _overlaps(file: TableFile, first: bytes | None, last: bytes | None) -> bool:
 
 
 def verify(database: Database) -> Iterator[None]:
-    """Reads all rows from disk, in slices of about 2 ms. Reports and raises `Damaged` if a file is missing, truncated
-    or corrupt."""
+    """Reads all rows from disk, in slices of about 2 ms, plus the time to step over any tombstones. Reports and raises
+    `Damaged` if a file is missing, truncated or corrupt."""
     try:
         _verify_sizes(database)
         database.verify_manifest()

@@ -23,8 +23,8 @@ _HEADS_MAX: Final = 256
 
 
 class Reader:
-    """The read path. The most recently read heads are cached until the next write, because one command asks several
-    questions about the same key."""
+    """The read path. The most recently read heads are cached until the next write, because one command looks up the
+    same key several times."""
 
     def __init__(self, database: Database, layout: Layout, cache_bytes: int) -> None:
         self._database = database
@@ -145,11 +145,11 @@ class Reader:
 
     def base(self, key: bytes, bucket: int) -> Record | None:
         head = self._head(key, bucket)
-        return None if head is None else _joined(next(self._values.records(key, head)))
+        return None if head is None else _to_record(next(self._values.records(key, head)))
 
     def versions(self, key: bytes, bucket: int) -> list[Record]:
         head = self._head(key, bucket)
-        return [] if head is None or head.type == STRING else list(map(_joined, self._values.records(key, head)))
+        return [] if head is None or head.type == STRING else list(map(_to_record, self._values.records(key, head)))
 
     def deltas_of(self, key: bytes) -> list[bytes]:
         return [b"".join(each.chunks) for each in self._deltas(key)]
@@ -249,5 +249,5 @@ class Reader:
         return self.deadlines.table.keys(buckets)
 
 
-def _joined(stored: StoredRecord) -> Record:
+def _to_record(stored: StoredRecord) -> Record:
     return Record(stored.type, stored.field, b"".join(stored.chunks))

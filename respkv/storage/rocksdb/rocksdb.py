@@ -39,7 +39,7 @@ _FILE_BYTES_MIN: Final = 1 << 20
 _FILE_BYTES_MAX: Final = 64 << 20
 _ROW_OVERHEAD_BYTES: Final = 40  # roughly what a head or an index row takes on disk, beyond the key's records
 _ENTRY_OVERHEAD_BYTES: Final = 48
-_IDLE_CALLS: Final = 10
+_IDLE_CALLS: Final = 10  # calls of `maintain` without a write, after which the database counts as idle
 _NOTHING: Final[Mapping[bytes, object]] = {}
 
 
@@ -91,7 +91,8 @@ class RocksDB(Reader):
             self.applied, self.applied_term, self.clock_ms = last.index, last.term, last.clock_ms
             self.synced = self.applied
             self._throttle = Throttle(database.statistic)
-            self._freed_bytes = self.file_bytes  # since the last manual compaction; unknown, so assume the most
+            # The bytes overwritten or deleted since the last manual compaction. After opening, only a bound is known.
+            self._freed_bytes = self.file_bytes
             self._delete_uncommitted_values()
             self._apply_snapshot_entries(pause)
             on_error.pop_all()
@@ -354,7 +355,7 @@ class RocksDB(Reader):
         self._reclaim_requested = False
 
     def _should_compact(self) -> bool:
-        if self._reclaim_requested:  # on a full disk, requests repeat without end
+        if self._reclaim_requested:  # a full disk repeats the request, so skip it unless data was freed
             return self._reclaim_wholly or self._freed_bytes > self.file_bytes // 100
         if self._idle_calls < _IDLE_CALLS or self._freed_bytes < self.segment_bytes // 16:
             return False

@@ -3,7 +3,7 @@
 A RocksDB checkpoint flushes the memtable while holding the GIL. A snapshot instead consists of the files that are
 already on disk, and an *entries file* with the entries since the last sync, which the receiver applies again.
 
-The entries file has the name of Bitcask's first data file, so that older versions reject the snapshot rather than take
+The entries file has the name of Bitcask's first data file, so that older versions reject the snapshot rather than treat
 it as empty. It holds a 60-byte header, a CRC-32 of the rest, and `Entries` in MessagePack.
 """
 
@@ -46,7 +46,10 @@ class Entries(msgspec.Struct, array_like=True):
 
 
 class UnsyncedEntries:
-    """The encoded entries since the last sync, up to `UNSYNCED_BYTES_MAX`. It has all those after `starts_after`."""
+    """Buffers the entries since the last sync for snapshots, and discards them if they exceed `UNSYNCED_BYTES_MAX`.
+
+    The buffer holds all entries with an index above `starts_after`.
+    """
 
     def __init__(self) -> None:
         self.starts_after = 0
@@ -122,9 +125,8 @@ def unpack(path: Path, disk: Disk) -> None:
         return
     synced = read_entries(entries_file).synced
     store = files.make_store(path, disk)
-    for pattern in ("*.sst", "MANIFEST-*", "CURRENT"):
-        for file in list(path.glob(pattern)):
-            disk.rename(file, store / file.name)
+    for file in files.database_files(path):
+        disk.rename(file, store / file.name)
     files.write_state(store, synced, disk)
     disk.rename(entries_file, store / ENTRIES_NAME)
     disk.sync_dir(store)
