@@ -355,12 +355,13 @@ class Supervisor:
     def _poll_leaders(self) -> None:
         claimed = find_leaders(process.status for process in self._processes)
         leaders = claimed | {shard: node for shard, node in self._external_leaders().items() if not claimed.get(shard)}
+        leaders = {shard: leaders[shard] for shard in self._shard_ids() if shard in leaders}  # without removed shards
         for shard, leader in leaders.items():
             before = self._leaders.get(shard)
             if leader != before and self._ready:
                 text = f"leader {before} -> {leader}" if before and leader else f"leader {leader}"
                 say(f"shard {shard}: {text if leader else 'no leader'}")
-        self._leaders = {shard: self._leaders.get(shard) for shard in self._shard_ids()}  # drops removed shards
+        self._leaders = {shard: self._leaders.get(shard) for shard in self._shard_ids()}
         for shard, before in self._leaders.items():
             if shard not in leaders and before is not None and self._ready:
                 say(f"shard {shard}: no replica responds")
@@ -457,7 +458,7 @@ def _stop_hint(processes: list[Process]) -> str:
 def _shard_hint(shards: int) -> str:
     if shards > 1:
         return "Commands are fastest within one shard. A hash tag keeps keys together: {user1}:name, {user1}:age."
-    return "One leader executes all writes. To spread them over the nodes: respkv cluster NEW-DIR --shards 3"
+    return "One leader executes all writes. To spread them over the nodes, add shards with `respkv shard add`."
 
 
 def describe_cluster(cluster: Cluster) -> str:

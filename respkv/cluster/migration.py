@@ -56,9 +56,12 @@ def after_handover(cluster_map: ClusterMap, migration_id: int, keys: int = 0) ->
     )
 
 
+def _owner(migration: Migration) -> int:
+    return migration.target if migration.state == "handed_over" else migration.source
+
+
 def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterView) -> str:
     """Returns what the migration waits for, or "" if it has ended."""
-    slots = counted(len(migration.slots), "slot")
     if migration.state == "copying":
         return _copying_reason(migration, view)
     shards = (migration.source, migration.target) if migration.state == "handed_over" else (migration.target,)
@@ -71,7 +74,7 @@ def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterV
         if not has_map or report.slot_epoch < cluster_map.topology.shards[shard].slot_epoch:
             return f"shard {shard} has not applied the new cluster map yet"
         if report.hidden_slots:
-            return f"shard {shard} is deleting the keys of {slots} that it does not own"
+            return f"shard {shard} is deleting its copy of the keys that shard {_owner(migration)} serves"
     return ""
 
 

@@ -300,7 +300,7 @@ def require_shard(cluster_map: ClusterMap, shard: int) -> None:
     """Raises `Refused` unless the shard exists and has not been removed."""
     numbers = [each.id for each in cluster_map.topology.live_shards]
     if shard not in numbers:
-        raise Refused(f"there is no shard {shard}; the shards are {', '.join(map(str, numbers))}")
+        raise Refused(f"there is no shard {shard}; existing shards: {', '.join(map(str, numbers))}")
 
 
 def _require_member(cluster_map: ClusterMap, node: str) -> None:

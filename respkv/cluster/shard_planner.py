@@ -28,6 +28,7 @@ from respkv.cluster.planner import (
 )
 from respkv.cluster.reports import ClusterView, Report
 from respkv.cluster.ring import SHARDS_MAX
+from respkv.cluster.slots import SLOTS
 from respkv.cluster.steps import no_room_reason
 from respkv.cluster.topology import SHARD_IDS
 from respkv.printable import counted
@@ -47,8 +48,13 @@ def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int) -> Decision:
     if running := admit(cluster_map, title):
         return running
     if 0 <= shard < len(topology.shards) and not topology.shards[shard].is_removed:
-        slots = counted(topology.slot_count(shard), "slot")
-        return already_done(cluster_map, title, f"shard {shard} already exists, and owns {slots}")
+        slots = topology.slot_count(shard)
+        hint = (
+            "; `respkv shard rebalance` gives it an equal share" if slots < SLOTS // len(topology.live_shards) else ""
+        )
+        return already_done(
+            cluster_map, title, f"shard {shard} already exists, and owns {counted(slots, 'slot')}{hint}"
+        )
     if shard != len(topology.shards):
         raise Refused(f"the next shard has the number {len(topology.shards)}, not {shard}; numbers are never reused")
     if len(topology.live_shards) >= SHARDS_MAX:

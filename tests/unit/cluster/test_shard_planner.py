@@ -176,7 +176,7 @@ def test_a_handover_raises_the_slot_epochs_and_ends_when_the_source_has_dropped_
         cluster.shard_fields = {shard: {"slot_epoch": 0}}
         assert f"shard {shard} has not applied" in str(cluster.step())
     cluster.shard_fields = {0: {"hidden_slots": 1}}
-    assert "shard 0 is deleting the keys" in str(cluster.step())
+    assert "shard 0 is deleting its copy" in str(cluster.step())
     cluster.shard_fields.clear()
     assert cluster.step() is None
     assert cluster.until_copying().id > current.id
@@ -203,10 +203,11 @@ def test_cancelling_later_waits_for_the_target_to_drop_its_copies_and_rebalance_
     assert "shard 2 has not applied" in str(cluster.step())
     cluster.node_fields.clear()
     cluster.shard_fields[2] = {"hidden_slots": 1}
-    assert "shard 2 is deleting the keys" in str(cluster.step())
+    assert "shard 2 is deleting its copy" in str(cluster.step())
     cluster.shard_fields.clear()
     cluster.finish()
     assert cluster.counts[2] == len(first.slots)
+    assert "`respkv shard rebalance` gives it" in cluster.submit(add(2)).lines[0]
     cluster.run(REBALANCE)
     assert sorted(cluster.counts.values()) == [5461, 5461, 5462]
 
@@ -240,7 +241,7 @@ def test_requests_can_be_repeated_and_other_changes_skip_a_removed_shard() -> No
 def test_invalid_and_unsafe_requests_are_refused() -> None:
     cluster = Cluster(3, 2, 3)
     assert "shard 0 stores the cluster map" in cluster.refusal(remove(0))
-    assert "there is no shard 2; the shards are 0, 1" in cluster.refusal(remove(2))
+    assert "there is no shard 2; existing shards: 0, 1" in cluster.refusal(remove(2))
     assert "there is no shard -1" in cluster.refusal(remove(-1))
     assert "the next shard has the number 2" in cluster.refusal(add(-1))
     cluster.node_fields["n3"] = {"no_room": "its disk is full"}
