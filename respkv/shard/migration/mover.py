@@ -13,8 +13,9 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.dropper import Dropper
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline.batcher import SingleCaller
-from respkv.shard.protocol.migration import Cancel, request_args
+from respkv.shard.protocol.migration import AdoptEpoch, Cancel, request_args
 from respkv.shard.state.machine import Machine
+from respkv.shard.state.migration import is_recreated
 
 
 class Move(NamedTuple):
@@ -68,7 +69,7 @@ class Mover:
         self._move: Move | None = None
         self._ended_id = 0
         self._attempts = 0
-        self._is_cancelling = False
+        self._is_request_in_flight = False
 
     def follow(self, move: Move | None, ended_id: int) -> None:
         """Takes the migration in this node's cluster map, if any.
@@ -94,6 +95,7 @@ class Mover:
         if outgoing is not None:
             self._send(*outgoing)
         self._cancel_ended()
+        self._restore_epoch()
 
     def status(self) -> Status | None:
         """Returns the status of the map's migration, or None unless this node leads the shard that must act next.
@@ -145,14 +147,27 @@ class Mover:
     def _cancel_ended(self) -> None:
         """Cancels the attempts of ended migrations, including those whose `Import` may still arrive."""
         move, machine = self._move, self._leading()
-        if machine is None or self._is_cancelling:
+        if machine is None or self._is_request_in_flight:
             return
         record = machine.db.slot_record
         is_cancelled_target = move is not None and move.target == self._handle.shard and move.id <= self._ended_id
         if (record.importing or is_cancelled_target) and record.attempt.migration <= self._ended_id:
-            self._is_cancelling = True
-            caller = SingleCaller(None, self._on_cancel_outcome, self._on_cancel_outcome)
-            self._handle.write(caller, 0, request_args(Cancel(self._ended_id)))
+            self._submit(Cancel(self._ended_id))
 
-    def _on_cancel_outcome(self, _reply: Reply) -> None:
-        self._is_cancelling = False
+    def _restore_epoch(self) -> None:
+        """Lets a shard that was recreated empty (`accept-data-loss`) serve again. All requests wait for its epoch.
+
+        A prepared handover is settled before the request executes, and makes it a no-op.
+        """
+        machine, epoch = self._leading(), self._handle.slot_epoch
+        if machine is None or machine.slot_epoch >= epoch or machine.locks.are_held or self._is_request_in_flight:
+            return
+        if is_recreated(machine.db.slot_record, machine.db):
+            self._submit(AdoptEpoch(epoch))
+
+    def _submit(self, request: Cancel | AdoptEpoch) -> None:
+        self._is_request_in_flight = True
+        self._handle.write(SingleCaller(None, self._on_outcome, self._on_outcome), 0, request_args(request))
+
+    def _on_outcome(self, _reply: Reply) -> None:
+        self._is_request_in_flight = False

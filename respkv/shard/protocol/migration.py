@@ -104,7 +104,13 @@ class Acquire(_Struct):
     ahead_ms: int
 
 
-Request = Import | Cancel | DropKeys | FinishDrop | Release | Acquire
+class AdoptEpoch(_Struct):
+    """Gives a shard that was recreated empty, after it lost its data, the slot epoch that it has in the cluster map."""
+
+    epoch: int
+
+
+Request = Import | Cancel | DropKeys | FinishDrop | Release | Acquire | AdoptEpoch
 
 encode_request: Final = msgspec.msgpack.Encoder().encode
 decode_request: Final[Callable[[bytes], Request]] = msgspec.msgpack.Decoder(Request).decode

@@ -22,6 +22,7 @@ from respkv.shard.protocol.migration import (
     NOT_YET,
     REFUSED,
     Acquire,
+    AdoptEpoch,
     Cancel,
     Chunk,
     DropKeys,
@@ -98,6 +99,11 @@ def _is_same_drop(record: SlotRecord, drop_id: int) -> bool:
     return record.drop_id == drop_id
 
 
+def is_recreated(record: SlotRecord, db: Db) -> bool:
+    """Whether a shard that has taken part in a handover has lost its data: it has neither a slot record nor keys."""
+    return record == SlotRecord() and not len(db.engine)
+
+
 def _abort(reason: str) -> Ended:
     return Ended(errors.generic(reason))
 
@@ -137,6 +143,8 @@ class MigrationOps:
                 self._drop(record, request.keys)
             case FinishDrop() if _is_same_drop(record, request.drop_id):
                 self._db.set_slot_record(replace(record, dropping=frozenset()))
+            case AdoptEpoch() if is_recreated(record, self._db):
+                self._db.set_slot_record(SlotRecord(epoch=request.epoch))
         return ACCEPTED
 
     def _drop(self, record: SlotRecord, keys: list[bytes]) -> None:

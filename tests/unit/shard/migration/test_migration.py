@@ -25,7 +25,7 @@ from respkv.shard.migration.mover import Phase
 from respkv.shard.pipeline.batcher import DiscardingCaller
 from respkv.shard.protocol.blocking import Block
 from respkv.shard.protocol.cross_shard import CROSS_OP, VALIDATE_OP
-from respkv.shard.protocol.migration import outdated_routing
+from respkv.shard.protocol.migration import ACCEPTED, AdoptEpoch, outdated_routing, request_args
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
@@ -182,6 +182,15 @@ def test_a_large_item_announces_a_stall_and_moves_whole(world: ShardWorld, monke
     world([b"HSET", b"{a}h", b"f", bytes(2 << 20)])
     world.migrate(1, 2, A)
     assert (len(stalls), world("HSTRLEN {a}h f")) == (1, 2 << 20)
+
+
+def test_only_a_shard_that_was_recreated_empty_adopts_the_maps_epoch(world: ShardWorld) -> None:
+    assert world.on(2, "SET key value") == OK
+    for handle in world.nodes["a"].handles[1:]:
+        handle.route(10)
+    assert world.on(1, "SET key value") == OK
+    assert world.on(2, request_args(AdoptEpoch(10))) == ACCEPTED
+    assert [world.machine(shard).slot_epoch for shard in (1, 2)] == [10, 0]
 
 
 def test_the_target_gets_the_scripts_and_libraries_that_it_lacks(world: ShardWorld) -> None:
