@@ -1,4 +1,4 @@
-"""Slot migration combined with scripts, eviction, slow clients and restarts, on in-process nodes."""
+"""Slot migration combined with scripts, eviction, slow clients, WAIT and restarts, on in-process nodes."""
 
 from __future__ import annotations
 
@@ -89,6 +89,23 @@ def test_a_client_that_does_not_read_its_replies_does_not_block_the_handover(
             for _ in range(count):
                 assert await reader.readexactly(len(reply)) == reply
             writer.close()
+
+    asyncio.run(scenario())
+
+
+def test_wait_stops_waiting_for_a_shard_that_is_removed(
+    tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], connect(node) as client:
+            await handovers.begin(node)
+            await handovers.complete([node])
+            monkeypatch.setattr(node.server.acks, "_count", lambda shard, _index: (1, 1 if shard == 0 else 0))
+            waiting = asyncio.create_task(client.wait(1, 0))
+            await until(lambda: node.server.acks.waiting == 1)
+            await handovers.begin(node, ["REMOVE-SHARD", "1"])
+            await handovers.complete([node])
+            assert await waiting == 1
 
     asyncio.run(scenario())
 

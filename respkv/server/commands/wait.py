@@ -103,6 +103,7 @@ class _Waiting:
 
     def __init__(self, call: Call, deadline: float, router: SlotRouter, clients: ClientRegistry, acks: Acks) -> None:
         self._call = call
+        self._router = router
         self._clients = clients
         self._acks = acks
         self._deadline = deadline
@@ -125,6 +126,9 @@ class _Waiting:
         gone = self._call.session.id not in self._clients or self._call.connection.half_closed
         return gone or self._unblocked.done() or Clock.now() >= self._deadline
 
+    def _is_removed(self, shard: int) -> bool:
+        return self._router.topology.shards[shard].is_removed
+
     async def followers(self, required: int) -> int | None:
         """Returns the minimum number of up-to-date followers over the shards, or None after CLIENT UNBLOCK ERROR."""
         if self._barrier is not None:
@@ -132,7 +136,7 @@ class _Waiting:
             ends: list[asyncio.Future[Any]] = [self._barrier.completed, self._unblocked]
             await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         shards = [handle.shard for handle in self._handles]
-        count = await self._acks.followers(shards, required, self._should_stop)
+        count = await self._acks.followers(shards, required, self._should_stop, self._is_removed)
         if not self._unblocked.done():
             self._unblock(as_error=False)
         return None if self._unblocked.result() else count

@@ -83,20 +83,27 @@ class Acks:
         """Makes every wait return at its next poll, because the node is stopping."""
         self._stopping = True
 
-    async def followers(self, shards: Sequence[int], required: int, should_stop: Callable[[], bool]) -> int:
+    async def followers(
+        self,
+        shards: Sequence[int],
+        required: int,
+        should_stop: Callable[[], bool],
+        is_removed: Callable[[int], bool] = lambda _shard: False,
+    ) -> int:
         """Returns the minimum, over `shards`, of the number of followers that have the leader's current log.
 
         Returns as soon as that number reaches `required`, or earlier if `should_stop()` is true or the node is
-        stopping.
+        stopping. A shard stops counting once `is_removed` is true for it.
         """
         index = dict.fromkeys(shards, 0)
         acked = dict.fromkeys(shards, 0)
         while True:
+            shards = [shard for shard in shards if not is_removed(shard)]
             lagging = [shard for shard in shards if not index[shard] or acked[shard] < required]
             answers = await asyncio.gather(*(self._query(shard, index[shard]) for shard in lagging))
             for shard, (known, count) in zip(lagging, answers, strict=True):
                 index[shard], acked[shard] = known, count
-            least = min(acked.values(), default=0)
+            least = min((acked[shard] for shard in shards), default=0)
             if least >= required or self._stopping or should_stop():
                 return least
             await asyncio.sleep(POLL_S)
