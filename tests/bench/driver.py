@@ -167,7 +167,7 @@ def _benchmark_driver(benchmark: str) -> Driver:
         return run_requests(port, load, requests)
 
     def can_send(load: Load) -> bool:
-        return not (load.wait_replicas or load.rate or load.etcd or re.search("%[ncrx]| ; ", load.command))
+        return not (load.wait_replicas or load.rate or load.etcd or re.search("%[ncrux]| ; ", load.command))
 
     return Driver("redis-benchmark", run, can_send)
 

@@ -1,7 +1,7 @@
 """Compares the storage engines: memory, startup time, unpipelined throughput, and elections during compaction.
 
-All nodes have one shard and default settings. Keys have 16 bytes. Values have 64 bytes and are equal within one run of
-the load generator, so RocksDB compresses them well, and its files fit the page cache sooner than real data would.
+All nodes have one shard and default settings. Keys have 16 bytes. Values have 64 random characters and all differ, so
+RocksDB cannot compress them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def compare(directory: Path, driver: Driver, keys: dict[str, int], load: Load, r
                 f"{_memory(node, 'VmRSS') / MIB:,.0f} MiB and {int(node.shards()[0]['bytes']) / MIB:,.0f} MiB of files"
             )
             nodes[engine] = node
-        for command in ("GET %k", "SET %k %v"):
+        for command in ("GET %k", "SET %k %u"):
             samples: dict[str, list[Sample]] = {engine: [] for engine in nodes}
             for seed in range(1, rounds + 1):
                 for engine, node in nodes.items():
@@ -68,7 +68,7 @@ def compaction_elections(directory: Path, driver: Driver, keys: int, seconds: fl
     with _cluster(directory, 3, "rocksdb") as cluster:
         leader, first_term = cluster["n1"], _term(cluster)
         _fill(driver, leader, keys, COMPACTION_VALUE_BYTES)
-        load = Load("SET %k %v", 16, keyspace=keys, value_bytes=COMPACTION_VALUE_BYTES, seconds=seconds + WAIT_S)
+        load = Load("SET %k %u", 16, keyspace=keys, value_bytes=COMPACTION_VALUE_BYTES, seconds=seconds + WAIT_S)
         with driver.running(leader.port, load) as samples:
             time.sleep(seconds)
             for node in cluster.nodes:
@@ -99,9 +99,10 @@ def _cluster(directory: Path, nodes: int, engine: str) -> Iterator[TestCluster]:
 
 
 def _fill(driver: Driver, node: NodeProcess, keys: int, value_bytes: int) -> None:
-    load = Load("SET %n %v", pipeline=100, connections=8, value_bytes=value_bytes, seconds=0)
+    load = Load("SET %n %u", pipeline=100, connections=8, value_bytes=value_bytes, seconds=0)
     for first in range(0, keys, FILL_KEYS):
-        _checked(driver.run(node.port, replace(load, first=first, requests=min(FILL_KEYS, keys - first))))
+        part = replace(load, first=first, requests=min(FILL_KEYS, keys - first), seed=keys + first)  # new values
+        _checked(driver.run(node.port, part))
 
 
 def _checked(sample: Sample) -> Sample:

@@ -16,6 +16,7 @@
  *     %c  is the connection's own key,
  *     %r  is a random number below --keyspace, of twelve digits,
  *     %v  is a value: --value-bytes random letters, constant during the run,
+ *     %u  is a value: --value-bytes random characters, new in each command, which LZ4 cannot compress,
  *     %x  and two hexadecimal digits is that byte.
  * Keys are "key:" and twelve digits, as redis-benchmark writes them.
  *
@@ -103,14 +104,14 @@ static struct {
     long batches, batches_room;
 } run;
 
-/* The template of each step. A command is a copy of it in which only the digits of the placeholders change. */
+/* The template of each step. A command is a copy of it in which only the placeholders change. */
 static struct step {
     const char *method; /* with --etcd */
     char *bytes;
     size_t size;
     struct placeholder {
-        size_t digits_at;
-        char mark; /* k, n, c or r */
+        size_t offset;
+        char mark; /* k, n, c, r or u */
     } *placeholders;
     int placeholder_count;
 } steps[STEPS_MAX];
@@ -181,7 +182,9 @@ static size_t render_word(struct step *step, const char *word, const char *value
             at += (size_t)sprintf(out + at, "%s%0*d", mark == 'r' ? "" : "key:", KEY_DIGITS, 0);
             step->placeholders[step->placeholder_count++] = (struct placeholder){at - KEY_DIGITS, mark};
             word++;
-        } else if (mark == 'v') {
+        } else if (mark == 'v' || mark == 'u') {
+            if (mark == 'u')
+                step->placeholders[step->placeholder_count++] = (struct placeholder){at, mark};
             at += (size_t)sprintf(out + at, "%s", value);
             word++;
         } else if (mark == 'x' && isxdigit(word[2]) && isxdigit(word[3]) && sscanf(word + 2, "%2hhx", &byte) == 1) {
@@ -264,11 +267,16 @@ static char *append_command(char *at, const struct step *step, const struct conn
     memcpy(at, step->bytes, step->size);
     for (int p = 0; p < step->placeholder_count; p++) {
         const struct placeholder *placeholder = &step->placeholders[p];
+        if (placeholder->mark == 'u') {
+            for (int i = 0; i < opt.value_bytes; i++)
+                at[placeholder->offset + (size_t)i] = (char)('0' + next_random() % 64);
+            continue;
+        }
         uint64_t number = placeholder->mark == 'n'   ? (uint64_t)next_key++
                           : placeholder->mark == 'c' ? (uint64_t)c->number
                                                      : next_random() % (uint64_t)opt.keyspace;
         for (int i = KEY_DIGITS - 1; i >= 0; i--, number /= 10)
-            at[placeholder->digits_at + (size_t)i] = (char)('0' + number % 10);
+            at[placeholder->offset + (size_t)i] = (char)('0' + number % 10);
     }
     return at + step->size;
 }

@@ -59,6 +59,12 @@ def send(driver: Driver, answer: bytes, load: Load) -> tuple[Sample, list[list[s
     return found, listener.commands
 
 
+def test_unique_values_differ_in_every_command(driver: Driver) -> None:
+    _, commands = send(driver, b"+OK\r\n", Load("SET %n %u", pipeline=5, connections=2, requests=20, seconds=0))
+    assert {len(value) for _, _, value in commands} == {64}
+    assert len({value[at : at + 8] for _, _, value in commands for at in range(0, 64, 8)}) == 20 * 8
+
+
 def test_placeholders_expand_to_keys_and_values(driver: Driver) -> None:
     load = Load("X {%n}:a %n%v 'two words' 5%", 2, connections=1, first=7, value_bytes=3, seconds=0, requests=2)
     _, commands = send(driver, b"+OK\r\n", load)
