@@ -12,7 +12,7 @@ from respkv.config import ConfigError
 from respkv.fileio.finding import Finding
 from respkv.keyspace.system import LAYOUT
 from respkv.node import manifest
-from respkv.node.engines import replica_directories
+from respkv.node.engines import describe_mixed_engines, replica_directories
 from respkv.printable import counted, printable
 from respkv.raft import journal_reader
 from respkv.storage import opening
@@ -37,6 +37,8 @@ def run(directory: Path) -> int:
     for finding in findings:
         kind = "corruption" if finding.is_damage else finding.kind
         print(printable(f"{finding.file} at {finding.offset}: {kind}: {finding.detail}"))
+    if mixture := describe_mixed_engines(directory, shards):
+        print(printable(f"{directory}: {mixture}"))
     scope = f"{counted(len(shards), 'shard')}{' and the journal' if journal.is_dir() else ''}"
     files = [path for part in (*shards, journal) for path in part.rglob("*") if path.is_file()]
     size_mb = sum(path.stat().st_size for path in files) / (1 << 20)

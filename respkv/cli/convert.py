@@ -16,7 +16,7 @@ from respkv.cli.process import require_stopped_node
 from respkv.cli.status import human_bytes
 from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION
-from respkv.config import ConfigError
+from respkv.config import ConfigError, machine
 from respkv.keyspace.system import LAYOUT
 from respkv.node import manifest
 from respkv.node.engines import replica_directories, require_installed
@@ -54,10 +54,21 @@ def run(directory: Path, engine: str) -> int:
     except KeyboardInterrupt:
         print_error("interrupted. No data was lost; run this command again")
         return 130
-    say(f'{directory} uses {engine}: set engine = "{engine}" in its configuration, or start it with --engine {engine}')
-    for name, reason in opening.unsupported_settings(engine).items():
-        say(f"{name} must not be set: {reason}")
+    say(f"{directory} uses {engine}: {_next_steps(directory, engine)}")
+    if unsupported := opening.unsupported_settings(engine):
+        say(f"note: {engine} does not support {' or '.join(unsupported)}; if you have set them, remove them first")
     return 0
+
+
+def _next_steps(directory: Path, engine: str) -> str:
+    """Says how to start the converted node on `engine`. `respkv cluster --processes` generates its nodes' files."""
+    parent = directory.resolve().parent
+    if (parent / machine.FILE).is_file():
+        return (
+            f"with `respkv cluster` stopped, convert every {parent}/node-*, and then set"
+            f' engine = "{engine}" in {parent / machine.FILE}'
+        )
+    return f'set engine = "{engine}" in its configuration, or start it with --engine {engine}'
 
 
 def _convert_node(directory: Path, engine: str) -> None:

@@ -38,6 +38,8 @@ def require_stopped_node(directory: Path, command: str) -> None:
     if not (directory / "journal").is_dir() and all(path.suffix for path in directory.glob("shard-*/")):
         nodes = sorted(path.name for path in directory.glob("node-*/"))
         hint = f", but it contains nodes: {command} {directory / nodes[0]}" if nodes else ""
+        if (parent := directory.resolve().parent).joinpath("journal").is_dir():
+            hint = f", but its parent is: {command} {parent}"
         raise ConfigError(str(directory), f"not a node's directory (no journal, no shard-*){hint}")
     if pid := running_pid(directory):
         raise ConfigError(str(directory), f"in use by process {pid}; stop the node first")

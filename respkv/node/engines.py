@@ -17,16 +17,35 @@ def check_startup(config: Config) -> None:
     check_settings(config)
     if _engines_in(_shard_directories(config.dir)) <= {config.engine}:
         return
-    found = _engines_in(replica_directories(config.dir))  # reads the journal
+    shards = replica_directories(config.dir)  # reads the journal
+    if mixture := describe_mixed_engines(config.dir, shards):
+        raise ConfigError("engine", mixture)
     convert = f"`respkv convert {config.dir} --to {config.engine}`"
-    if len(found) > 1:
-        raise ConfigError("engine", f"the conversion of {config.dir} was interrupted; finish it with {convert}")
-    for other in found - {config.engine}:
+    for other in _engines_in(shards) - {config.engine}:
         raise ConfigError(
             "engine",
             f"{config.dir} holds {other} data, but the engine is {config.engine}. Nothing was changed: set the engine"
             f" to {other}, or run {convert}",
         )
+
+
+def describe_mixed_engines(directory: Path, shards: list[Path]) -> str | None:
+    """Returns the problem and its remedies if the `shards` of the node in `directory` use different engines.
+
+    The direction of the interrupted conversion is not recorded, so the operator must choose the engine.
+    """
+    engines = sorted(_engines_in(shards))
+    if len(engines) < 2:
+        return None
+    usage = "; ".join(
+        f"{engine}: {', '.join(shard.name for shard in shards if opening.engine_of(shard) == engine)}"
+        for engine in engines
+    )
+    commands = " or ".join(f"`respkv convert {directory} --to {engine}`" for engine in engines)
+    return (
+        f"a conversion was interrupted, and the shards use different engines ({usage}). The node cannot start until"
+        f" you choose one: run {commands}"
+    )
 
 
 def require_installed(written: str, engine: str) -> None:

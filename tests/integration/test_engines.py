@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -131,7 +132,7 @@ def test_a_converted_node_serves_its_data_and_can_be_converted_back(node: Path, 
 
 @pytest.mark.parametrize("finished_as", opening.ENGINES)
 def test_an_interrupted_conversion_is_finished_or_undone_by_another_run(
-    node: Path, monkeypatch: pytest.MonkeyPatch, finished_as: str
+    node: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture, finished_as: str
 ) -> None:
     before, convert_shard = contents_of(node), conversion.convert
 
@@ -146,11 +147,29 @@ def test_an_interrupted_conversion_is_finished_or_undone_by_another_run(
         patch.setattr(conversion, "convert", interrupted_in_shard_1)
         assert main(["convert", str(node), "--to", "rocksdb"]) == 130
     assert engines_of(node) == ["rocksdb", "bitcask"]
-    with pytest.raises(ConfigError, match=f"was interrupted; finish it with `respkv convert .* --to {finished_as}`"):
+    advice = r"\(bitcask: shard-1; rocksdb: shard-0\).* --to bitcask` or .* --to rocksdb`"
+    with pytest.raises(ConfigError, match=advice):
         check_startup(node, engine=finished_as)
+    assert main(["check", str(node)]) == 0
+    assert re.search(advice, capsys.readouterr().out)
     assert main(["convert", str(node), "--to", finished_as]) == 0
     check_startup(node, engine=finished_as)
     assert contents_of(node) == before
+
+
+@pytest.mark.parametrize("command", [["convert", "--to", "rocksdb"], ["check"]])
+def test_a_shards_directory_is_refused_in_favor_of_its_parent(node: Path, capsys: Capture, command: list[str]) -> None:
+    assert main([*command, str(node / "shard-0")]) == 2
+    assert f"its parent is: {command[0]} {node.resolve()}\n" in capsys.readouterr().err
+
+
+def test_the_advice_for_a_generated_configuration_names_the_machines_file(node: Path, capsys: Capture) -> None:
+    machine_file = node.resolve().with_name("machine.toml")
+    machine_file.touch()
+    assert main(["convert", str(node), "--to", "rocksdb"]) == 0
+    output = capsys.readouterr().out
+    assert f'set engine = "rocksdb" in {machine_file}' in output
+    assert "note: rocksdb does not support maxmemory or maxmemory-policy" in output
 
 
 def test_too_little_disk_space_is_refused_before_any_shard_is_converted(
