@@ -424,7 +424,10 @@ class Engine(Protocol):
         """Marks the engine as failed: writes raise `Failed`, and `close` does not sync."""
 
     def close(self) -> None:
-        """Syncs and closes the engine. May be called more than once."""
+        """Syncs and closes the engine. May be called more than once.
+
+        It never raises `Damaged`: corruption may prevent the sync, and then `synced` stays below `applied`.
+        """
 
     def free_index(self) -> Iterator[None]:
         """Empties a closed engine's index of keys and its caches. It yields after each slice of a few milliseconds."""

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import rocksdict
 
 from respkv.storage.errors import Damaged, Failed, Locked, StorageError
-from respkv.storage.rocksdb.manifest import check_record_types
+from respkv.storage.rocksdb.manifest import Manifest
 
 MEMTABLE_BYTES: Final = 32 << 20
 _MULTI_GET_MIN: Final = 8
@@ -126,7 +126,7 @@ class Database:
     def open(self, path: Path) -> None:
         """Opens the database again after `close`; its files may have been moved to `path` meanwhile."""
         self.path = path
-        check_record_types(path, self._reported_path or path)
+        self.read_manifest()
         try:
             self._db = rocksdict.Rdict(str(path), self._options, {"default": self._options}, self._access)
         except Exception as error:  # noqa: BLE001 - rocksdict raises plain `Exception`
@@ -185,6 +185,10 @@ class Database:
         self._cache.set_capacity(0)
         self._cache.set_capacity(self._cache_bytes)
 
+    def read_manifest(self) -> Manifest | None:
+        """Reads the current MANIFEST; None if it cannot be read. Raises `Damaged` if a record has an invalid type."""
+        return Manifest.read(self.path, self._reported_path or self.path)
+
     def verify_manifest(self) -> None:
         """Verifies the checksums in RocksDB's MANIFEST file, which it otherwise reads only when opening."""
         current = self.path / "CURRENT"
@@ -193,7 +197,7 @@ class Database:
                 before = current.read_bytes()
             except FileNotFoundError:
                 raise Damaged(current, 0, "it is missing") from None
-            check_record_types(self.path, self._reported_path or self.path)
+            self.read_manifest()
             try:
                 rocksdict.Rdict.list_cf(str(self.path), self._options)
             except Exception as error:  # noqa: BLE001
@@ -268,7 +272,7 @@ class Database:
     def _damaged(self, text: str) -> Damaged:
         directory = self._reported_path or self.path
         name, offset = _FILE_NAME.search(text), _OFFSET.search(text)
-        reason = text.replace(str(self.path), str(directory))
+        reason = text.replace(f"{self.path}/", "").replace(str(self.path), str(directory)).replace("Corruption: ", "")
         return Damaged(directory / name[0] if name else directory, int(offset[1]) if offset else 0, reason)
 
 

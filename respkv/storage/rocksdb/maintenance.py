@@ -14,6 +14,7 @@ from respkv.storage.rocksdb.database import Database, TableFile
 
 _WAIT_S: Final = 0.02
 _VERIFY_SLICE_BYTES: Final = 512 << 10
+_FILES_PER_SLICE: Final = 8
 _ROW_COST_BYTES: Final = 200  # the bytes that take as long to read as stepping to the next row
 
 _Range = tuple[bytes | None, bytes | None]
@@ -65,6 +66,7 @@ def verify(database: Database) -> Iterator[None]:
     try:
         _verify_sizes(database)
         database.verify_manifest()
+        yield from _verify_listed(database)
     except Damaged as corruption:
         database.report(corruption)
         raise
@@ -87,6 +89,22 @@ def _verify_sizes(database: Database) -> None:
         else:
             if size_bytes != file.size_bytes:
                 raise Damaged(path, size_bytes, f"it was written with {file.size_bytes} bytes")
+
+
+def _verify_listed(database: Database) -> Iterator[None]:
+    """Raises `Damaged` if the MANIFEST lacks a live SST file, as it does after a truncation.
+
+    RocksDB records a file before it uses it, so a file that is live before and after the read must be listed.
+    """
+    files, manifest = database.table_files(), database.read_manifest()
+    if manifest is None:  # RocksDB has just replaced it
+        return
+    for count, file in enumerate(files, 1):
+        is_listed = manifest.lists(file.name, file.size_bytes)
+        if not is_listed and any(other.name == file.name for other in database.table_files()):
+            raise Damaged(manifest.path, manifest.size_bytes, f"it was truncated, and does not list {file.name}")
+        if count % _FILES_PER_SLICE == 0:
+            yield
 
 
 def _verify_slice(database: Database, start: bytes) -> bytes | None:

@@ -14,7 +14,7 @@ import io
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final, Self
 
@@ -311,7 +311,8 @@ class RocksDB(Reader):
             return
         try:
             if not self._failed:
-                self._sync()
+                with suppress(Damaged):  # a compaction has found it; `synced` stays behind, as after any failure
+                    self._sync()
         finally:
             self.closed = True
             if self._compaction is not None:

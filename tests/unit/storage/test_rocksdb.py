@@ -63,6 +63,34 @@ def test_verification_notices_a_file_that_was_deleted_while_open(tmp_path: Path)
             run(engine.verify())
 
 
+@pytest.mark.parametrize("is_written_again", [False, True])
+def test_verification_notices_a_manifest_that_was_truncated_while_open(tmp_path: Path, is_written_again: bool) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        manifest = max(tmp_path.rglob("MANIFEST-*"))
+        size_bytes = manifest.stat().st_size
+        put(engine, b"0first")
+        engine.sync_point().run()
+        run(engine.verify())
+        os.truncate(manifest, size_bytes if is_written_again else size_bytes + 20)
+        if is_written_again:  # RocksDB continues at its old offset, which leaves a hole
+            put(engine, b"0second")
+            engine.sync_point().run()
+        reported: list[Damaged] = []
+        engine.on_damage = reported.append
+        with pytest.raises(Damaged):
+            run(engine.verify())
+        assert [corruption.file for corruption in reported] == [manifest]
+
+
+def test_verification_accepts_the_manifest_during_flushes_and_compactions(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        for number in range(15):  # enough for automatic compactions, and for the MANIFEST to be replaced
+            put(engine, b"%d" % (number % 3) * 60_000, expire_ms=5)
+            engine.sync_point().run()
+            run(engine.verify())
+        assert engine.key_count(ALL) == 3
+
+
 # RocksDB would loop forever with the GIL held, so the test needs a process that it can kill.
 FLIP_RECORD_TYPE = """
 import pathlib, sys
@@ -102,15 +130,29 @@ def test_a_manifest_of_several_blocks_is_accepted(tmp_path: Path) -> None:
         assert key in engine
 
 
-@pytest.mark.parametrize("first", ["append", "sync"])
-def test_corruption_that_a_compaction_found_is_raised_by_every_later_write(tmp_path: Path, first: str) -> None:
-    """A replica repairs itself after `Damaged`, but stops the node after `Failed`."""
-    with open_rocksdb(tmp_path) as engine:
+def corrupt_table_file(path: Path) -> Path:
+    """Creates a database in `path` that opens but has a corrupt block, and returns that block's file."""
+    with open_rocksdb(path) as engine:
         put(engine, b"0a", b"0b", b"0c", value=LARGE)
-    file = next(tmp_path.rglob("*.sst"))
+    file = next(path.rglob("*.sst"))
     data = bytearray(file.read_bytes())
     data[len(LARGE) * 3 // 2] ^= 1  # in the second value, which opening does not read
     file.write_bytes(data)
+    return file
+
+
+def test_a_finding_repeats_neither_its_kind_nor_its_directory(tmp_path: Path) -> None:
+    file = corrupt_table_file(tmp_path)
+    (finding,) = check_directory(tmp_path, **LAYOUT)
+    assert finding.file == file
+    assert finding.detail.startswith("block checksum mismatch")
+    assert "/" not in finding.detail
+
+
+@pytest.mark.parametrize("first", ["append", "sync"])
+def test_corruption_that_a_compaction_found_is_raised_by_every_later_write(tmp_path: Path, first: str) -> None:
+    """A replica repairs itself after `Damaged`, but stops the node after `Failed`."""
+    file = corrupt_table_file(tmp_path)
     with open_rocksdb(tmp_path) as engine:
         reported: list[Damaged] = []
         engine.on_damage = reported.append
@@ -122,6 +164,18 @@ def test_corruption_that_a_compaction_found_is_raised_by_every_later_write(tmp_p
             with pytest.raises(Damaged):
                 writes[name]()
         assert {corruption.file for corruption in reported} == {file}
+
+
+def test_closing_ignores_corruption_that_only_a_compaction_has_found(tmp_path: Path) -> None:
+    """A replica closes its engine to install a snapshot, and an exception would stop the node."""
+    corrupt_table_file(tmp_path)
+    engine = open_rocksdb(tmp_path)
+    put(engine, b"0new")
+    engine.reclaim(wholly=True)
+    run(engine.maintain())
+    engine.close()
+    assert engine.closed
+    assert [finding.kind for finding in check_directory(tmp_path, **LAYOUT)] == ["damage"]
 
 
 def test_a_scan_does_not_step_over_the_tombstones_of_emptied_buckets(
