@@ -6,14 +6,15 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.support.cluster import running_cluster, wait_until
+from tests.support.cluster import wait_until
+from tests.support.running import stable_cluster
 
 CLIENTS = 8
 WRITES = 200  # before and after the kill
 
 
 def test_a_failover_fails_no_write_and_repeats_none(tmp_path: Path) -> None:
-    with running_cluster(tmp_path / "cluster", 4, 1, start=False, CLUSTER_TIMEOUT_MS="25000") as cluster:
+    with stable_cluster(tmp_path / "cluster", 4, 1, start=False, CLUSTER_TIMEOUT_MS="25000") as cluster:
         cluster.start()
         (node,) = (each for each in cluster.nodes if not each.shards())
         replies: list[int] = []

@@ -25,6 +25,8 @@ from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
 from respkv.node import engines
 from respkv.storage import conversion, opening
+from tests.support.running import embedded_server
+from tests.support.stalls import lengthen_admin_timeouts
 
 KEYS = {f"key:{number}": f"value {number}" for number in range(600)}
 Capture = pytest.CaptureFixture[str]
@@ -34,7 +36,7 @@ Capture = pytest.CaptureFixture[str]
 def bitcask_node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("node")
     sizes = {"segment_bytes": "256kb", "journal_segment_bytes": "1mb"}  # each test copies the files
-    with respkv.Server(directory, cluster_shards=2, **sizes) as server, server.client() as client:
+    with embedded_server(directory, cluster_shards=2, **sizes) as server, server.client() as client:
         client.mset(KEYS)
         client.hset("hash", mapping=KEYS)
         client.set("expiring", "x", ex=100_000)
@@ -105,12 +107,15 @@ def test_respkv_cluster_stores_the_engine(tmp_path: Path, layout: tuple[str, str
     assert [load(file, {}).engine for file in tmp_path.glob("node-*/respkv.toml")] == ["rocksdb"] * 2
 
 
-def test_a_converted_node_serves_its_data_and_can_be_converted_back(node: Path, capsys: Capture) -> None:
+def test_a_converted_node_serves_its_data_and_can_be_converted_back(
+    node: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    lengthen_admin_timeouts(monkeypatch)
     assert main(["convert", str(node), "--to", "rocksdb"]) == 0
     assert "shard-1: converted to rocksdb" in capsys.readouterr().out
     with pytest.raises(respkv.ServerError, match=r"engine: .* holds rocksdb data, but the engine is bitcask"):
         respkv.Server(node)
-    with respkv.Server(node, engine="rocksdb") as server, server.client(decode_responses=True) as client:
+    with embedded_server(node, engine="rocksdb") as server, server.client(decode_responses=True) as client:
         assert client.info("respkv")["engine"] == "rocksdb"
         assert (client.mget(KEYS), client.hgetall("hash")) == (list(KEYS.values()), KEYS)
         assert client.ttl("expiring") > 0

@@ -7,6 +7,8 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from respkv.cli.cluster import ClusterFlags
 from respkv.cli.cluster import run as write_cluster
 from respkv.cluster.slots import slot_of
@@ -16,6 +18,7 @@ from respkv.shard.protocol.messages import APPLIED, FORWARDED, OUTCOME_REPORT, S
 from tests.integration.test_replica_changes import connect
 from tests.support.cluster import free_ports
 from tests.support.nodes import running_nodes
+from tests.support.stalls import LONG_S, tolerate_stalls
 from tests.unit.cluster.test_peers import until
 
 OPTIONS = {
@@ -24,6 +27,12 @@ OPTIONS = {
     "cluster-follow-clients": "no",
     "appendfsync": "no",
 }
+
+
+@pytest.fixture(autouse=True)
+def _tolerate_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    tolerate_stalls(monkeypatch)
+    monkeypatch.setattr("respkv.shard.pipeline.outcome_client.NO_EVIDENCE_GRACE_S", LONG_S)
 
 
 class LostReplies:

@@ -29,6 +29,7 @@ from tests.integration.test_replica_changes import OPTIONS, connect
 from tests.support.cluster import free_ports
 from tests.support.handovers import ADD, Handovers, keys_of_migration, operate
 from tests.support.nodes import running_nodes, single_node_config
+from tests.support.stalls import tolerate_stalls
 from tests.unit.cluster.test_peers import until
 
 SMALL_FILES = {"journal-segment-bytes": "1mb", "segment-bytes": "1mb"}
@@ -36,9 +37,8 @@ LONG_TIMEOUTS = {"election-timeout-ms": "3000", "cluster-timeout-ms": "60000"}
 
 
 @pytest.fixture(autouse=True)
-def stable_links(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keeps a stall from breaking a link, because a disconnected node misses the gate."""
-    monkeypatch.setattr("respkv.cluster.link.DEAD_AFTER_S", 600.0)
+def _tolerate_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    tolerate_stalls(monkeypatch)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def handovers(monkeypatch: pytest.MonkeyPatch) -> Handovers:
 @asynccontextmanager
 async def cluster(directory: Path, size: int, replicas: int = 1, **flags: str) -> AsyncIterator[list[NodeCore]]:
     """Runs `size` nodes with one shard."""
-    flags = OPTIONS | SMALL_FILES | LONG_TIMEOUTS | flags
+    flags = OPTIONS | SMALL_FILES | LONG_TIMEOUTS | {"cluster-follow-clients": "no"} | flags
     if size == 1:
         configs = [single_node_config(directory, **flags, **{"cluster-shards": "1"})]
     else:

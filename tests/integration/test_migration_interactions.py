@@ -15,7 +15,13 @@ from tests.integration.test_migration import cluster
 from tests.integration.test_replica_changes import connect
 from tests.support.handovers import Handovers, keys_of_migration
 from tests.support.nodes import running_nodes
+from tests.support.stalls import tolerate_stalls
 from tests.unit.cluster.test_peers import until
+
+
+@pytest.fixture(autouse=True)
+def _tolerate_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    tolerate_stalls(monkeypatch)
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node
 from respkv.config import Config
 from respkv.fileio.disk import Disk
+from respkv.node.core import NodeCore
 from respkv.node.manifest import WrongDirectory
 from respkv.node.recovery.start import prepare_directory
 from respkv.reply import RespError
@@ -25,10 +26,16 @@ from respkv.shard.migration.handover import hand_over
 from tests.integration.test_replica_changes import connect
 from tests.support.handovers import Handovers, operate
 from tests.support.nodes import running_nodes, single_node_config
+from tests.support.stalls import tolerate_stalls
 
 OPTIONS = {"cluster-shards": "2", "appendfsync": "no", "journal-segment-bytes": "1mb", "segment-bytes": "1mb"}
 KEYS = [f"key {number}" for number in range(20)]
 FLAGS = recover.Flags(save_summary=None, summaries=(), recreate_lost_shards=False, yes=True)
+
+
+@pytest.fixture(autouse=True)
+def _tolerate_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    tolerate_stalls(monkeypatch)
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +61,16 @@ def config(tmp_path: Path) -> Config:
     changed = replace(stored.map, revision=stored.map.revision + 1, topology=topology)
     map_store.write(config.dir, replace(stored, map=changed), Disk())
     return config
+
+
+def copy_running(node: NodeCore, target: Path) -> None:
+    """Copies a running node's directory once its worker thread, which renames and deletes files, is idle.
+
+    The event loop is blocked meanwhile, so no new job starts.
+    """
+    wait = node._environment.worker.submit(lambda: None, lambda _error: None)
+    wait()
+    shutil.copytree(node.config.dir, target)
 
 
 async def check_serves_all_keys(config: Config) -> None:
@@ -96,11 +113,12 @@ def test_slots_can_move_again_after_a_recovery_in_the_middle_of_a_migration(
 ) -> None:
     options = OPTIONS | {"cluster-shards": "1"}
     config = single_node_config(tmp_path / "node", **options)
+    running: list[NodeCore] = []
 
     def copy_when_committed(done: Done, error: RespError | None) -> None:
         """Copies the directory when shard 0 has handed over, the target has only prepared, and no node has the map."""
         if error is None and not (tmp_path / "committed").exists():
-            shutil.copytree(config.dir, tmp_path / "committed")
+            copy_running(running[0], tmp_path / "committed")
         done(error)
 
     monkeypatch.setattr(
@@ -110,10 +128,11 @@ def test_slots_can_move_again_after_a_recovery_in_the_middle_of_a_migration(
 
     async def copy_around_handover() -> None:
         async with running_nodes(config) as [node], connect(node) as client:
+            running.append(node)
             await client.mset(dict.fromkeys(KEYS, "value"))
             await handovers.begin(node)
             await handovers.close_gates()
-            shutil.copytree(config.dir, tmp_path / "staged")
+            copy_running(node, tmp_path / "staged")
             await handovers.complete([node])
 
     async def rebalance(own: Config) -> None:

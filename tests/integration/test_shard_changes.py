@@ -29,6 +29,7 @@ from tests.integration.test_replica_changes import OPTIONS, connect
 from tests.support.cluster import free_ports
 from tests.support.handovers import ADD, Handovers, operate, url
 from tests.support.nodes import running_nodes, single_node_config
+from tests.support.stalls import LONG_S, tolerate_stalls
 from tests.unit.cluster.test_peers import until
 
 ONE_SHARD = {
@@ -38,6 +39,12 @@ ONE_SHARD = {
     "journal-segment-bytes": "1mb",
     "segment-bytes": "1mb",
 }
+
+
+@pytest.fixture(autouse=True)
+def _tolerate_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    tolerate_stalls(monkeypatch)
+    monkeypatch.setattr("respkv.shard.state.libraries.LOAD_S", LONG_S)
 
 
 @pytest.fixture(autouse=True)

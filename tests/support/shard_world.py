@@ -337,6 +337,7 @@ def shard_world(root: Path, size: int = 1, owner: int = 1, seed: int = 0) -> Ite
     random.seed(seed)  # PySyncObj draws its election timeouts from the global generator
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Clock, "now", staticmethod(lambda: 1000 + world.steps * STEP_S))
+        patch.setattr("respkv.shard.state.executor.SLOW_RUN_S", float("inf"))  # it is measured in real time
         try:
             for name in world.names:
                 (root / name).mkdir(parents=True)
