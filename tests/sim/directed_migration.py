@@ -194,7 +194,8 @@ class Migrations(Controls):
     def heal(self) -> None:
         world = self.world
         self.withhold_maps("")
-        for source, target, message in self._withheld:
+        withheld, self._withheld = self._withheld, []
+        for source, target, message in withheld:
             world.at(world.now, world.nodes[target], partial(world.nodes[target].deliver, source, message))
         self.release_all()
         self.world.network.heal()
@@ -419,6 +420,15 @@ def source_lacks_the_new_map(controls: Migrations) -> None:
     controls.begin("d", "SCRIPT_ONE_KEY - | GET s{s} | SET s2{m} 1")
 
 
+def _kill_the_coordinator_during_the_handover(controls: Migrations) -> None:
+    """Shard 0's followers `b` and `c` store the handover, but do not learn that it has committed."""
+    controls.run_until_step("handover proposed", lambda: [controls.hold(link) for link in ("ba", "ca")])
+    controls.world.run(STEP_S)
+    controls.world.nodes["a"].kill()
+    controls.drop_held("ba")
+    controls.drop_held("ca")
+
+
 def _fail_over_during_the_handover(controls: Migrations, tag: str, command: str) -> None:
     """Shard 0 has three replicas. Its next leader `c` gets `command` before it has applied the handover in its log.
 
@@ -427,14 +437,11 @@ def _fail_over_during_the_handover(controls: Migrations, tag: str, command: str)
     world = controls.world
     controls.call("a", "MSET s{t} 0 s{z} 0")
     controls.copy(tag, target=1)
-    controls.run_until_step("handover proposed", lambda: [controls.hold(link) for link in ("ba", "ca")])
-    world.run(STEP_S)
-    world.nodes["a"].kill()
+    _kill_the_coordinator_during_the_handover(controls)
     controls.is_delayed = lambda _target, message: message[:2] == [PREVOTE, 0]
     world.run(GATE_TIMEOUT_S)
     for name in "bc":
         controls.slow_disk(name, 0.1)
-        controls.drop_held(f"{name}a")
     controls.is_delayed = lambda target, message: target == "c" and message[0] in (PREVOTE, *reports.SHAPES)
     unsent = [command]
 
@@ -521,14 +528,16 @@ def coordinator_fails_with_the_gates_closed(controls: Migrations) -> None:
 
 
 @script
-def coordinator_restarts_after_the_handover(controls: Migrations) -> None:
-    """The new process has applied the handover, but needs another sync before it may publish the map."""
-    node = controls.world.nodes["a"]
+def failover_with_the_gates_closed(controls: Migrations) -> None:
+    """Shard 0 has three replicas. Its next leader applies the handover, but lacks the report to publish the map."""
+    world = controls.world
     controls.copy()
-    controls.run_until_step("acquire proposed", partial(controls.slow_disk, "a", 0.2))
-    write = controls.begin("b", "SET s{m} 1")
-    node.kill()
-    node.start()
+    _kill_the_coordinator_during_the_handover(controls)
+    controls.is_delayed = lambda _target, message: message[0] in reports.SHAPES
+    write = controls.send("b", "SET s{m} 1")
+    controls.wait(lambda: world.leader_of(0), "shard 0 has a new leader")
+    world.run(0.5)
+    controls.heal()
     _expect_success(controls, write)
 
 

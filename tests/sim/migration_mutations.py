@@ -252,7 +252,13 @@ def gate_without_timeout(replace: Replace) -> None:
     replace(Gate, "review", lambda self: None if self._maps.current.copying else review(self))
 
 
-@found_in(scripts.coordinator_restarts_after_the_handover, "a new coordinator opens the gates before it has the map")
+@found_in(
+    scripts.failover_with_the_gates_closed,
+    "a new coordinator opens the gates before it has the map",
+    nodes=3,
+    replicas=3,
+    timeout_ms=3000,
+)
 def gates_opened_before_new_map(replace: Replace) -> None:
     replace(Changes, "is_map_pending", property(lambda _self: False))
 
