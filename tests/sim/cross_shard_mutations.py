@@ -20,6 +20,7 @@ from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.pipeline.batcher import finish
+from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.protocol import operations
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
 from respkv.shard.state import locks, recent_writes
@@ -75,6 +76,7 @@ def plain_sets_while_prepared(replace: Replace) -> None:
 @found_in(scripts.prepared_shard_restarts, "a new leader proposes plain SETs before its first entry is applied")
 def sets_before_first_entry(replace: Replace) -> None:
     _wrap(replace, Participant, "advance", lambda original, self: self._handle.group.readable and original(self))
+    replace(LeaderRole, "_knows_slot_epoch", property(lambda _self: True))  # it holds the same SETs back
 
 
 @found_in(scripts.prepared_shard_restarts, "a new leader ignores a stored intent")

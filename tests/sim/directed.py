@@ -300,7 +300,9 @@ def change_under_continuous_slow_commands(stage: Stage) -> None:
 
 @script
 def ticks_during_chunked_appends(stage: Stage) -> None:
+    """The clients start after the change, because their chunks would outpace a new replica."""
     stage.change_to("bcd")
+    stage.world.clients += [Client(stage.world, number) for number in range(2)]
     _write_configuration_entries(stage, 5)
 
 

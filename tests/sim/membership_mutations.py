@@ -145,7 +145,7 @@ def delayed_step_waits_for_a_tick(replace: Replace) -> None:
 @found_in(
     directed.ticks_during_chunked_appends,
     "a configuration entry is appended between the chunks of a large command",
-    **LARGE_VALUES | {"value_bytes": (4000,), "kinds": ("string",), "think_s": 0.05},
+    **LARGE_VALUES | {"value_bytes": (4000,), "kinds": ("string",), "think_s": 0.05, "clients": 0},
 )
 def entry_during_chunked_append(replace: Replace) -> None:
     original = Membership.advance
