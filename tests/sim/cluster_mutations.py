@@ -80,7 +80,7 @@ def removed_id_reused(replace: Replace) -> None:
 
 @found_in(scripts.second_change_during_the_first, "a change begins while another is running")
 def two_changes_at_once(replace: Replace) -> None:
-    replace(planner, "_admit", lambda cluster_map, title, *nodes: None)
+    replace(planner, "admit", lambda cluster_map, title, *nodes: None)
 
 
 @found_in(scripts.cancel_with_a_dead_target, "a cancelled step waits for a new replica that is down")
@@ -164,7 +164,7 @@ def oldest_log_recovered(replace: Replace) -> None:
 @found_in(scripts.majority_is_lost_and_returns, "a recovery drops the entries that are not applied", **_RECOVERY)
 def unapplied_entries_not_recovered(replace: Replace) -> None:
     original = survey._read_replica
-    replace(survey, "_read_replica", lambda path, _log, known: changed(original(path, None, known), is_intact=True))
+    replace(survey, "_read_replica", lambda path, _log, *args: changed(original(path, None, *args), is_intact=True))
 
 
 @found_in(scripts.majority_is_lost_and_returns, "a recovery keeps the lost voters", **_RECOVERY)

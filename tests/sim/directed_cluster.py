@@ -11,11 +11,11 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from respkv.cluster import planner
+from respkv.cluster import planner, ring
 from respkv.cluster.planner import Decision, Request
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
-from respkv.node.recovery import plan, rewrite, survey
+from respkv.node.recovery import plan, rewrite, slot_owners, survey
 from respkv.raft.messages import APPEND
 from respkv.raft.rejoin import is_voting
 from respkv.reply import RespError
@@ -23,6 +23,7 @@ from tests.sim.data_loss import wipe
 from tests.sim.directed import ALL, SHARD, Stage, script
 from tests.sim.invariants import Broken
 from tests.sim.node import address_of
+from tests.sim.scenario import SLOTS
 from tests.sim.seams import few_buckets
 
 
@@ -250,7 +251,8 @@ def _recover(stage: Stage, survivors: str) -> None:
     nodes = [stage.world.nodes[name] for name in survivors]
     with patch.dict(LAYOUT, bucket_of=few_buckets):
         summaries = [survey.survey(node.disk.root, node.config()) for node in nodes]
-    recovered = plan.make_plan(summaries)
+    with patch.object(slot_owners, "SLOTS", SLOTS), patch.object(ring, "SLOTS", SLOTS):
+        recovered = plan.make_plan(summaries)
     for node, summary in zip(nodes, summaries, strict=True):
         root, pending = node.disk.root, rewrite.Pending(recovered, node.name)
         rewrite.begin(root, pending, Disk())

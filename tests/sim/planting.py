@@ -26,6 +26,8 @@ class Mutation:
             if isinstance(place, dict):
                 undo.append((place, name, place[name]))
                 place[name] = value
+            elif not hasattr(place, name) and not isinstance(value, property):  # a property hides an instance's field
+                raise AssertionError(f"the mutation does not fit the code: {place} has no attribute {name}")
             else:
                 undo.append((place, name, place.__dict__.get(name)))
                 setattr(place, name, value)
