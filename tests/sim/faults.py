@@ -17,10 +17,10 @@ from tests.sim.world import World
 Fault = Callable[[World, random.Random], None]
 
 
-def inject_fault(world: World, rng: random.Random) -> None:
-    """Injects one randomly chosen fault."""
+def inject_fault(world: World, rng: random.Random, name: str = "") -> None:
+    """Injects the named fault, or a randomly chosen one."""
     weights = world.scenario.faults
-    (name,) = rng.choices(list(weights), list(weights.values()))
+    name = name or rng.choices(list(weights), list(weights.values()))[0]
     if name in _FAULTS and (len(world.names) > 1 or name not in _NETWORK_FAULTS):
         world.event_log.record("", "fault", name)
         _FAULTS[name](world, rng)

@@ -119,6 +119,7 @@ class Scenario:
     requests_max: float = math.inf  # the operator stops when this many requests have been accepted
     replica_counts: tuple[int, ...] = (1, 3, 5, 3)  # the cycle that `shard replicas` requests follow
     aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
+    first_faults: tuple[str, ...] = ()  # injected before the random ones, and before the first request
     script: str = ""  # a directed scenario (`tests.sim.directed`), which replaces the random faults and requests
     steps: int = 24
     step_s: float = 0.5
@@ -325,7 +326,7 @@ def _with_large_cluster(scenario: Scenario) -> Scenario:
     """Adds one shard to a large cluster. The run is short, because every new map costs a message per pair of nodes."""
     return replace(
         scenario, nodes=LARGE_CLUSTER_NODES, shards=3, replicas=5, requests={"add shard": 1.0}, requests_max=1,
-        request_s=0.2, steps=8, step_s=0.5,
+        request_s=0.2, steps=10, step_s=1.3, first_faults=("missed gate", "migration step", "migration step"),
     )  # fmt: skip
 
 

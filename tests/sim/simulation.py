@@ -159,6 +159,8 @@ def _await_newest_version(world: World) -> None:
 
 def _inject_faults(world: World, operator: Operator) -> None:
     scenario, rng = world.scenario, random.Random(world.seed + 1)
+    for name in scenario.first_faults:
+        inject_fault(world, rng, name)
     if scenario.requests:
         world.change_step = AimedFaults(world).on_step
         operator.make_random_requests()

@@ -16,12 +16,14 @@ import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim.mutations import MUTATIONS
-from tests.sim.scenario import CHANGES_FROM, CROSS_SHARD_FROM
+from tests.sim.scenario import CHANGES_FROM, CROSS_SHARD_FROM, LARGE_CLUSTER_FROM, MIGRATIONS_FROM, choose
 from tests.sim.seams import Worker
 
 SEEDS = range(60, 80)  # fixed, so that the suite is repeatable; `make sim` explores new ones
 CHANGE_SEEDS = 12
 CROSS_SHARD_SEEDS = range(CROSS_SHARD_FROM + 47, CROSS_SHARD_FROM + 57)
+MIGRATION_SEEDS = range(MIGRATIONS_FROM + 5, MIGRATIONS_FROM + 12)
+LARGE_CLUSTER_SEED = LARGE_CLUSTER_FROM + 1
 MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
@@ -58,13 +60,32 @@ def test_cross_shard_histories_are_strictly_serializable() -> None:
 
 
 @pytest.mark.timeout(600)
+def test_shards_are_added_and_removed_under_faults() -> None:
+    result = simulate("seeds", str(MIGRATION_SEEDS.start), str(MIGRATION_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    changes = ("completed: shard add", "completed: shard remove", "cancelled: shard")
+    faults = (f"fault after {step}" for step in ("import", "part", "gate", "release", "handover", "drop"))
+    for event in (*changes, *faults, "misses the gate", "refused as outdated"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_a_shard_is_added_to_a_large_cluster() -> None:
+    result = simulate("seeds", str(LARGE_CLUSTER_SEED), str(LARGE_CLUSTER_SEED + 1))
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert choose(LARGE_CLUSTER_SEED).nodes == 30
+    for event in ("completed: shard add", "fault after", "misses the gate"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
 def test_regression_seeds_pass() -> None:
     result = simulate("regressions")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11])
+@pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11])
 def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
     traces = {last_line(simulate("replay", str(seed))) for _ in range(2)}
     assert len(traces) == 1
