@@ -41,6 +41,7 @@ from tests.bench.plan import (
 )
 from tests.bench.processes import PeerError
 from tests.bench.runs import Bench, Results
+from tests.bench.scaling import ScalingBench
 from tests.bench.sharding import ShardingBench, choose_parts
 from tests.bench.table import build_command_table, build_report, build_table, summarize_cpu
 from tests.bench.wire import ServerError
@@ -268,6 +269,44 @@ def measure_sharding(
         try:
             for table in bench.tables(parts):
                 printed.append(table)  # the tables before a failure are kept
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    print(*printed, ", ".join(f"{name}: {value}" for name, value in facts.items()), sep="\n")
+    for problem in sorted(bench.problems):
+        print(f"Note: {problem}")
+    return 1 if bench.problems else 0
+
+
+@app.command(name="scaling")
+def measure_scaling(
+    *,
+    only: Literal["migration", "shards"] | None = None,
+    keys: PositiveInt = 300_000,
+    seconds: PositiveFloat = 3.0,
+    commands: PositiveInt = 20_000,
+) -> int:
+    """Measure slot migrations, and CPU time per command with 1 to 8 shards. Prints Markdown tables: under 3 minutes.
+
+    Parameters
+    ----------
+    only
+        Run only this part.
+    keys
+        Number of keys in the cluster; each migration moves a quarter of them.
+    seconds
+        Duration of the runs that measure the peak load, and the latency before a migration.
+    commands
+        Number of commands in each measurement of CPU time; four times as many if they are pipelined.
+    """
+    with _prepared(Load("", pipeline=1, seconds=seconds, keyspace=keys)) as (base, facts):
+        if base.driver.binary is None:
+            raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+        bench, printed = ScalingBench(base, commands), []
+        try:
+            if only != "shards":
+                printed.append(bench.migration_table())
+            if only != "migration":
+                printed.append(bench.cpu_table())
         except (PeerError, ServerError, DriverError) as error:
             bench.problems.add(f"the benchmark stopped: {error}")
     print(*printed, ", ".join(f"{name}: {value}" for name, value in facts.items()), sep="\n")

@@ -135,13 +135,20 @@ def start_respkv_single(
 
 @contextmanager
 def start_respkv_cluster(
-    directory: Path, shards: int, appendfsync: str, code: Path = REPOSITORY, **options: str
+    directory: Path,
+    shards: int,
+    appendfsync: str,
+    code: Path = REPOSITORY,
+    *,
+    nodes: int = NODES,
+    replicas: int = NODES,
+    **options: str,
 ) -> Iterator[Target]:
-    """Starts three nodes that each replicate every shard. The target is node one, which leads shard 0."""
-    first = free_ports(NODES)
-    ports = [first + i for i in range(NODES)]
-    arguments = ["cluster", str(directory / "data"), "--nodes", str(NODES), "--shards", str(shards)]
-    arguments += ["--replicas", str(NODES), "--port", str(first)]
+    """Starts a cluster, by default three nodes that each replicate every shard. The target is shard 0's leader, n1."""
+    first = free_ports(nodes)
+    ports = [first + i for i in range(nodes)]
+    arguments = ["cluster", str(directory / "data"), "--nodes", str(nodes), "--shards", str(shards)]
+    arguments += ["--replicas", str(replicas), "--port", str(first)]
     options |= {"APPENDFSYNC": appendfsync}
     with _start_respkv(code, directory, arguments, options, ports, shards) as leaders:
         yield _respkv_target(first, ports, leaders, shards, appendfsync)
@@ -181,8 +188,6 @@ def _leaders(ports: list[int], shards: int) -> dict[str, int]:
     leaders: dict[str, int] = {}
     for port in ports:
         states = {name: fields(text) for name, text in ask_info(port, "raft").items() if "role=" in text}
-        if len(states) != shards:
-            raise ServerError(f"INFO raft on port {port} lists {len(states)} shards, not {shards}")
         for shard, state in states.items():
             if state["role"] != "leader":
                 continue
@@ -190,7 +195,7 @@ def _leaders(ports: list[int], shards: int) -> dict[str, int]:
                 raise ServerError(f"{shard} has two leaders: ports {leaders[shard]} and {port}")
             leaders[shard] = port
     if len(leaders) != shards:
-        raise ServerError(f"{shards - len(leaders)} of {shards} shards have no leader")
+        raise ServerError(f"{len(leaders)} shards have a leader, not {shards}")
     return leaders
 
 

@@ -122,12 +122,12 @@ class ShardingBench:
             cpu, rps = ratios(ours, theirs, "server_cpu_us"), ratios(ours, theirs, "rps")
             is_met = median(cpu) <= 1 + SLOWDOWN_MAX and median(rps) >= 1 - SLOWDOWN_MAX
             cpu_us = f"{_median(ours, 'server_cpu_us'):.1f}"
-            rows.append([title, cpu_us, _spread(cpu), _rate(ours), _spread(rps), _verdict(is_met)])
+            rows.append([title, cpu_us, _spread(cpu), _rate(ours), _spread(rps), format_verdict(is_met)])
         columns = ["Command", "CPU us", "Ratio (quartiles)", "ops/s", "Ratio (quartiles)", f"Within {SLOWDOWN_MAX:.0%}"]
         return markdown(f"Single-shard commands on {nodes} with three shards, relative to {against}", columns, rows)
 
     def _crossing(self, target: Target) -> str:
-        tags = _hash_tags(target.port)
+        tags = hash_tags(target.port)
         commands = _crossing_commands(target.port, tags)
         nodes = {"n1": target, "n2": replace(target, port=target.port + 1)}
         cases: dict[Any, Case] = {}
@@ -141,14 +141,14 @@ class ShardingBench:
         for title in dict.fromkeys(title for title, _ in cases):
             to_set = {name: median(ratios(samples[title, name], samples[_SET, name], "p50_ms")) for name in nodes}
             latencies = [f"{_median(samples[title, name], 'p50_ms'):.2f} ({to_set[name]:.1f})" for name in nodes]
-            verdict = _verdict(max(to_set.values()) <= MSET_LATENCY_RATIO_MAX) if title in _MSETS else ""
+            verdict = format_verdict(max(to_set.values()) <= MSET_LATENCY_RATIO_MAX) if title in _MSETS else ""
             rows.append([title, *latencies, _rate(samples[title, "loaded"]) if title in commands else "", verdict])
         columns = ["Command", *(f"One client at {name}, p50 ms (ratio to `SET`)" for name in nodes)]
         columns += [f"{self.bench.load.connections} clients at n1, ops/s", f"At most {MSET_LATENCY_RATIO_MAX:g} times"]
         return markdown(f"Three nodes; leaders: {target.facts['leaders']}", columns, rows)
 
     def _interference(self, target: Target) -> str:
-        _, one, two = _hash_tags(target.port)
+        _, one, two = hash_tags(target.port)
         others = {"Single-shard `MSET`": _mset(one, one), "Cross-shard `MSET`": _mset(one, two)}
         rows = []
         for title in ("`SET`", "`GET`"):
@@ -186,7 +186,7 @@ class ShardingBench:
             baseline = samples.pop("one shard")
             for name, own in samples.items():
                 found = ratios(own, baseline, "rps")
-                verdict = "" if library == "bullmq" else _verdict(median(found) >= JOB_RATIO_MIN)
+                verdict = "" if library == "bullmq" else format_verdict(median(found) >= JOB_RATIO_MIN)
                 rows.append([name, _rate(baseline), _rate(own), _spread(found), verdict])
         columns = ["Library", "One shard", "Three shards", "Ratio (quartiles)", f"At least {JOB_RATIO_MIN}"]
         return markdown(f"Jobs per second on three nodes, with {JOB_CLIENTS} clients", columns, rows)
@@ -221,7 +221,7 @@ def choose_parts(only: str, against: Path | None) -> list[str]:
 # -- workloads
 
 
-def _hash_tags(port: int) -> list[str]:
+def hash_tags(port: int) -> list[str]:
     """Returns one hash tag, with its braces, for each shard."""
     shards: Any = ask(port, "CLUSTER", "SHARDS")
     tags = []
@@ -302,7 +302,7 @@ def _spread(values: list[float]) -> str:
     return f"{middle:.2f} ({low:.2f} to {high:.2f})"
 
 
-def _verdict(is_met: bool) -> str:
+def format_verdict(is_met: bool) -> str:
     return "met" if is_met else "MISSED"
 
 
