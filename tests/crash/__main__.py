@@ -18,12 +18,13 @@ from typing import Literal
 
 from cyclopts import App
 
-from tests.crash import change_faults, measure, queues
+from tests.crash import change_faults, measure, migration_faults, queues
 from tests.crash.bank import BankTrial
 from tests.crash.growth import MembershipTrial
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, unavailable_reason
 from tests.crash.nemesis import FAULTS
+from tests.crash.scaling import ScalingTrial
 from tests.crash.trial import Trial
 from tests.support.cluster import running_cluster
 
@@ -32,6 +33,7 @@ MEMBERSHIP_EVERY = 3  # a trial whose seed is a multiple of this changes the mem
 BANK_EVERY = 2  # of the other trials, one whose seed is a multiple of this is a `BankTrial`
 THINK_S = 0.01  # a client's mean pause; the test suite uses a longer one to save CPU time
 TRIAL_S = 45.0  # then the trial is verified, and the next one starts with a new cluster
+KILLS_PER_TRIAL = 20
 FAILOVER_GOAL_MS = 1500
 ROLLING_GOAL_MS = 500
 INSIDE = "CRASH_ISOLATED"
@@ -87,6 +89,28 @@ def members(*, seed: int = 0, count: int = 0, shards: int = 0, only: str = "", g
     while deck:
         _membership_trial(seed, shards, deck, until=float("inf"), grow=grow)
         seed += 1
+    return 0
+
+
+@app.command
+def shards(*, seed: int = 0, only: str = "") -> int:
+    """Add and remove shards, and kill every role at every step of a migration. There are 59 such combinations.
+
+    Parameters
+    ----------
+    only
+        Words that a combination must contain, separated by commas, such as "target,prepared".
+    """
+    seed = seed or random.randrange(1, 1 << 30)
+    kills = [kill for kill in migration_faults.all_kills() if all(word in str(kill) for word in only.split(","))]
+    if not kills:
+        print(f"--only: no combination contains {only!r}", file=sys.stderr)
+        return 2
+    random.Random(seed).shuffle(kills)
+    for start in range(0, len(kills), KILLS_PER_TRIAL):
+        with _scratch() as directory, ScalingTrial(directory / "cluster", seed=seed + start, shards=2) as trial:
+            migration_faults.run(trial, kills[start : start + KILLS_PER_TRIAL])
+            print(f"seed {seed + start}, slot migrations: {trial.verify()}", flush=True)
     return 0
 
 

@@ -17,7 +17,7 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -30,7 +30,7 @@ from respkv.admin.transfer.backup import write_backup
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
 from tests.crash.trial import Trial
-from tests.support.cluster import NodeProcess
+from tests.support.cluster import NodeProcess, TestCluster
 
 TELLERS = 32
 ACCOUNTS = [b"account:%d" % number for number in range(40)]
@@ -78,7 +78,7 @@ class Actor(threading.Thread):
 
     think_s = 0.05
 
-    def __init__(self, bank: BankTrial, node: NodeProcess, name: str) -> None:
+    def __init__(self, bank: Bank, node: NodeProcess, name: str) -> None:
         super().__init__(name=name, daemon=True)
         self.bank = bank
         self.node = node
@@ -170,18 +170,19 @@ class Teller(Actor):
 
 
 class Auditor(Actor):
-    """Reads all accounts at once, in each way in turn."""
+    """Reads all accounts at once, in each of `ways` in turn."""
 
     think_s = 0.1
+    ways: tuple[str, ...] = ("sum by MGET", "sum by MULTI", "sum by script")
 
     def step(self) -> None:
-        ways = {
+        commands = {
             "sum by MGET": [("MGET", *ACCOUNTS)],
             "sum by MULTI": [("MULTI",), *(("GET", account) for account in ACCOUNTS), ("EXEC",)],
             "sum by script": [(self.random.choice(("EVAL", "EVAL_RO")), READ_ALL, 0, *ACCOUNTS)],
         }
-        way = list(ways)[self.replies % len(ways)]
-        balances = self.call(*ways[way])
+        way = self.ways[self.replies % len(self.ways)]
+        balances = self.call(*commands[way])
         assert (len(balances), sum(map(int, balances))) == (len(ACCOUNTS), 0), (way, balances)
         self.bank.successes.append(way)
 
@@ -220,78 +221,50 @@ class Exporter(Actor):
         self.bank.successes.append("export")
 
 
-class BankTrial(Trial):
-    """A `Trial` whose clients are those of this module.
+class Bank:
+    """The actors of one cluster, and the record of what they did.
 
     Attributes:
         transfers: every transfer that was attempted, by id.
         successes: the kind of each successful operation.
-        crossed_at: when each transfer between two shards was acknowledged.
-        pauses_s: for how long there was no such acknowledgement after each `kill_coordinator`.
+        shards: the shard of each account when the bank opened.
+        crossed_at: when each transfer between two of those shards was acknowledged.
     """
 
-    def __init__(self, directory: Path, *, tellers: int = TELLERS, **options: Any) -> None:
-        super().__init__(directory, clients_per_node=0, watchers=False, **options)
+    def __init__(self, cluster: TestCluster, seed: int) -> None:
+        self.cluster = cluster
+        self.seed = seed
         self.transfers: dict[bytes, Transfer] = {}
         self.successes: list[str] = []
-        self.crossed_at: list[float] = []
-        self.pauses_s: list[float] = []
         self.shards: dict[bytes, int] = {}
+        self.crossed_at: list[float] = []
         self.actors: list[Actor] = []
-        self._tellers = tellers
 
-    @property
-    def connections(self) -> list[Any]:
-        return self.actors
+    def open(self, counts: Mapping[type[Actor], int], think_s: Mapping[type[Actor], float] | None = None) -> None:
+        """Creates the accounts, and starts `counts` actors of each kind, spread over the nodes.
 
-    def __enter__(self) -> Self:
-        super().__enter__()
-        try:
-            self._open_bank()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def _open_bank(self) -> None:
+        `think_s` overrides the mean pause between the steps of a kind of actor.
+        """
         cluster, nodes = self.cluster, self.cluster.nodes
-        cluster.nodes[0].call("MSET", *(word for account in ACCOUNTS for word in (account, b"0")))
-        self.shards = {account: cluster.shard_of(account) for account in ACCOUNTS}
-        counts = {Teller: self._tellers, Auditor: len(nodes), Producer: len(nodes), Worker: len(nodes), Exporter: 1}
+        nodes[0].call("MSET", *(word for account in ACCOUNTS for word in (account, b"0")))
+        self.shards = dict(zip(ACCOUNTS, cluster.shards_of(ACCOUNTS), strict=True))
         for kind, count in counts.items():
             self.actors += [kind(self, nodes[i % len(nodes)], f"{kind.__name__}{i}") for i in range(count)]
-        queue_shard = cluster.shard_of(QUEUE)
-        elsewhere = (key for i in range(1000) if cluster.shard_of(key := b"taken:%d" % i) != queue_shard)
+        lists = (b"taken:%d" % i for i in range(1000))
+        if cluster.shard_count > 1:
+            queue_shard = cluster.shard_of(QUEUE)
+            lists = (key for key in lists if cluster.shard_of(key) != queue_shard)
         for actor in self.actors:
             if isinstance(actor, Teller):
                 actor.key = b"ledger:" + actor.name.encode()
             elif isinstance(actor, Worker):
-                actor.key = next(elsewhere)
+                actor.key = next(lists)
+            actor.think_s = (think_s or {}).get(type(actor), actor.think_s)
             actor.start()
-        self.wait_for_progress()
 
-    def wait_for_progress(self, connections: Sequence[Any] | None = None, replies: int = 1) -> None:
-        super().wait_for_progress(connections, replies)
-        self._raise_faults()
-
-    def _raise_faults(self) -> None:
+    def raise_faults(self) -> None:
         for actor in self.actors:
             assert actor.fault is None, f"{actor.name}: {actor.fault}"
-
-    def kill_coordinator(self, down_s: float) -> None:
-        """Kills the leader of shard 0, restarts it after `down_s`, and records the pause of cross-shard writes."""
-        self.cycles += 1
-        victim = self.cluster.leader(0)
-        self.record_event(f"kill the coordinator {victim.name}, for {down_s:.1f} s")
-        killed_at = time.monotonic()
-        victim.kill()
-        time.sleep(down_s)
-        self.heal_all()
-        self.wait_for_progress()
-        times = [killed_at, *sorted(at for at in self.crossed_at if at > killed_at), time.monotonic()]
-        self.pauses_s.append(max(end - start for start, end in pairwise(times) if start < killed_at + IN_FLIGHT_S))
-
-    # -- verification
 
     def acknowledged(self) -> dict[Actor, list[bytes]]:
         return {actor: actor.acknowledged.copy() for actor in self.actors}
@@ -309,19 +282,70 @@ class BankTrial(Trial):
         balances = {account: int(data[account]) for account in ACCOUNTS}
         assert balances == _balances(map(self.transfers.__getitem__, transfers)), "balances differ from the ledgers"
 
+    def verify(self) -> None:
+        """Checks the final state through every node. The actors must have stopped."""
+        self.raise_faults()
+        lists = [QUEUE, *(actor.key for actor in self.actors if actor.key)]
+        for node in self.cluster.nodes:
+            self.check(_read_all(node, lists), self.acknowledged())
+
+
+class BankTrial(Trial):
+    """A `Trial` whose only clients are the actors of a `Bank`.
+
+    Attributes:
+        pauses_s: for how long no cross-shard transfer was acknowledged after each `kill_coordinator`.
+    """
+
+    def __init__(self, directory: Path, *, tellers: int = TELLERS, **options: Any) -> None:
+        super().__init__(directory, clients_per_node=0, watchers=False, **options)
+        self.bank = Bank(self.cluster, self.seed)
+        self.pauses_s: list[float] = []
+        self._tellers = tellers
+
+    @property
+    def connections(self) -> list[Any]:
+        return self.bank.actors
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        try:
+            nodes = len(self.cluster.nodes)
+            self.bank.open({Teller: self._tellers, Auditor: nodes, Producer: nodes, Worker: nodes, Exporter: 1})
+            self.wait_for_progress()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def wait_for_progress(self, connections: Sequence[Any] | None = None, replies: int = 1) -> None:
+        super().wait_for_progress(connections, replies)
+        self.bank.raise_faults()
+
+    def kill_coordinator(self, down_s: float) -> None:
+        """Kills the leader of shard 0, restarts it after `down_s`, and records the pause of cross-shard writes."""
+        self.cycles += 1
+        victim = self.cluster.leader(0)
+        self.record_event(f"kill the coordinator {victim.name}, for {down_s:.1f} s")
+        killed_at = time.monotonic()
+        victim.kill()
+        time.sleep(down_s)
+        self.heal_all()
+        self.wait_for_progress()
+        times = [killed_at, *sorted(at for at in self.bank.crossed_at if at > killed_at), time.monotonic()]
+        self.pauses_s.append(max(end - start for start, end in pairwise(times) if start < killed_at + IN_FLIGHT_S))
+
     def verify(self) -> str:
         self.record_event("verifying")
         self.stop_clients()
-        self._raise_faults()
+        self.bank.verify()
         for node in self.cluster.nodes:
-            self.check(
-                _read_all(node, [QUEUE, *(actor.key for actor in self.actors if actor.key)]), self.acknowledged()
-            )
             assert "command_failed" not in node.log(), node.log()[-5000:]
         self.cluster.assert_replicas_equal()
-        errors = sum((actor.errors for actor in self.actors), Counter())
+        successes = Counter(self.bank.successes)
+        errors = sum((actor.errors for actor in self.bank.actors), Counter())
         pauses = ", ".join(f"{pause_s:.2f}" for pause_s in sorted(self.pauses_s))
-        return f"{self.cycles} faults, {dict(Counter(self.successes))}, errors {dict(errors)}: everything adds up" + (
+        return f"{self.cycles} faults, {dict(successes)}, errors {dict(errors)}: everything adds up" + (
             f"; cross-shard writes paused for {pauses} s after the coordinator was killed" if pauses else ""
         )
 

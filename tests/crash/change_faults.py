@@ -181,7 +181,7 @@ class _Watcher:
         if role == "all nodes":
             return cluster.running
         if role in ("leader", "coordinator"):
-            return [_last_elected(cluster.nodes, shard if role == "leader" else 0)]
+            return [last_elected(cluster.nodes, shard if role == "leader" else 0)]
         before, after = self._before[shard], set(self._status["shards"][shard]["replicas"])
         return [cluster[self._trial.random.choice(sorted(after - before if role == "new node" else before - after))]]
 
@@ -190,7 +190,7 @@ def _first_running(nodes: Sequence[NodeProcess]) -> NodeProcess:
     return next(node for node in reversed(nodes) if node.running)
 
 
-def _last_elected(nodes: Sequence[NodeProcess], shard: int) -> NodeProcess:
+def last_elected(nodes: Sequence[NodeProcess], shard: int) -> NodeProcess:
     def term(node: NodeProcess) -> int:
         return max(map(int, re.findall(rf"leader_elected +shard={shard} term=(\d+)", node.log())), default=-1)
 

@@ -24,7 +24,6 @@ from tests.crash.network import Mesh
 from tests.crash.trial import Trial
 from tests.support.cluster import STABLE_LINKS, START_S, STOP_S, NodeProcess, wait_until
 
-BULK_KEYS = 60
 BULK_VALUE = bytes(range(256)) * 400
 OPTIONS = {
     "JOURNAL_SEGMENT_BYTES": "1mb",
@@ -48,6 +47,8 @@ class MembershipTrial(Trial):
         removed: the nodes that have left the cluster. `cluster.nodes` has the others.
     """
 
+    bulk_keys = 60
+
     def __init__(
         self, directory: Path, *, seed: int = 1, nodes: int = 1, shards: int = 3, network: str = "plain", **options: Any
     ) -> None:
@@ -66,9 +67,8 @@ class MembershipTrial(Trial):
         try:
             cluster, first = self.cluster, self.cluster.nodes[0]
             application.install(first)
-            keys = [cluster.keys_of_shard(shard, 1)[0] for shard in range(cluster.shard_count)]
-            self.ledger = Ledger([key[key.index("{") + 1 : key.index("}")] for key in keys])
-            for number in range(BULK_KEYS):
+            self.ledger = Ledger(self._application_tags())
+            for number in range(self.bulk_keys):
                 first.call("SET", f"bulk:{number}", BULK_VALUE, timeout_s=START_S)
             for node in cluster.nodes:
                 self._start_application(node)
@@ -82,6 +82,11 @@ class MembershipTrial(Trial):
         super().close()
         for node in self.removed:
             node.kill()
+
+    def _application_tags(self) -> list[str]:
+        """Returns one hash tag for each shard."""
+        keys = [self.cluster.keys_of_shard(shard, 1)[0] for shard in self.cluster.shard_ids]
+        return [key[key.index("{") + 1 : key.index("}")] for key in keys]
 
     def _start_application(self, node: NodeProcess) -> None:
         added: list[Connection] = [kind(node, self.ledger) for kind in (Subscriber, Producer, Consumer)]
@@ -176,10 +181,11 @@ class MembershipTrial(Trial):
 
         The clients of a removed node may lose their connection, but must not get an error either.
         """
-        errors = {each.name: each.errors[:3] for each in self.connections if each.errors}
+        connections = [each for each in self.connections if isinstance(each, Connection)]
+        errors = {each.name: each.errors[:3] for each in connections if each.errors}
         assert not errors, errors
         members = self.cluster.nodes
-        for each in self.connections:
+        for each in connections:
             assert each.node not in members or each.cluster_view or not each.reconnects, f"{each.name} was disconnected"
             if isinstance(each, Subscriber):
                 assert not each.gaps, f"{each.name} has missed messages from {each.gaps}"
@@ -190,7 +196,8 @@ class MembershipTrial(Trial):
         for node in self.cluster.nodes:
             self.ledger.check(node)
             with node.client() as client:
-                assert client.mget([f"bulk:{number}" for number in range(BULK_KEYS)]) == [BULK_VALUE] * BULK_KEYS
+                keys = [f"bulk:{number}" for number in range(self.bulk_keys)]
+                assert client.mget(keys) == [BULK_VALUE] * len(keys)
         for connection in self.applications:
             lost = [text for _, text in connection.errors if re.match(r"NOSCRIPT|NOPERM|WRONGPASS|NOAUTH|ERR", text)]
             assert not lost, f"{connection.name}: {lost[:3]}"

@@ -127,6 +127,7 @@ class Traffic:
         self.faults: list[str] = []
         self._lock = threading.Lock()
         self._producing = self._working = True
+        self._is_aborted = False
         self._producers = [threading.Thread(target=self._produce, args=(node,)) for node in nodes]
         self._workers = [threading.Thread(target=self._work, args=(node, i)) for node in nodes for i in range(2)]
         for thread in self._producers + self._workers:
@@ -162,7 +163,8 @@ class Traffic:
 
     def _finish(self, queue: Any, worker: str, job: bytes) -> None:
         while (found := self._ask(queue.finish, worker, job)) is None:
-            pass
+            if self._is_aborted:
+                return
         with self._lock:
             self.finishes[job] += found
             self.finished.setdefault(job, time.monotonic())
@@ -188,6 +190,11 @@ class Traffic:
         self._working = False
         for thread in self._workers:
             thread.join()
+
+    def abort(self) -> None:
+        """Makes the threads end without finishing their jobs, even if no node responds."""
+        self._producing = self._working = False
+        self._is_aborted = True
 
     def check(self) -> None:
         lost = self.put - self.finished.keys()

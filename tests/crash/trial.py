@@ -178,12 +178,7 @@ class Trial:
         return [client for client in self.clients if client.node in nodes and not client.cluster_view]
 
     def _check_spared(self, kind: str, spared: Sequence[NodeProcess], since: float) -> None:
-        """Asserts that the clients of spared nodes saw no error.
-
-        A node without a replica cannot learn the outcome of a write whose leader died, so errors there are legitimate.
-        """
-        if self.replicas < len(self.cluster.nodes):
-            return
+        """Asserts that the clients of spared nodes saw no error."""
         for client in self.clients_of(spared):
             errors = [text for at, text in client.errors if at >= since]
             assert not errors, f"{kind}: client {client.name} of {client.node.name}, which was spared, saw {errors[:3]}"

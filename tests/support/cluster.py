@@ -18,7 +18,7 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ import redis
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cli import cluster as cluster_command
+from respkv.cluster.slots import slot_of
 from tests.support.engines import ENGINE
 
 POLL_S = 0.02
@@ -85,6 +86,13 @@ def environment(options: Mapping[str, str]) -> dict[str, str]:
     return kept | {"PYTHONPATH": path} | {f"RESPKV_{name}": value for name, value in options.items()}
 
 
+def _respkv(constants: Mapping[str, float], launcher: str = "") -> list[str]:
+    """Returns the command that runs respkv with other module constants."""
+    if not constants and not launcher:
+        return [sys.executable, "-m", "respkv"]
+    return [sys.executable, "-m", launcher or "tests.support.with_constants", json.dumps(constants)]
+
+
 def free_ports(count: int) -> int:
     """Returns the first of `count` consecutive free ports whose cluster, peer and TLS ports are also free.
 
@@ -116,7 +124,8 @@ class NodeProcess:
     """One node of a test cluster: its directory, its ports and, while it runs, its process.
 
     `prefix` is prepended to the command line (to run the node through a wrapper). `variables` are added to its
-    environment. `constants` overrides module constants by their dotted names.
+    environment. `constants` overrides module constants by their dotted names. `launcher` is a module that runs instead
+    of `tests.support.with_constants`, with the same arguments.
     """
 
     def __init__(
@@ -127,6 +136,7 @@ class NodeProcess:
         self.prefix: list[str] = []
         self.variables: dict[str, str] = {}
         self.constants: Mapping[str, float] = {}
+        self.launcher = ""
         self.name = name
         self.port = port
         self.cluster_port = port + CLUSTER_PORT_OFFSET
@@ -139,8 +149,7 @@ class NodeProcess:
     def start(self) -> None:
         """Starts the node without waiting for it to accept connections."""
         assert not self.running
-        module = ["tests.support.with_constants", json.dumps(self.constants)] if self.constants else ["respkv"]
-        server = [sys.executable, "-m", *module, "server", "--config", str(self.directory / "respkv.toml")]
+        server = [*_respkv(self.constants, self.launcher), "server", "--config", str(self.directory / "respkv.toml")]
         server += ["--enable-debug-command", "yes"]
         if self.host != "127.0.0.1":
             server += ["--protected-mode", "no"]
@@ -218,6 +227,21 @@ class NodeProcess:
         with Client(Address(self.host, self.port, self.options.get("REQUIREPASS", "")), timeout_s) as client:
             return client.call(*args)
 
+    def operate(self, *words: str, constants: Mapping[str, float] | None = None) -> subprocess.CompletedProcess[str]:
+        """Runs `respkv WORDS --url ...` against this node. `constants` applies to the command line."""
+        password = self.options.get("REQUIREPASS")
+        url = f"redis://{f':{password}@' if password else ''}{self.host}:{self.port}"
+        return subprocess.run(
+            [*_respkv(constants or {}), *words, "--url", url],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=2 * START_S,
+            cwd=ROOT,
+            env=environment({}),
+            check=False,
+        )
+
     def info(self) -> dict[str, str]:
         return parse_info(self.call("INFO", "everything").decode())
 
@@ -242,7 +266,8 @@ class NodeProcess:
 class TestCluster:
     """A cluster of nodes n1, n2, ... with their data in `node-1`, `node-2`, ... under one directory.
 
-    `constants` applies to every node, including those that join later; see `NodeProcess`.
+    `constants` applies to every node, including those that join later; see `NodeProcess`. `shard_ids` are the
+    numbers of the shards; call `refresh_shards` after adding or removing one.
     """
 
     __test__ = False  # stops pytest from collecting this class
@@ -259,7 +284,7 @@ class TestCluster:
         **options: str,
     ) -> None:
         self.directory = directory
-        self.shard_count = shards
+        self.shard_ids = list(range(shards))
         self.options = DEFAULT_OPTIONS | options
         self.constants = constants or {}
         self.port = port or free_ports(nodes)
@@ -281,6 +306,20 @@ class TestCluster:
     @property
     def running(self) -> list[NodeProcess]:
         return [node for node in self.nodes if node.running]
+
+    @property
+    def shard_count(self) -> int:
+        return len(self.shard_ids)
+
+    def refresh_shards(self) -> None:
+        """Waits until all running nodes have a cluster map without a running change, and takes `shard_ids` from it."""
+
+        def agreed_shards() -> list[int] | None:
+            seen = [json.loads(node.call("CLUSTER", "CHANGE", "STATUS")) for node in self.running]
+            is_agreed = seen[0]["change"] is None and len({each["revision"] for each in seen}) == 1
+            return [shard["id"] for shard in seen[0]["shards"]] if is_agreed else None
+
+        self.shard_ids = wait_until(agreed_shards, "all nodes have seen the change end")
 
     # -- lifecycle
 
@@ -323,19 +362,7 @@ class TestCluster:
 
     def operate(self, *words: str, through: NodeProcess | None = None) -> subprocess.CompletedProcess[str]:
         """Runs `respkv WORDS --url ...` against a member, by default the first that is running."""
-        node = through or self.running[0]
-        password = node.options.get("REQUIREPASS")
-        url = f"redis://{f':{password}@' if password else ''}{node.host}:{node.port}"
-        return subprocess.run(
-            [sys.executable, "-m", "respkv", *words, "--url", url],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=2 * START_S,
-            cwd=ROOT,
-            env=environment({}),
-            check=False,
-        )
+        return (through or self.running[0]).operate(*words)
 
     def change(self, *words: str, through: NodeProcess | None = None) -> str:
         """Runs a membership change such as `shard replicas 3` to its end, and returns its output."""
@@ -352,7 +379,7 @@ class TestCluster:
     def _has_leaders(self) -> bool:
         seen = [node.shards() for node in self.running]
         names = {node.name for node in self.running}
-        for shard in range(self.shard_count):
+        for shard in self.shard_ids:
             leaders = {shards[shard]["leader"] for shards in seen if shard in shards}
             if len(leaders) != 1 or not leaders <= names:
                 return False
@@ -383,7 +410,7 @@ class TestCluster:
         seen = [node.shards() for node in self.running]
         found = [
             {int(shards[shard][field]) for shards in seen if shard in shards for field in ("applied", "last")}
-            for shard in range(self.shard_count)
+            for shard in self.shard_ids
         ]
         return [min(indexes) for indexes in found] if all(len(indexes) == 1 for indexes in found) else None
 
@@ -426,7 +453,7 @@ class TestCluster:
 
     def digests(self) -> dict[int, dict[str, str]]:
         """Returns the DEBUG DIGEST of every running replica as a mapping of shard -> node id -> digest."""
-        found: dict[int, dict[str, str]] = {shard: {} for shard in range(self.shard_count)}
+        found: dict[int, dict[str, str]] = {shard: {} for shard in self.shard_ids}
         for node in self.running:
             for shard in node.shards():
                 digest = node.call("DEBUG", "DIGEST", "SHARD", str(shard), timeout_s=30)
@@ -443,15 +470,17 @@ class TestCluster:
             # Digests are comparable only at one index. An expiry or a timed-out write can add an entry between them.
             assert self.wait_settled() != indexes, differing
 
-    def shard_of(self, key: bytes | str) -> int:
-        """Returns the shard that owns `key` according to CLUSTER SHARDS."""
-        node = self.running[0]
-        slot = node.call("CLUSTER", "KEYSLOT", key)
-        for number, shard in enumerate(node.call("CLUSTER", "SHARDS")):
+    def shards_of(self, keys: Iterable[bytes]) -> list[int]:
+        """Returns the shard that owns each key according to CLUSTER SHARDS."""
+        owners: dict[int, int] = {}
+        for number, shard in zip(self.shard_ids, self.running[0].call("CLUSTER", "SHARDS"), strict=True):
             ranges = dict(zip(shard[::2], shard[1::2], strict=True))[b"slots"]
-            if any(first <= slot <= last for first, last in zip(ranges[::2], ranges[1::2], strict=True)):
-                return number
-        raise AssertionError(f"no shard has slot {slot}")
+            for first, last in zip(ranges[::2], ranges[1::2], strict=True):
+                owners |= dict.fromkeys(range(first, last + 1), number)
+        return [owners[slot_of(key)] for key in keys]
+
+    def shard_of(self, key: bytes | str) -> int:
+        return self.shards_of([key.encode() if isinstance(key, str) else key])[0]
 
     def keys_of_shard(self, shard: int, count: int, prefix: str = "k") -> list[str]:
         """Returns `count` keys that belong to `shard`."""

@@ -1,0 +1,43 @@
+"""A node with one shard that a released version has written gets a second shard."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.released import datatypes, workload
+from tests.released.version import VERSIONS, Version, check_data, single
+from tests.support.cluster import NodeProcess
+
+
+def contents(node: NodeProcess, version: Version) -> Any:
+    with node.client() as client:
+        return workload.contents(client), None if version.strings_only else datatypes.contents(node)
+
+
+@pytest.mark.parametrize("version", VERSIONS, ids=str)
+def test_a_released_directory_with_one_shard_grows(version: Version, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    with single(data, version.program(tmp_path / "program"), CLUSTER_SHARDS="1") as node, node.client() as client:
+        workload.begin(client)
+        workload.resume(client)
+        if not version.strings_only:
+            datatypes.write(node)
+        expected = contents(node, version)
+        assert node.stop() == 0
+
+    with single(data, CLUSTER_SHARDS="1") as node:
+        refused = node.operate("shard", "add", "--yes")
+        assert (refused.returncode, "respkv change upgrade" in refused.stderr) == (1, True), refused.stderr
+        for words in (("change", "upgrade"), ("shard", "add")):
+            done = node.operate(*words, "--yes")
+            assert done.returncode == 0, done.stderr
+        assert contents(node, version) == expected
+        assert node.stop() == 0
+    check_data(data)
+
+    with single(data, CLUSTER_SHARDS="1") as node:
+        assert len(node.call("CLUSTER", "SHARDS")) == 2
+        assert contents(node, version) == expected
