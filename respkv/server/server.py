@@ -333,6 +333,7 @@ class Server:
         owners, moved = len(router.owning_handles), moved_slots(router.topology, topology)
         for shard in topology.shards:
             self.handles[shard.id].route(shard.slot_epoch)
+            self.handles[shard.id].leadership.is_shard_removed = shard.is_removed
         router.follow(topology)
         self.cross_shard.follow(router.ownership)
         self.feed.follow(router.ownership.owning)

@@ -7,13 +7,16 @@ import socket
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from respkv.cluster.slots import SLOTS
 from respkv.resp.encoder import encode_commands
-from tests.integration.test_migration import cluster
+from respkv.shard.pipeline.batcher import finish
+from tests.integration.test_migration import cluster, raw_clients, waiters
 from tests.integration.test_replica_changes import connect
-from tests.support.handovers import Handovers, keys_of_migration
+from tests.support.handovers import ADD, Handovers, keys_of_migration, operate
 from tests.support.nodes import running_nodes
 from tests.support.stalls import tolerate_stalls
 from tests.unit.cluster.test_peers import until
@@ -128,5 +131,88 @@ def test_a_copy_starts_again_after_a_restart_of_a_single_node(tmp_path: Path, ha
             await client.delete(deleted)
             await handovers.complete([node])
             assert await client.mget(kept, deleted) == [b"new", None]
+
+    asyncio.run(scenario())
+
+
+def test_a_removed_shard_gets_no_more_withdrawals_or_probes(
+    tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], raw_clients(node.config.port, 1) as [client]:
+            assert await operate(node, ADD, wait=True) == 0
+            await handovers.begin(node, ["REMOVE-SHARD", "1"])
+            [queue] = keys_of_migration(node, 1)
+            client.send(f"BLPOP {queue} 0", "PING")
+            await until(lambda: waiters(node, 1) == 1)
+            with monkeypatch.context() as patch:  # a node that is cut off learns of the move only after the removal
+                patch.setattr(node.server.gate, "reroute_blocked", Mock())
+                patch.setattr(node.handles[1].blocked, "_register", Mock())
+                await handovers.complete([node])
+                await until(lambda: node.handles[1].group is None)
+            node.handles[1].timeout_s = 0.01
+            node.server.gate.reroute_blocked(range(SLOTS))
+            assert (await client.until("+PONG")).startswith("-TIMEOUT")
+            assert len(node.handles[1].blocked) == 0
+
+            coordinator = node.server.cross_shard.coordinator
+            coordinator._unavailable.add(1)
+            coordinator.tick()
+            assert not coordinator._unavailable
+
+    asyncio.run(scenario())
+
+
+def test_debug_populate_waits_at_the_gate(tmp_path: Path, handovers: Handovers) -> None:
+    async def scenario() -> None:
+        async with (
+            cluster(tmp_path, 1, **{"enable-debug-command": "yes"}) as [node],
+            raw_clients(node.config.port, 1) as [client],
+        ):
+            await handovers.begin(node)
+            await handovers.close_gates()
+            client.send("DEBUG POPULATE 20", "DBSIZE")
+            await until(lambda: bool(node.server.gate._deferred or node.server.gate._held))
+            assert not node.server.gate._held  # DBSIZE would be held if POPULATE had finished
+            await handovers.complete([node])
+            assert await client.until(":20") == "+OK :20"
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("misses_gate", [False, True])
+def test_dbsize_in_a_cluster_view_transaction_misses_no_moving_key(
+    tmp_path: Path, handovers: Handovers, monkeypatch: pytest.MonkeyPatch, misses_gate: bool
+) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], connect(node) as admin:
+            assert await operate(node, ADD, wait=True) == 0
+            await handovers.begin(node, ["REMOVE-SHARD", "1"])
+            await admin.mset(dict.fromkeys(keys_of_migration(node, 3), "moving"))
+            staying = next(key for key in "abcdefgh" if node.server.router.shard_of(key.encode()) == 0)
+            read, delayed, gate = node.handles[0].read, [], node.server.gate
+
+            def delay_outcome(caller: Any, *request: Any) -> None:
+                caller.pending += 1
+                read(caller, *request)
+                delayed.append(caller)
+
+            async with raw_clients(node.config.cluster_port, 1) as [client]:
+                with monkeypatch.context() as patch:
+                    patch.setattr(node.handles[0], "read", delay_outcome)
+                    client.send("MULTI", f"EXISTS {staying}", "DBSIZE", "EXEC", "PING")
+                    await until(lambda: bool(delayed))
+                if misses_gate:
+                    gate.unsubmitted = set()
+                    await handovers.complete([node])
+                else:
+                    handovers.is_postponed, handovers.is_held = False, True
+                    await until(lambda: gate.is_closed)
+                    assert await admin.ping()
+                    assert not handovers.held
+                finish(delayed[0])
+                await handovers.complete([node])
+                expected = "-CLUSTERDOWN slots have moved" if misses_gate else ":3"
+                assert (await client.until("+PONG")).startswith(f"+OK +QUEUED +QUEUED :0 {expected}")
 
     asyncio.run(scenario())

@@ -39,9 +39,11 @@ from respkv.resp.encoder import encode
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handler, Handlers
 from respkv.server.host.replicas import LocalReplicas
+from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.replica.replica import Replica
@@ -159,23 +161,29 @@ def _packed_threshold(call: Call) -> Reply:
     return OK
 
 
-def _populate(call: Call, router: SlotRouter) -> Later:
+def _populate(call: Call, route: CrossShardRoute) -> Later:
     count, *rest = call.args[2:]
     prefix, value_bytes = rest[0] if rest else b"key", at_least(0, rest[1], _NEGATIVE) if rest[1:] else 0
     return _start(
         call,
-        _create_keys(call, router, at_least(0, count, _NEGATIVE), prefix, value_bytes),
+        _create_keys(call, route.router, route.gate, at_least(0, count, _NEGATIVE), prefix, value_bytes),
         "not all keys were created",
     )
 
 
-async def _create_keys(call: Call, router: SlotRouter, count: int, prefix: bytes, value_bytes: int) -> Reply:
+async def _create_keys(
+    call: Call, router: SlotRouter, gate: Gate, count: int, prefix: bytes, value_bytes: int
+) -> Reply:
     """Implements DEBUG POPULATE: creates `count` keys from `prefix:0` on in the client's database, unless they exist.
 
     Key `prefix:N` gets the value `value:N`, truncated or zero-padded to `value_bytes` unless that is 0.
     """
     batch_size = max(1, min(_BATCH_KEYS, _BATCH_BYTES // max(1, value_bytes)))
     for first in range(0, count, batch_size):
+        while gate.is_closed:
+            opened = asyncio.Event()
+            gate.run(opened.set)
+            await opened.wait()
         batch = InternalBatch()
         for number in range(first, min(first + batch_size, count)):
             key, value = b"%b:%d" % (prefix, number), b"value:%d" % number

@@ -27,6 +27,7 @@ from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.transaction import exec_args
 
 
@@ -147,11 +148,16 @@ class Execution(MultiStepCall):
 
     def run(self) -> Generator[None, None, Reply]:
         plan = self._plan
+        others = plan.others
         if plan.is_cross_shard:
             self._submit_cross_shard()
         else:
             self._submit(plan.first)
-        if self.pending:
+        if self.pending and others:
+            plan.cross_shard.gate.unsubmitted.add(self)
+            yield
+            plan.cross_shard.gate.unsubmitted.discard(self)
+        elif self.pending:
             yield
         for shard in plan.first:
             result = self._results[shard]
@@ -163,7 +169,7 @@ class Execution(MultiStepCall):
                     for _, log_flush in plan.flushes:
                         log_flush(reply)
                 return reply
-        if others := plan.others:
+        if others:
             yield from self._run_others(others)
         self._collect()
         for position, log_flush in plan.flushes:
@@ -177,11 +183,13 @@ class Execution(MultiStepCall):
         return self._replies
 
     def _run_others(self, shards: list[int]) -> Generator[None, None, None]:
-        """Executes the parts of keyspace-wide commands on `shards`, after any slot handover that is in progress."""
-        gate = self._plan.cross_shard.gate
-        if gate.is_closed:
-            gate.run(self.done)
-            yield
+        """Executes the parts of keyspace-wide commands on `shards`.
+
+        They fail if this node has missed the gate and slots have moved, because they would skip keys or see them twice.
+        """
+        if self._plan.is_outdated:
+            self._results.update(dict.fromkeys(shards, outdated_routing()))
+            return
         self._submit(shards)
         if self.pending:
             yield

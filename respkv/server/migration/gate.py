@@ -61,11 +61,17 @@ class _Closure:
 
 
 class Gate:
-    """The gate of one node. `handles` has its interface to each shard, by shard number."""
+    """The gate of one node. `handles` has its interface to each shard, by shard number.
+
+    Attributes:
+        unsubmitted: the transactions that have been routed, but will submit some of their parts later. They do not wait
+            for the gate, which is not drained while there are any.
+    """
 
     def __init__(
         self, maps: MapStore, handles: Sequence[ShardHandle], clients: ClientRegistry, stats: MigrationStats
     ) -> None:
+        self.unsubmitted: set[object] = set()
         self._maps = maps
         self._handles = handles
         self._clients = clients
@@ -125,7 +131,7 @@ class Gate:
     def confirm_if_drained(self, send: Send) -> None:
         """Tells the coordinator, once per request, that the gate is closed and nothing is in flight."""
         closure = self._closure
-        if closure is None or closure.is_confirmed:
+        if closure is None or closure.is_confirmed or self.unsubmitted:
             return
         if not any(_has_requests_in_flight(self._handles[shard]) for shard in affected_shards(closure.migration)):
             closure.is_confirmed = True

@@ -241,6 +241,7 @@ class Coordinator:
             self._unavailable.clear()
             self._unreachable_since.clear()
             return
+        self._forget_removed_shards()
         if self._unreachable_since and not role.is_suspended:
             self._review_unreachable()
         for shard in sorted(self._unavailable):
@@ -259,6 +260,12 @@ class Coordinator:
         for branch in current.branches.values():
             if branch.awaited is not None and self._leader_of(branch.shard) != branch.node:
                 self._lose(current, branch)
+
+    def _forget_removed_shards(self) -> None:
+        for shard in self._unavailable | self._unreachable_since.keys():
+            if self._handles[shard].leadership.is_shard_removed:
+                self._unavailable.discard(shard)
+                self._unreachable_since.pop(shard, None)
 
     def _review_unreachable(self) -> None:
         """Transfers leadership if a shard that a transaction needed still has no reachable leader."""

@@ -222,6 +222,9 @@ class BlockedClients:
         return True
 
     def _on_withdraw_failed(self, blocked: BlockedClient, error: RespError) -> None:
+        if self._leadership.is_shard_removed:  # its wait queues are gone, and no retry would be answered
+            self._end(blocked, _maybe_served())
+            return
         if errors.is_admission_error(error) or error == outdated_routing():
             self._withdraw(blocked)  # the leader is alive, and will know whether the client was served
             return

@@ -31,11 +31,13 @@ class LeaderHint:
 
     Attributes:
         replicas: the nodes to which the cluster topology assigns the shard. The first is the *preferred leader*.
+        is_shard_removed: the shard was removed from the cluster, so it will never have a leader again.
     """
 
     def __init__(self, shard: Shard, node: str) -> None:
         self.shard = shard.id
         self.replicas = shard.replicas
+        self.is_shard_removed = False
         self.lease: Group | NoLease = NoLease()
         self._node = node
         self._candidates = shard.replicas  # the nodes to ask for the leader, in order
