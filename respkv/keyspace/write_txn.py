@@ -7,7 +7,8 @@ deletion) to the storage engine. One transaction spans all commands of an entry;
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from msgspec.structs import replace
@@ -33,7 +34,7 @@ from respkv.keyspace.system import (
 )
 from respkv.keyspace.usage import Frequency
 from respkv.keyspace.view import ReadView
-from respkv.storage.batch import CLEAR_FIELD, EXPIRED, Columns, Patch
+from respkv.storage.batch import CLEAR_FIELD, EXPIRED, GONE, Columns, Patch
 from respkv.storage.engine import Engine
 from respkv.storage.record import Record
 
@@ -145,6 +146,27 @@ class WriteTxn(ReadView):
         if batch is None:
             return False
         return batch.forgot or batch.changes.get(key, EXPIRED) is not EXPIRED
+
+    @contextmanager
+    def masking(self, keys: Sequence[bytes]) -> Iterator[None]:
+        """Makes `keys`, which belong to other shards, absent during the block, and then undoes all writes to them.
+
+        A slot migration may have stored such keys here, or may stage them in this same transaction.
+        """
+        changes = self.written.changes
+        before = {each: changes.get(each) for key in keys for each in (key, timer_key(key))}
+        changes.update(dict.fromkeys(keys, GONE))
+        try:
+            yield
+        finally:
+            for key, state in before.items():
+                if state is None:
+                    changes.pop(key, None)
+                else:
+                    changes[key] = state
+            for key in keys:
+                self.pages.changed.pop(key, None)
+                self.pages.drop(key)
 
     def _begin_write(self, key: bytes | None = None, keeps_value: bool = False) -> Changes:
         """Returns the open transaction's changes. If `key` is given, first signals it as ready to any clients blocked

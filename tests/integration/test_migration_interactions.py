@@ -216,3 +216,32 @@ def test_dbsize_in_a_cluster_view_transaction_misses_no_moving_key(
                 assert (await client.until("+PONG")).startswith(f"+OK +QUEUED +QUEUED :0 {expected}")
 
     asyncio.run(scenario())
+
+
+def test_cross_shard_commands_neither_see_nor_change_staged_keys(tmp_path: Path, handovers: Handovers) -> None:
+    async def scenario() -> None:
+        async with cluster(tmp_path, 1) as [node], connect(node) as client:
+            await handovers.begin(node)
+            await handovers.complete([node])
+            await handovers.begin(node, ["REMOVE-SHARD", "1"])
+            queue, members, fields = keys_of_migration(node, 3)
+            taken, result = [key for key in map(str, range(50)) if node.server.router.shard_of(key.encode()) == 0][:2]
+            await client.rpush(queue, "a", "b")
+            await client.sadd(members, "m")
+            await client.hset(fields, mapping=dict.fromkeys(map(str, range(2000)), "v"))
+            await client.hexpire(fields, 1000, "0")
+            target: Any = node.handles[0].state.writer
+            await until(lambda: all(key.encode() in target.engine for key in (queue, members, fields)))
+
+            assert await client.lmove(queue, taken, "RIGHT", "LEFT") == b"b"
+            assert await client.lrange(taken, 0, -1) == [b"b"]
+            async with client.pipeline() as transaction:  # the staged keys outlive these deletions for a moment
+                transaction.delete(members).sunionstore(result, members)
+                transaction.delete(queue).lmpop(2, queue, taken, direction="LEFT")
+                assert await transaction.execute() == [1, 0, 1, [taken.encode(), [b"b"]]]
+            assert await client.copy(fields, result)
+            await handovers.complete([node])
+            assert (await client.hlen(fields), await client.hlen(result), await client.dbsize()) == (2000, 2000, 2)
+            assert await client.hgetall(fields) == await client.hgetall(result)
+
+    asyncio.run(scenario())

@@ -30,6 +30,7 @@ from respkv.scripting import Ended
 from respkv.shard.cross_shard.round import Deferred
 from respkv.shard.cross_shard.steps import (
     CheckGroupRead,
+    Copy,
     CopyOut,
     Drop,
     IndirectKeys,
@@ -112,7 +113,14 @@ def _with_copies(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[b
     shards.wait()
     copies = [(key, payload, at_ms) for reply in copied for key, payload, at_ms in _checked(reply)]
     check_copied(sum(len(payload) for _, payload, _ in copies))
-    return shards.submit(home, step_args(WithCopies(copies), args))
+    return _execute_on(shards, home, args, keys, copies)
+
+
+def _execute_on(shards: Shards, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Copy]) -> Deferred:
+    """Executes a command on the shard `home`, where its `keys` of other shards are absent unless they have a copy."""
+    copied = {key for key, _, _ in copies}
+    absent = [key for key in dict.fromkeys(keys) if key not in copied and shards.shard_of(key) != home]
+    return shards.submit(home, step_args(WithCopies(copies, absent), args))
 
 
 def _rename(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
@@ -141,7 +149,7 @@ def _pop_first(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[by
     """
     types = _types(shards, keys)
     key = next(filter(types.get, keys), keys[0])
-    return _on(shards, key, args)
+    return _execute_on(shards, shards.shard_of(key), args, keys, [])
 
 
 def _check_move(shards: Shards, args: list[bytes], keys: Sequence[bytes], kind: int) -> Deferred | None:
@@ -149,7 +157,7 @@ def _check_move(shards: Shards, args: list[bytes], keys: Sequence[bytes], kind: 
 
     Returns the command's reply if the source key is absent, or None if the move should proceed.
     """
-    without_source = _on(shards, keys[1], args)
+    without_source = _execute_on(shards, shards.shard_of(keys[1]), args, keys, [])
     types = _types(shards, keys)
     _checked(without_source)
     if not types[keys[0]]:

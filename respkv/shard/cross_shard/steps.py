@@ -58,9 +58,13 @@ class CopyOut(_Step):
 
 
 class WithCopies(_Step):
-    """Creates `copies` temporarily, executes the command that `step_args` appended, and returns its reply."""
+    """Executes the command that `step_args` appended, and returns its reply.
+
+    Meanwhile `copies` exist and the keys `absent` do not, whatever a slot migration has stored here under their names.
+    """
 
     copies: list[Copy]
+    absent: list[bytes]
 
 
 class Drop(_Step):
@@ -146,7 +150,7 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callab
             case CopyOut():
                 return _copy_out(db, step.keys)
             case WithCopies():
-                return _with_copies(local, db, step.copies, args[2:])
+                return _with_copies(local, db, step, args[2:])
             case Drop():
                 return int(db.delete(step.key))
             case IndirectKeys():
@@ -184,20 +188,18 @@ def _copy_out(db: Db, keys: list[bytes]) -> list[Reply]:
     return copies
 
 
-def _with_copies(local: LocalShard, db: Db, copies: list[Copy], command: list[bytes]) -> Reply:
-    """Executes `command` while `copies` exist. They cause no keyspace events and are not written to the log."""
+def _with_copies(local: LocalShard, db: Db, step: WithCopies, command: list[bytes]) -> Reply:
+    """Executes `command` while the step's copies exist. They cause no keyspace events."""
     root = local.db
-    observer, root.observer = root.observer, None
-    try:
-        for copy in copies:
-            db.suspender.check()
-            _store_copy(db, *copy)
-    finally:
-        root.observer = observer
-    reply = local.run(sent_by(db.number, b"", command))
-    for key, _, _ in copies:
-        root.written.changes.pop(db.stored(key), None)
-    return reply
+    with root.masking([db.stored(key) for key in (*step.absent, *(copy[0] for copy in step.copies))]):
+        observer, root.observer = root.observer, None
+        try:
+            for copy in step.copies:
+                db.suspender.check()
+                _store_copy(db, *copy)
+        finally:
+            root.observer = observer
+        return local.run(sent_by(db.number, b"", command))
 
 
 def _store_copy(db: Db, key: bytes, payload: bytes, at_ms: int) -> None:
