@@ -11,6 +11,7 @@ import pytest
 
 from respkv.config.example import EXAMPLE_SECRET
 from respkv.node import manifest, stamps
+from respkv.raft import identity
 from tests.released.version import CURRENT, Version, single
 from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
@@ -63,6 +64,17 @@ def wait_identified(cluster: TestCluster) -> None:
         return len(found) == 3 and len({each.cluster for each in found}) == 1 and is_recorded
 
     wait_until(is_identified, "the nodes know each other")
+
+
+def wait_introduced(cluster: TestCluster) -> None:
+    """Waits until each node has stored the current journal id of both peers. bf34db6 keeps the last one it saw."""
+
+    def is_introduced() -> bool:
+        stored = {node.name: identity.read(node.directory / "journal") for node in cluster.nodes}
+        current = {f"0/{name}": found.incarnation for name, found in stored.items()}
+        return all(len(found.met.items() & current.items()) >= 2 for found in stored.values())
+
+    wait_until(is_introduced, "the nodes have stored each other's journal ids")
 
 
 def forget_manifests(*directories: Path) -> None:
@@ -246,6 +258,7 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
         other.start()
         write(other["n1"], "foreign")
         other.wait_settled()
+        wait_introduced(other)
         other.stop()
     with running_cluster(tmp_path / "cluster", shards=1, start=False) as cluster:
         n1, n2, n3 = cluster.nodes
@@ -254,6 +267,7 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
         cluster.start()
         write(n1, "first")
         cluster.wait_settled()
+        wait_introduced(cluster)
         assert n3.stop() == 0
         own, forked = save(n3.directory, tmp_path / "own"), save(n3.directory, tmp_path / "forked")
         write(n1, "second")
@@ -271,6 +285,7 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
         n3.kill()
         replace_directory(n3, own)
         cluster.start()
+        wait_introduced(cluster)
         for node in (n2, n1):
             assert node.stop() == 0
             CURRENT.run(node)
