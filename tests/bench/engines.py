@@ -17,7 +17,7 @@ from statistics import median
 from tests.bench.driver import Driver, DriverError, Load, Sample
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
-FILL_KEYS = 500_000  # per run of the load generator
+FILL_KEYS = 100_000  # per run of the load generator, which has a time limit
 WAIT_S = 1800.0
 POLL_S = 0.5
 COMPACTION_VALUE_BYTES = 500

@@ -95,13 +95,14 @@ class SlotCopy:
             self._dirty[key] = None
 
     @property
-    def _is_scanning(self) -> bool:
+    def is_scanning(self) -> bool:
+        """Whether keys or pages remain that the attempt has yet to find."""
         return self._scan is not None or bool(self._unscanned)
 
     @property
     def has_backlog(self) -> bool:
         """Whether the next part should follow at once."""
-        return self._is_scanning or self._large is not None or bool(self._queue) or len(self._dirty) >= PART_ROWS
+        return self.is_scanning or self._large is not None or bool(self._queue) or len(self._dirty) >= PART_ROWS
 
     @property
     def has_changes(self) -> bool:
@@ -122,7 +123,7 @@ class SlotCopy:
             if len(self._queue) < PART_ROWS:
                 self._refill()
             part.rows = self._read_queue(PART_ROWS, PART_BYTES, LARGE_BYTES)
-        if not self._is_scanning and (not self.has_backlog or self._passes >= PASSES_MAX):
+        if not self.is_scanning and (not self.has_backlog or self._passes >= PASSES_MAX):
             self.is_ready = True
         self._unacknowledged = part.rows
         return part
@@ -141,7 +142,7 @@ class SlotCopy:
 
         The attempt's state does not change, because the handover may still be aborted.
         """
-        if self.is_void or self._is_scanning or len(self._queue) + len(self._dirty) > FINAL_ROWS:
+        if self.is_void or self.is_scanning or len(self._queue) + len(self._dirty) > FINAL_ROWS:
             return None
         if sum(len(row[3]) for row in self._unacknowledged) > FINAL_BYTES:
             return None

@@ -15,6 +15,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.slots import SlotRecord, slot_set
 from respkv.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
+from respkv.shard.migration.throttle import Throttle
 from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args
 from respkv.shard.protocol.operations import SWEEP_OP
@@ -43,8 +44,10 @@ def _requests(engine: Engine, record: SlotRecord) -> Requests:
 class Dropper:
     """Drops the keys of one shard while this node leads it. `handle` is this node's interface to the shard."""
 
-    def __init__(self, handle: ShardHandle) -> None:
+    def __init__(self, handle: ShardHandle, throttle: Throttle) -> None:
         self._handle = handle
+        self._throttle = throttle
+        self._is_in_flight = False
         self._requests: Requests | None = None
         self._started_for: tuple[Engine, int, int] | None = None
 
@@ -58,24 +61,39 @@ class Dropper:
 
     def tick(self) -> None:
         due = self._due()
-        if due == self._started_for:
-            return
-        self._started_for, self._requests = due, None
-        if due is not None:
-            assert self._handle.state.writer is not None
-            self._requests = _requests(due[0], self._handle.state.writer.db.slot_record)
-            self._continue(self._requests, None)
+        if due != self._started_for:
+            self._started_for, self._requests, self._is_in_flight = due, None, False
+            if due is not None:
+                assert self._handle.state.writer is not None
+                self._requests = _requests(due[0], self._handle.state.writer.db.slot_record)
+        if self._requests is not None and not self._is_in_flight:
+            self._send_next(self._requests)
 
-    def _continue(self, requests: Requests, reply: Reply) -> None:
-        """Sends the next request. After an error or the last request, the next tick starts again if it must."""
-        if requests is not self._requests:
+    def _send_next(self, requests: Requests) -> None:
+        if self._throttle.is_resting:
             return
+        self._throttle.begin_request()
         try:
-            args = None if isinstance(reply, RespError) or self._due() != self._started_for else next(requests, None)
+            args = next(requests, None)
         except Damaged:  # the engine has reported it to the replica
             args = None
         if args is None:
-            self._started_for = self._requests = None
+            self._stop()
             return
-        on_outcome = partial(self._continue, requests)
+        self._is_in_flight = True
+        on_outcome = partial(self._on_outcome, requests)
         self._handle.write(SingleCaller(None, on_outcome, on_outcome), 0, args)
+
+    def _on_outcome(self, requests: Requests, reply: Reply) -> None:
+        if requests is not self._requests:
+            return
+        self._throttle.end_request()
+        self._is_in_flight = False
+        if isinstance(reply, RespError) or self._due() != self._started_for:
+            self._stop()
+        else:
+            self._send_next(requests)
+
+    def _stop(self) -> None:
+        """Ends the drop after an error or its last request. The next tick starts it again if it is still due."""
+        self._started_for = self._requests = None

@@ -12,6 +12,7 @@ from respkv.reply import Reply
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.dropper import Dropper
 from respkv.shard.migration.sender import Sender
+from respkv.shard.migration.throttle import Throttle
 from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.protocol.migration import AdoptEpoch, Cancel, request_args
 from respkv.shard.state.machine import Machine
@@ -63,7 +64,8 @@ class Mover:
     def __init__(self, handle: ShardHandle, handle_of: Callable[[int], ShardHandle | None]) -> None:
         self._handle = handle
         self._handle_of = handle_of
-        self._dropper = Dropper(handle)
+        self._throttle = Throttle()
+        self._dropper = Dropper(handle, self._throttle)
         self._sender: Sender | None = None
         self._sender_for: tuple[Move, Machine] | None = None
         self._move: Move | None = None
@@ -88,6 +90,7 @@ class Mover:
 
     def tick(self) -> None:
         """Starts and retries work. Call it about every 0.1 s."""
+        self._throttle.observe(self._handle.commands_received)
         self._dropper.tick()
         outgoing = self._outgoing()
         if self._sender_for != outgoing:
@@ -136,7 +139,7 @@ class Mover:
         if self._sender is None:
             target, new_attempt = partial(self._handle_of, move.target), partial(self._new_attempt, move.id)
             announce_stall = self._handle.leadership.extend_election_timeout
-            self._sender = Sender(machine, move.slots, target, new_attempt, announce_stall)
+            self._sender = Sender(machine, move.slots, target, new_attempt, announce_stall, self._throttle)
             self._sender_for = move, machine
         self._sender.tick()
 

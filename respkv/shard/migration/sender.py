@@ -3,6 +3,8 @@
 One request is in flight at a time. While there is a backlog, each acknowledgment triggers the next part, so the copy
 advances at the target's commit rate, and clients of both shards are served between two parts. Otherwise a part is sent
 per tick. A request that fails is sent again unchanged, which is safe whether or not it was applied.
+
+Only the scan is throttled. The passes over the changed keys must outpace the clients' writes.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from respkv.keyspace.slots import Attempt
 from respkv.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.copy import SlotCopy
+from respkv.shard.migration.throttle import Throttle
 from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.protocol.migration import ACCEPTED, NOT_YET, STAGE_OP, Import, request_args
 from respkv.shard.state.machine import Machine
@@ -45,6 +48,7 @@ class Sender:
         target: Callable[[], ShardHandle | None],
         new_attempt: Callable[[], Attempt],
         announce_stall: Callable[[], None],
+        throttle: Throttle,
     ) -> None:
         self.copy: SlotCopy | None = None
         self.problem = ""
@@ -53,6 +57,7 @@ class Sender:
         self._target = target
         self._new_attempt = new_attempt
         self._announce_stall = announce_stall
+        self._throttle = throttle
         self._request: list[bytes] | None = None  # not acknowledged yet
         self._is_in_flight = False
         self._idle_ticks = self._backoff_ticks = 0
@@ -92,6 +97,9 @@ class Sender:
         if target is None:
             self.problem = "the copy is paused until the target shard has room"
             return
+        if copy.is_scanning and self._throttle.is_resting:
+            return
+        self._throttle.begin_request()
         if self._request is None:
             try:
                 self._request = request_args(copy.next_part())
@@ -108,6 +116,7 @@ class Sender:
     def _on_outcome(self, copy: SlotCopy, is_part: bool, reply: Reply) -> None:
         if not self._is_current(copy):
             return
+        self._throttle.end_request()
         self._is_in_flight, self.problem = False, ""
         if isinstance(reply, RespError):
             self._on_error(reply)
