@@ -77,7 +77,7 @@ def _convert_node(directory: Path, engine: str) -> None:
     if not shards:
         say("nothing to convert")
         return
-    if engine != opening.DEFAULT_ENGINE:
+    if not opening.is_known_to_older_releases(engine):
         _require_upgraded_cluster(directory, engine)
     needed_bytes, free_bytes = _needed_bytes(shards), shutil.disk_usage(directory).free
     if needed_bytes > free_bytes:
@@ -94,7 +94,7 @@ def _convert_node(directory: Path, engine: str) -> None:
 
 
 def _require_upgraded_cluster(directory: Path, engine: str) -> None:
-    """Raises ConfigError if a peer may run a release that can load only snapshots of the default engine."""
+    """Raises ConfigError if a peer may run a release that cannot load the snapshots of `engine`."""
     stored = map_store.read(directory)
     if stored is None:
         raise ConfigError(str(directory), "it has no cluster map; run the node once with this version of respkv")

@@ -31,7 +31,7 @@ from respkv.config.example import may_bootstrap
 from respkv.config.live import Live
 from respkv.fileio.disk import Disk, make_directory
 from respkv.net.schema import BadMessage
-from respkv.node import manifest, standalone, startup
+from respkv.node import engines, manifest, standalone, startup
 from respkv.node.gossip import MapGossip
 from respkv.node.idle_journal import IdleJournal
 from respkv.node.journal_sync import JournalSync, SyncDone, Syncer
@@ -395,6 +395,7 @@ class NodeCore:
             self._environment.fatal(error)
 
     def _link_up(self, peer: str) -> None:
+        engines.check_peer(self.live.config, peer, self.peers.version_of(peer))
         self._shard_count.confirm(peer)
         self.peers.send(peer, self.server.endpoints.message())
         self.replica_set.link_up(peer)

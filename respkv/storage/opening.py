@@ -26,6 +26,7 @@ __all__ = [
     "check_directory",
     "count_files",
     "engine_of",
+    "is_known_to_older_releases",
     "last_index",
     "open_engine",
     "refuse_newer",
@@ -57,6 +58,11 @@ def require_available(engine: str) -> None:
 def unsupported_settings(engine: str) -> Mapping[str, str]:
     """The names of the settings that must keep their defaults on `engine`, each with the reason and the remedy."""
     return _UNSUPPORTED_SETTINGS.get(engine, {})
+
+
+def is_known_to_older_releases(engine: str) -> bool:
+    """Whether the releases that support only cluster version 1 can load the snapshots of `engine`."""
+    return engine == BITCASK
 
 
 def open_engine(path: Path, engine: str | None = None, **options: Unpack[EngineOptions]) -> Engine:
