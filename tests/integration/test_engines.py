@@ -7,15 +7,20 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis
 from msgspec.structs import replace
 
 import respkv
+from respkv.admin.transfer.backup import write_backup
+from respkv.admin.transfer.copying import copy_file
+from respkv.admin.transfer.unsupported import Unsupported
 from respkv.cli import convert, main
 from respkv.cluster import map_store
 from respkv.cluster.map import ClusterMap
@@ -25,6 +30,7 @@ from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
 from respkv.node import engines
 from respkv.storage import conversion, opening
+from tests.support.cluster import wait_until
 from tests.support.running import embedded_server
 from tests.support.stalls import lengthen_admin_timeouts
 
@@ -37,6 +43,7 @@ def bitcask_node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("node")
     sizes = {"segment_bytes": "256kb", "journal_segment_bytes": "1mb"}  # each test copies the files
     with embedded_server(directory, cluster_shards=2, **sizes) as server, server.client() as client:
+        wait_until(lambda: client.info("membership")["cluster_version"] == 2, "the node has raised its version")
         client.mset(KEYS)
         client.hset("hash", mapping=KEYS)
         client.set("expiring", "x", ex=100_000)
@@ -60,6 +67,15 @@ def contents_of(node: Path) -> list[Any]:
             records = sorted((each.key, each.type, each.field, b"".join(each.chunks)) for each in engine.export())
             found.append((engine.applied, records))
     return found
+
+
+def export_and_restore(server: respkv.Server) -> None:
+    """Replaces the server's data with its backup. The CLI is not used, because it lowers its process's priority."""
+    with tempfile.TemporaryFile() as file, server.client() as client:
+        exported = write_backup(server.address, file, Mock(), Mock())
+        client.flushall()
+        restored = copy_file(file, [server.address], Mock(), Unsupported(Mock(), skips=False), replaces=False)
+        assert exported == restored == client.dbsize() == len(KEYS) + 2
 
 
 def check_startup(node: Path, **flags: str) -> None:
@@ -107,7 +123,7 @@ def test_respkv_cluster_stores_the_engine(tmp_path: Path, layout: tuple[str, str
     assert [load(file, {}).engine for file in tmp_path.glob("node-*/respkv.toml")] == ["rocksdb"] * 2
 
 
-def test_a_converted_node_serves_its_data_and_can_be_converted_back(
+def test_a_converted_node_serves_expires_and_exports_its_data_and_can_be_converted_back(
     node: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     lengthen_admin_timeouts(monkeypatch)
@@ -117,6 +133,11 @@ def test_a_converted_node_serves_its_data_and_can_be_converted_back(
         respkv.Server(node)
     with embedded_server(node, engine="rocksdb") as server, server.client(decode_responses=True) as client:
         assert client.info("respkv")["engine"] == "rocksdb"
+        assert (client.mget(KEYS), client.hgetall("hash")) == (list(KEYS.values()), KEYS)
+        assert client.ttl("expiring") > 0
+        client.set("short-lived", "x", px=1)
+        wait_until(lambda: client.info("stats")["expired_keys"] == 1, "the expired key is removed")
+        export_and_restore(server)
         assert (client.mget(KEYS), client.hgetall("hash")) == (list(KEYS.values()), KEYS)
         assert client.ttl("expiring") > 0
         with pytest.raises(redis.ResponseError, match=r"argument 'maxmemory'\) - the rocksdb engine"):
