@@ -23,6 +23,7 @@ from tests.support.cluster import (
     ROOT,
     SHORT_TRANSFER_BACKOFF,
     STABLE_LEADERS,
+    STABLE_LINKS,
     NodeProcess,
     TestCluster,
     environment,
@@ -57,7 +58,7 @@ def assert_filled(node: NodeProcess) -> None:
 def cluster(tmp_path: Path) -> Iterator[TestCluster]:
     """Three filled replicas of one shard, whose logs are trimmed so that an empty replica needs a snapshot."""
     options = STABLE_LEADERS | {"ENGINE": "rocksdb", "JOURNAL_KEEP_BYTES": "100kb"}
-    with running_cluster(tmp_path, shards=1, constants=SHORT_TRANSFER_BACKOFF, **options) as cluster:
+    with running_cluster(tmp_path, shards=1, constants=SHORT_TRANSFER_BACKOFF | STABLE_LINKS, **options) as cluster:
         fill(cluster.nodes[0])
         wait_until(lambda: all(map(_is_trimmed, cluster.nodes)), "the logs are trimmed")
         yield cluster
@@ -156,6 +157,7 @@ def test_nodes_are_converted_one_by_one_and_refill_each_other_across_engines(clu
     convert(n2, "rocksdb")
     check(cluster, writers)
     assert_filled(n3)
+    cluster.wait_preferred_leaders()  # a leader skips the replicas to which it is not connected yet
     verified = cluster.operate("verify")
     assert verified.returncode == 0, verified.stdout + verified.stderr
 

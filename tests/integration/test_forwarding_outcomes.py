@@ -26,6 +26,7 @@ OPTIONS = {
     "cluster-timeout-ms": "60000",
     "cluster-follow-clients": "no",
     "appendfsync": "no",
+    "journal-segment-bytes": "1mb",
 }
 
 

@@ -162,7 +162,8 @@ def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path, monkeypatch: pyt
                     assert await operate(nodes[0], words, wait=True) == 0
                 is_over.set()
             assert [shard.id for shard in nodes[0].topology.live_shards] == [0, 2]
-            assert not any(replica.machine.db.hidden for node in nodes for replica in node.replicas.values())
+            # The change ends when the leaders have dropped the moved keys. Their followers do so slightly later.
+            await until(lambda: not any(each.machine.db.hidden for node in nodes for each in node.replicas.values()))
             assert sum(node.server.migration_stats.slots_moved for node in nodes) > SLOTS
 
     asyncio.run(scenario())
@@ -493,10 +494,12 @@ def test_cancel_opens_the_gate_and_drops_the_staged_keys(tmp_path: Path, handove
         async with cluster(tmp_path, 1) as [node], connect(node) as client:
             assert await operate(node, ADD, wait=True) == 0
             await client.mset({f"key{number}": number for number in range(100)})
+            # Shard 1 may apply its part of the MSET after the reply.
+            await until(lambda: sum(len(replica.engine) for replica in node.replicas.values()) == 100)
             stored = [len(replica.engine) for replica in node.replicas.values()]
             await handovers.begin(node, ["REMOVE-SHARD", "1"])
             await handovers.close_gates()
-            assert len(node.replicas[0].engine) == 100
+            await until(lambda: len(node.replicas[0].engine) == 100)
             size = asyncio.create_task(client.dbsize())
             await until(lambda: held(node) == 1)
             assert await operate(node, ["CANCEL"]) == 0

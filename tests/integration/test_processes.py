@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -15,9 +16,22 @@ import pytest
 from respkv.admin.client import Address, Client, ClientError, parse_info
 from respkv.cli.process import running_pid
 from respkv.system import platform
-from tests.support.cluster import REPLY_S, ROOT, STABLE_LEADERS, START_S, STOP_S, environment, free_ports, wait_until
+from tests.support.cluster import (
+    REPLY_S,
+    ROOT,
+    SMALL_FILES,
+    STABLE_LEADERS,
+    START_S,
+    STOP_S,
+    environment,
+    free_ports,
+    wait_until,
+)
 
 PASSWORD = "secret"
+OPTIONS = SMALL_FILES | STABLE_LEADERS | {"REQUIREPASS": PASSWORD, "CLUSTER_SECRET": "cluster", "MAXMEMORY": "1gb"}
+CONSTANTS = json.dumps({"respkv.cli.supervisor.STOP_S": STOP_S - 5})  # so that it does not kill a stalled node
+SUPERVISOR = [sys.executable, "-m", "tests.support.with_constants", CONSTANTS, "cluster"]
 Start = Callable[..., subprocess.Popen[bytes]]
 
 
@@ -27,11 +41,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
     supervisors = []
 
     def run(directory: Path, *flags: str) -> subprocess.Popen[bytes]:
-        options = STABLE_LEADERS | {"REQUIREPASS": PASSWORD, "CLUSTER_SECRET": "cluster", "MAXMEMORY": "1gb"}
         output = directory.with_suffix(".out")
         with output.open("w") as out:
-            command = [sys.executable, "-m", "respkv", "cluster", str(directory), *flags]
-            process = subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment(options))
+            command = [*SUPERVISOR, str(directory), *flags]
+            process = subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment(OPTIONS))
         supervisors.append(process)
         wait_until(lambda: "Ctrl-C stops" in output.read_text() or process.poll() is not None, "it is ready")
         assert process.poll() is None, output.read_text()

@@ -6,6 +6,7 @@ import random
 import tracemalloc
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -105,7 +106,7 @@ def test_timers_and_statistics_survive_corrupt_keys(shard: OneShard) -> None:
     machine.update_read_time()
     compact(engine)
     for file in engine.path.rglob("*.sst"):
-        with file.open("r+b") as opened:
+        with suppress(FileNotFoundError), file.open("r+b") as opened:  # RocksDB deletes old files in the background
             opened.write(bytes(file.stat().st_size))
     engine.on_damage = reported.append
     with pytest.raises(Damaged):

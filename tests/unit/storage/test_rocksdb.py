@@ -34,6 +34,12 @@ def written_store(path: Path) -> Path:
     return next(path.glob("rocksdb-*"))
 
 
+def current_manifest(path: Path) -> Path:
+    """Returns the MANIFEST in use. RocksDB deletes the previous one in the background."""
+    (store,) = path.glob("rocksdb-*")
+    return store / (store / "CURRENT").read_text().strip()
+
+
 def files_in(path: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
 
@@ -42,7 +48,7 @@ def files_in(path: Path) -> dict[Path, bytes]:
 def test_lost_metadata_is_corruption_and_nothing_is_deleted(tmp_path: Path, fault: str) -> None:
     store = written_store(tmp_path)
     if fault == "MANIFEST":  # RocksDB alone would open the state before the last flush
-        manifest = next(store.glob("MANIFEST-*"))
+        manifest = current_manifest(tmp_path)
         os.truncate(manifest, manifest.stat().st_size - 20)
     elif fault == "store":
         shutil.rmtree(store)
@@ -66,7 +72,7 @@ def test_verification_notices_a_file_that_was_deleted_while_open(tmp_path: Path)
 @pytest.mark.parametrize("is_written_again", [False, True])
 def test_verification_notices_a_manifest_that_was_truncated_while_open(tmp_path: Path, is_written_again: bool) -> None:
     with open_rocksdb(tmp_path) as engine:
-        manifest = max(tmp_path.rglob("MANIFEST-*"))
+        manifest = current_manifest(tmp_path)
         size_bytes = manifest.stat().st_size
         put(engine, b"0first")
         engine.sync_point().run()
@@ -99,7 +105,8 @@ from respkv.storage.opening import open_engine
 
 path, layout = pathlib.Path(sys.argv[1]), dict(buckets=1, bucket_of=len, hidden=range(0), groups=[])
 with open_engine(path, "rocksdb", **layout) as engine:
-    manifest = next(path.rglob("MANIFEST-*"))
+    (store,) = path.glob("rocksdb-*")
+    manifest = store / (store / "CURRENT").read_text().strip()
     data = bytearray(manifest.read_bytes())
     second_record = 7 + int.from_bytes(data[4:6], "little")
     data[second_record + 6] ^= 4
@@ -125,7 +132,7 @@ def test_a_manifest_of_several_blocks_is_accepted(tmp_path: Path) -> None:
     with open_rocksdb(tmp_path) as engine:
         put(engine, key, expire_ms=5)
     with open_rocksdb(tmp_path) as engine:
-        assert next(tmp_path.rglob("MANIFEST-*")).stat().st_size > len(key)
+        assert current_manifest(tmp_path).stat().st_size > len(key)
         run(engine.verify())
         assert key in engine
 
