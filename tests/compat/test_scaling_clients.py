@@ -12,6 +12,7 @@ import pytest
 
 from tests.compat.test_node import PROGRAMS
 from tests.compat.test_tools import run
+from tests.crash.growth import wait_connected
 from tests.crash.inject import Injector
 from tests.crash.scaling import LARGE_STEPS
 from tests.crash.test_scaling import cluster_client
@@ -70,6 +71,7 @@ def test_cluster_clients_follow_moving_slots(tmp_path: Path) -> None:
         for node in cluster.nodes:
             Injector(node).slow_syncs(SYNC_DELAY_MS)
         cluster.start()
+        wait_connected(cluster)  # until then, a node may reply with CLUSTERDOWN
         port = cluster["n1"].cluster_port
         with cluster_client(cluster["n1"]), ioredis(port), redis_benchmark(cluster):
             for words in (("add",), ("remove", "1")):

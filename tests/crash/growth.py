@@ -22,7 +22,7 @@ from tests.crash.clients import Connection, KeyspaceChecker
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh
 from tests.crash.trial import Trial
-from tests.support.cluster import STABLE_LINKS, START_S, STOP_S, NodeProcess, wait_until
+from tests.support.cluster import STABLE_LINKS, START_S, STOP_S, NodeProcess, TestCluster, wait_until
 
 BULK_VALUE = bytes(range(256)) * 400
 OPTIONS = {
@@ -38,6 +38,17 @@ _BUG_IN_LOG = re.compile(r"command_failed|connection_failed|a bad message|replic
 
 def status(node: NodeProcess) -> Any:
     return json.loads(node.call("CLUSTER", "CHANGE", "STATUS", timeout_s=STOP_S))
+
+
+def wait_connected(cluster: TestCluster) -> None:
+    """Waits until every node has the same map, and a link to every other node. `TestCluster.start` does not."""
+
+    def is_connected() -> bool:
+        seen = [status(node) for node in cluster.nodes]
+        is_alive = all(each["is_alive"] for view in seen for each in view["nodes"])
+        return is_alive and len({view["revision"] for view in seen}) == 1
+
+    wait_until(is_connected, "all nodes are connected")
 
 
 class MembershipTrial(Trial):
@@ -129,14 +140,7 @@ class MembershipTrial(Trial):
         node.start()
 
     def wait_connected(self) -> None:
-        """Waits until every node has the same map, and a link to every other node."""
-
-        def is_connected() -> bool:
-            seen = [status(node) for node in self.cluster.nodes]
-            is_alive = all(each["is_alive"] for view in seen for each in view["nodes"])
-            return is_alive and len({view["revision"] for view in seen}) == 1
-
-        wait_until(is_connected, "all nodes are connected")
+        wait_connected(self.cluster)
 
     def change(self, *words: str) -> None:
         """Runs a change to its end. A node that it removes must exit by itself."""

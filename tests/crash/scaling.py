@@ -28,7 +28,7 @@ LARGE_VALUE = bytes(range(251)) * 4300  # above 1 MiB, so it is copied in chunks
 
 
 class Auditor(bank.Auditor):
-    """Reads without a script. On a loaded machine, its round trip per account makes shard 0 reply with BUSY."""
+    """Reads without a script, whose round trip per account would occupy shard 0 for seconds on a loaded machine."""
 
     ways = ("sum by MGET", "sum by MULTI")
 
@@ -40,6 +40,8 @@ CHECKER_THINK_S = 3.0
 THINK_S = 0.3
 # Fewer and larger migrations than the default, because each costs several commits and map updates.
 LARGE_STEPS = {f"respkv.cluster.{module}.MIGRATION_SLOTS_MAX": 4096 for module in ("map", "slot_plans")}
+# A cross-shard script waits for stalled or killed participants. Other commands must not fail with BUSY meanwhile.
+OPTIONS = STABLE_LEADERS | {"BUSY_REPLY_THRESHOLD_MS": "0"}
 
 
 class ScalingTrial(MembershipTrial):
@@ -49,7 +51,7 @@ class ScalingTrial(MembershipTrial):
 
     def __init__(self, directory: Path, *, nodes: int = 3, **options: Any) -> None:
         options["constants"] = LARGE_STEPS | options.get("constants", {})
-        super().__init__(directory, nodes=nodes, replicas=3, think_s=THINK_S, **STABLE_LEADERS | options)
+        super().__init__(directory, nodes=nodes, replicas=3, think_s=THINK_S, **OPTIONS | options)
         self.bank = bank.Bank(self.cluster, self.seed)
         self.breakpoints = Breakpoints(directory)
         for node in self.cluster.nodes:

@@ -6,16 +6,24 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.crash.growth import wait_connected
 from tests.support.cluster import wait_until
 from tests.support.running import stable_cluster
 
 CLIENTS = 8
 WRITES = 200  # before and after the kill
+# A lagging replica may lack a write's outcome. The node then waits for the other replica, which may be stalled.
+CONSTANTS = {"respkv.shard.pipeline.outcome_client.NO_EVIDENCE_GRACE_S": 20.0}
 
 
 def test_a_failover_fails_no_write_and_repeats_none(tmp_path: Path) -> None:
-    with stable_cluster(tmp_path / "cluster", 4, 1, start=False, CLUSTER_TIMEOUT_MS="25000") as cluster:
+    with stable_cluster(tmp_path, 4, 1, start=False, constants=CONSTANTS, CLUSTER_TIMEOUT_MS="25000") as cluster:
         cluster.start()
+        wait_connected(cluster)
+        wait_until(
+            lambda: all(fields["standing"] == "voter" for each in cluster.nodes for fields in each.shards().values()),
+            "every replica may vote",
+        )
         (node,) = (each for each in cluster.nodes if not each.shards())
         replies: list[int] = []
         stop = threading.Event()

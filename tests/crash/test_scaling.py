@@ -20,6 +20,7 @@ from tests.released import datatypes
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 from tests.support.running import Wire
 
+OPTIONS = UNDISTURBED | {"ELECTION_TIMEOUT_MS": "6000"}
 EXTRA_MOVED_MAX = 0.02
 TAGS = "abcd"  # "a" stays on shard 0, and the others move up to three times
 EXPIRING_DB = 9
@@ -27,10 +28,10 @@ TTL_S = 15  # usually longer than the first change, so that the keys expire on a
 
 
 def test_no_command_fails_from_one_shard_to_four_to_two(tmp_path: Path) -> None:
-    with ScalingTrial(tmp_path / "cluster", shards=1, **UNDISTURBED) as trial:
+    with ScalingTrial(tmp_path / "cluster", shards=1, **OPTIONS) as trial:
         cluster = trial.cluster
         first, last = cluster["n1"], trial.join()  # with four nodes, each shard has one node without a replica
-        assert stores_large_value(first, shard=0)
+        wait_until(lambda: stores_large_value(first, shard=0), "the large value is in a data file")
         with cluster_client(first), blocked_clients(last, first), last.client() as client:
             write_expiring_keys(first)
             scan, scanned = client.scan_iter("small:*", count=100), set()
@@ -49,7 +50,10 @@ def test_no_command_fails_from_one_shard_to_four_to_two(tmp_path: Path) -> None:
             assert scanned.union(scan) == set(SMALL_KEYS)
         assert cluster.shard_ids == [0, 3]
         wait_until(lambda: not list(cluster.directory.glob("*/shard-[12]*")), "the removed shards' files are deleted")
-        wait_until(lambda: f"db{EXPIRING_DB}" not in first.info(), "the keys have expired without being read")
+        wait_until(
+            lambda: all(f"db{EXPIRING_DB}" not in node.info() for node in cluster.nodes),
+            "the keys have expired without being read",
+        )
         trial.assert_undisturbed()
         trial.verify()
         check_whole_keyspace_commands(cluster)

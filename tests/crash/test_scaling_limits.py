@@ -7,12 +7,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.crash.breakpoints import Breakpoints, Point
-from tests.crash.growth import status
+from tests.crash.growth import status, wait_connected
 from tests.crash.migration_faults import FROM_0
-from tests.support.cluster import STABLE_LEADERS, STABLE_LINKS, NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import (
+    REPLY_S,
+    STABLE_LEADERS,
+    STABLE_LINKS,
+    NodeProcess,
+    TestCluster,
+    running_cluster,
+    wait_until,
+)
 
 KEYS = [b"key:%d" % number for number in range(2000)]
 ADD = ("shard", "add", "--id", "1")
+CLI_CONSTANTS = {"respkv.cli.change.BLOCKED_S": 0.5, "respkv.admin.changes.QUERY_TIMEOUT_S": REPLY_S}
 
 
 def write_keys(node: NodeProcess) -> None:
@@ -45,6 +54,7 @@ def one_shard(directory: Path, replicas: int) -> Iterator[tuple[TestCluster, Bre
         for node in cluster.nodes:
             breakpoints.attach(node)
         cluster.start()
+        wait_connected(cluster)  # a new shard is placed only on nodes that are connected to the planning node
         write_keys(cluster["n1"])
         yield cluster, breakpoints
 
@@ -61,11 +71,17 @@ def stopped_at(cluster: TestCluster, breakpoints: Breakpoints) -> Iterator[None]
 
 def assert_blocked(cluster: TestCluster, cause: str) -> None:
     """Asserts that the command line gives up on the running `shard add`, and names the cause."""
+
+    def names_the_cause() -> bool:
+        """During an election, it names the missing leader instead."""
+        done = cluster["n1"].operate(*ADD, "--yes", constants=CLI_CONSTANTS)
+        assert done.returncode == 1, done.stdout
+        message = done.stderr.partition("`shard add --id 1` is blocked: ")[2]
+        assert cause in message or "has no leader" in message, done.stderr
+        return cause in message
+
     wait_until(lambda: cause in status(cluster["n1"])["change"]["blocked_by"], "the status names the cause")
-    done = cluster["n1"].operate(*ADD, "--yes", constants={"respkv.cli.change.BLOCKED_S": 0.5})
-    assert done.returncode == 1
-    assert "`shard add --id 1` is blocked: " in done.stderr
-    assert cause in done.stderr
+    wait_until(names_the_cause, "the command line names the cause")
 
 
 def test_a_target_without_room_blocks_the_change_until_it_has_room_or_is_cancelled(tmp_path: Path) -> None:

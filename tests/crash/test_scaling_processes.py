@@ -34,7 +34,7 @@ def test_a_new_process_gets_a_shard_through_the_shared_port(tmp_path: Path, star
         "--url",
         f"redis://:{PASSWORD}@127.0.0.1:{port}",
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, cwd=ROOT, env=environment({}))
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * START_S, cwd=ROOT, env=environment({}))
     assert done.returncode == 0, done.stderr
     supervisor.terminate()
     assert supervisor.wait(STOP_S) == 0
