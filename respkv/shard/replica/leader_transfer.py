@@ -65,7 +65,7 @@ class LeaderTransfers:
         target = placement.target
         if now - self._elected_at < min_tenure_s or placement.is_backing_off(now):
             return
-        if self._may_lead(target) and group.lag()[target] < PLACEMENT_LAG_ENTRIES:
+        if self._may_lead(target) and self._has_caught_up(target):
             event = "leadership_returned" if target == self._shard.replicas[0] else "leadership_follows_clients"
             log.info(event, shard=self._shard.id, to=target)
             placement.note_transfer(now)
@@ -95,6 +95,10 @@ class LeaderTransfers:
         if self._group.elections.accepts_leadership:
             self._group.elections.decline_leadership()
         self.start()
+
+    def _has_caught_up(self, name: str) -> bool:
+        """A follower can need a snapshot although it lags by few entries, if those are large."""
+        return self._group.lag()[name] < PLACEMENT_LAG_ENTRIES and name not in self._group.needs_snapshot
 
     def _may_lead(self, name: str) -> bool:
         return name != self._node and self._group.may_lead(name)

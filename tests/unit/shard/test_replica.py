@@ -306,6 +306,7 @@ class StubGroup:
 
     def __init__(self) -> None:
         self.learners: set[str] = set()
+        self.needs_snapshot: set[str] = set()
         self.connected = {"n2", "n3"}
         self.behind = {"n2": 0, "n3": 0}
         self.transferees: list[str] = []
@@ -325,6 +326,7 @@ class StubGroup:
         (lambda replica, group: group.connected.remove("n2"), []),
         (lambda replica, group: group.learners.add("n2"), []),
         (lambda replica, group: group.behind.update(n2=1000), []),
+        (lambda replica, group: group.needs_snapshot.add("n2"), []),
         (lambda replica, group: setattr(group, "transferring", "n3"), []),
         (lambda replica, group: setattr(group, "leader", False), []),
         (lambda replica, group: setattr(replica, "corruption", Damaged(Path(), 0, "bad")), []),
@@ -337,6 +339,7 @@ class StubGroup:
         "no link",
         "learner",
         "lag",
+        "needs a snapshot",
         "transfer",
         "no leader",
         "corruption",
