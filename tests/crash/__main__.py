@@ -18,7 +18,7 @@ from typing import Literal
 
 from cyclopts import App
 
-from tests.crash import change_faults, measure, migration_faults, queues
+from tests.crash import change_faults, measure, migration_faults, migration_repairs, queues
 from tests.crash.bank import BankTrial
 from tests.crash.growth import MembershipTrial
 from tests.crash.inject import Injector
@@ -111,6 +111,25 @@ def shards(*, seed: int = 0, only: str = "") -> int:
         with _scratch() as directory, ScalingTrial(directory / "cluster", seed=seed + start, shards=2) as trial:
             migration_faults.run(trial, kills[start : start + KILLS_PER_TRIAL])
             print(f"seed {seed + start}, slot migrations: {trial.verify()}", flush=True)
+    return 0
+
+
+@app.command
+def repairs(*, seed: int = 0, rocksdb: str = "n3") -> int:
+    """Combine slot migrations with snapshots, repairs, exports and a rebalance. It takes a few minutes.
+
+    Parameters
+    ----------
+    rocksdb
+        The node that uses the RocksDB engine, n1 to n4; empty for none.
+    """
+    seed = seed or random.randrange(1, 1 << 30)
+    with (
+        _scratch() as directory,
+        migration_repairs.RepairTrial(directory / "cluster", seed=seed, rocksdb=rocksdb) as trial,
+    ):
+        migration_repairs.run(trial)
+        print(f"seed {seed}, slot migrations with repairs: {trial.verify()}")
     return 0
 
 
@@ -273,7 +292,7 @@ def _scratch() -> Iterator[Path]:
     directory: Path | None = Path(tempfile.mkdtemp(prefix="respkv-crash-"))
     try:
         yield directory
-    except AssertionError as error:
+    except Exception as error:
         error.add_note(f"the nodes' directories are kept in {directory}")
         directory = None
         raise

@@ -14,6 +14,8 @@ No source starts another copy until the next `arm`, so that the change does not 
 | `committed` | is the first to get the map that the handover wrote                             |
 | `dropping`  | leads the source, and has deleted the first of the moved keys                   |
 | `removed`   | is the first to get the map without the drained shard                           |
+
+`Breakpoints.hold` instead keeps a migration from its handover or its drop while all nodes keep running.
 """
 
 from __future__ import annotations
@@ -25,10 +27,11 @@ import signal
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from respkv.cluster.map import ClusterMap, Migration
 from respkv.keyspace.slots import SlotRecord
+from respkv.server.migration.coordinator import HandoverCoordinator
 from respkv.server.server import Server
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.migration import copy, dropper, handover, mover
@@ -66,7 +69,7 @@ class Hit(NamedTuple):
 
 
 class Breakpoints:
-    """The test's side. It communicates with the nodes through two files in `directory`."""
+    """The test's side. It communicates with the nodes through files in `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -90,6 +93,13 @@ class Breakpoints:
         os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
         return Hit(Point(*point), pid, *shards)
 
+    def hold(self, step: Literal["handover", "drop"], source: int, target: int) -> None:
+        """Keeps migrations between these shards from beginning `step`, until the next `hold` or `release`."""
+        _write(self._directory / "hold", [step, source, target])
+
+    def release(self) -> None:
+        (self._directory / "hold").unlink()
+
 
 def _write(path: Path, content: object) -> None:
     path.with_suffix(".new").write_text(json.dumps(content))
@@ -107,6 +117,7 @@ class _Hooks:
     def install(self) -> None:
         follow, acknowledge, decide = Server.follow, copy.SlotCopy.acknowledge, Coordinator.decide
         execute, requests, send = handover._execute, dropper._requests, mover.Mover._send
+        plan, tick = HandoverCoordinator._plan, dropper.Dropper.tick
 
         def on_follow(server: Server, cluster_map: ClusterMap) -> None:
             self._on_map(cluster_map)
@@ -140,6 +151,16 @@ class _Hooks:
                 if migration is not None and record.handed_over == migration.id:  # not the drop of staged keys
                     self._reach_in_migration("dropping")
 
+        def on_plan(*args: Any) -> Any:
+            return None if self._is_held("handover") else plan(*args)
+
+        def on_tick(shard: dropper.Dropper) -> None:
+            migration, machine = self._migration, shard._handle.state.writer
+            is_handed_over = migration and machine and machine.db.slot_record.handed_over == migration.id
+            if not (is_handed_over and self._is_held("drop")):
+                tick(shard)
+
+        HandoverCoordinator._plan, dropper.Dropper.tick = on_plan, on_tick
         Server.follow, copy.SlotCopy.acknowledge, Coordinator.decide = on_follow, on_acknowledge, on_decide
         handover._execute, dropper._requests, mover.Mover._send = on_execute, on_requests, on_send
 
@@ -160,6 +181,13 @@ class _Hooks:
     @property
     def _migration(self) -> Migration | None:
         return None if self._map is None or self._map.change is None else self._map.change.migration
+
+    def _is_held(self, step: str) -> bool:
+        migration = self._migration
+        assert migration is not None
+        with suppress(FileNotFoundError):
+            return json.loads((self._directory / "hold").read_text()) == [step, migration.source, migration.target]
+        return False
 
     def _reach_in_migration(self, step: str) -> None:
         if (migration := self._migration) is not None:

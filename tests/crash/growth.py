@@ -33,7 +33,6 @@ OPTIONS = {
 # For `assert_undisturbed`. An election fails the scripts in flight, and a broken link loses Pub/Sub messages, so a
 # stall of a loaded machine must cause neither.
 UNDISTURBED: dict[str, Any] = {"ELECTION_TIMEOUT_MS": "4000", "constants": STABLE_LINKS}
-_BUG_IN_LOG = re.compile(r"command_failed|connection_failed|a bad message|replica_damaged|node_failed(?!.*No space)")
 
 
 def status(node: NodeProcess) -> Any:
@@ -59,6 +58,7 @@ class MembershipTrial(Trial):
     """
 
     bulk_keys = 60
+    bug_in_log = r"command_failed|connection_failed|a bad message|replica_damaged|node_failed(?!.*No space)"
 
     def __init__(
         self, directory: Path, *, seed: int = 1, nodes: int = 1, shards: int = 3, network: str = "plain", **options: Any
@@ -206,6 +206,6 @@ class MembershipTrial(Trial):
             lost = [text for _, text in connection.errors if re.match(r"NOSCRIPT|NOPERM|WRONGPASS|NOAUTH|ERR", text)]
             assert not lost, f"{connection.name}: {lost[:3]}"
         for node in (*self.cluster.nodes, *self.removed):
-            found = _BUG_IN_LOG.search(log := node.log())
+            found = re.search(self.bug_in_log, log := node.log())
             assert not found, f"{node.name} logged:\n{log[max(0, found.start() - 300) :][:5000]}"
         return summary
