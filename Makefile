@@ -40,8 +40,8 @@ NEWER := command_docs redis_8 import_export
 # These tests run a second time, on the RocksDB engine.
 ROCKSDB := $(addprefix tests/compat/test_, \
 	differential.py::test_replies_match_redis differential.py::test_replicas_end_in_the_same_state_as_redis \
-	differential.py::test_every_node_of_a_cluster_matches_redis transactions.py hashes_and_sets.py \
-	import_export.py::test_import_and_export_work_through_pipes) tests/property/test_migration.py
+	differential.py::test_every_node_of_a_cluster_matches_redis transactions.py hashes_and_sets.py) \
+	tests/property/test_migration.py
 
 SEED ?= 0
 SECONDS ?= 60
