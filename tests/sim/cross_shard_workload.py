@@ -105,6 +105,21 @@ def _hash(keys: list[bytes], _value: Value, rng: random.Random) -> list[bytes]:
             return [b"HGETALL", keys[0]]
 
 
+def _set(keys: list[bytes], _value: Value, rng: random.Random) -> list[bytes]:
+    members = _FIELDS[:6]
+    match rng.randrange(12):
+        case 0 | 1 | 2:
+            return [b"SADD", keys[0], *rng.sample(members, 4)]
+        case 3 | 4 | 5 | 6:
+            return [b"SMOVE", *keys[:2], rng.choice(members)]
+        case 7 | 8 | 9:
+            return [rng.choice((b"SUNIONSTORE", b"SUNIONSTORE", b"SINTERSTORE", b"SDIFFSTORE")), *_some(keys, rng)]
+        case 10:
+            return rng.choice(([b"SREM", keys[0], *rng.sample(members, 2)], [b"DEL", keys[0]]))
+        case _:
+            return [b"SMEMBERS", keys[0]]
+
+
 def _push_or_move(keys: list[bytes], value: Value, rng: random.Random) -> list[bytes]:
     if rng.random() < 0.3:
         return [b"LMOVE", *keys[:2], *rng.choices((b"LEFT", b"RIGHT"), k=2)]
@@ -155,6 +170,7 @@ KINDS: dict[str, tuple[bytes, Generator]] = {
     "cross-shard expiring": (b"e", _with_transactions(_expiring, 0.2)),
     "cross-shard counter": (b"c", _with_transactions(_counter, 0.5)),
     "cross-shard hash": (b"h", _with_transactions(_hash, 0.4, may_watch=False)),
+    "cross-shard set": (b"u", _with_transactions(_set, 0.4, may_watch=False)),
     "cross-shard list": (b"q", _list),
 }
 

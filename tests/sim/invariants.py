@@ -117,6 +117,11 @@ class InvariantChecker:
                     f" {holder.group.applied}"
                 )
 
+    def forget_after(self, shard: int, index: int) -> None:
+        """Allows other entries to replace the applied ones after `index`."""
+        self._applied[shard] = {each: entry for each, entry in self._applied[shard].items() if each <= index}
+        self.applied_max[shard] = index
+
     def _check_committed(self, replica: SimReplica, index: int, term: int, command: bytes) -> None:
         """Checks that an entry applied for the first time is durable on a majority of the voters.
 

@@ -1,8 +1,9 @@
-"""Planted bugs in slot migration, which each remove a rule of `docs/migration-design.md`."""
+"""Planted bugs in slot migration, which each remove a rule of `docs/migration-design.md` other than the gate's."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from respkv.keyspace.collections.orphans import Orphans
@@ -10,17 +11,15 @@ from respkv.keyspace.system import CLUSTER_MAP
 from respkv.keyspace.view import ReadView
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.node.journal_sync import JournalSync
-from respkv.server.membership.changes import Changes
-from respkv.server.migration import gate
-from respkv.server.migration.coordinator import HandoverCoordinator
-from respkv.server.migration.gate import Gate
-from respkv.server.migration.messages import GateDrained
-from respkv.server.server import Server
+from respkv.shard.cross_shard import commands
 from respkv.shard.cross_shard.exclusive import ExclusiveRound
 from respkv.shard.cross_shard.participant import Participant
+from respkv.shard.cross_shard.steps import WithCopies
+from respkv.shard.handle import ShardHandle
 from respkv.shard.migration import handover
 from respkv.shard.migration.copy import SlotCopy
 from respkv.shard.migration.rows import RowReader
+from respkv.shard.pipeline import reads
 from respkv.shard.pipeline.epochs import Screened, SlotEpochs
 from respkv.shard.pipeline.forward_server import ForwardServer
 from respkv.shard.pipeline.leader import LeaderRole
@@ -30,14 +29,16 @@ from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
+from tests.sim import directed_gate
 from tests.sim import directed_migration as scripts
 from tests.sim.membership_mutations import Replace
+from tests.sim.migration_controls import REPLICATED, SCENARIO
 from tests.sim.planting import Plant, mutation
 
 
 def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
     """Declares a mutation that a directed scenario finds."""
-    return mutation(about, **scripts.SCENARIO | {"script": script.__name__} | bias)
+    return mutation(about, **SCENARIO | {"script": script.__name__} | bias)
 
 
 # --- copying ---
@@ -48,7 +49,7 @@ def writes_not_copied_again(replace: Replace) -> None:
     replace(SlotCopy, "_mark_dirty", lambda *_: None)
 
 
-@found_in(scripts.write_in_flight_as_the_gate_closes, "rule 9: the handover omits the last changes")
+@found_in(directed_gate.write_in_flight_as_the_gate_closes, "rule 9: the handover omits the last changes")
 def handover_without_last_changes(replace: Replace) -> None:
     replace(SlotCopy, "final_rows", lambda _self: [])
 
@@ -76,6 +77,41 @@ def target_flush_ignored(replace: Replace) -> None:
 @found_in(scripts.collection_leaves_and_returns, "rule 14: staged pages without a root are swept")
 def staged_pages_swept(replace: Replace) -> None:
     replace(Orphans, "_is_staged", lambda _self, _key: False)
+
+
+@found_in(scripts.target_loses_parts, "rule 5: the target continues an attempt with parts missing", appendfsync="no")
+def missing_parts_ignored(replace: Replace) -> None:
+    replace(ops, "_lacks_parts", lambda _record, _count: False)
+
+
+# --- cross-shard commands on hidden keys ---
+
+
+@found_in(scripts.move_from_a_staged_list, "a cross-shard command finds the hidden keys that it names")
+def hidden_keys_not_masked(replace: Replace) -> None:
+    replace(commands, "WithCopies", lambda copies, _absent: WithCopies(copies, []))
+
+
+@found_in(scripts.store_from_a_deleted_set, "a cross-shard command reads the hidden copy of an absent source key")
+def absent_sources_not_masked(replace: Replace) -> None:
+    def execute_on(shards: Any, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Any]) -> Any:
+        return original(shards, home, args, [] if args[0].endswith(b"STORE") else keys, copies)
+
+    original = commands._execute_on
+    replace(commands, "_execute_on", execute_on)
+
+
+@found_in(scripts.part_shares_an_entry_with_a_copy, "masking a key discards what the same entry has staged for it")
+def masking_discards_staged_writes(replace: Replace) -> None:
+    @contextmanager
+    def masking(self: WriteTxn, keys: Sequence[bytes]) -> Iterator[None]:
+        with original(self, keys):
+            yield
+        for key in keys:
+            self.written.changes.pop(key, None)
+
+    original = WriteTxn.masking
+    replace(WriteTxn, "masking", masking)
 
 
 # --- delayed requests ---
@@ -182,92 +218,31 @@ def lease_reads_with_old_map(replace: Replace) -> None:
     replace(LeaderHint, "bind_lease", lambda self, *, is_usable: bind_lease(self, is_usable=True))
 
 
-@found_in(scripts.write_after_a_failover, "rule 24: a new leader proposes plain SETs at once", nodes=3, replicas=3)
+@found_in(scripts.new_map_during_an_open_batch, "rule 23: the open batch takes the epoch of a new map", timeout_ms=3000)
+def open_batch_takes_new_epoch(replace: Replace) -> None:
+    def route(self: ShardHandle, slot_epoch: int) -> None:
+        if slot_epoch != self.batcher.slot_epoch:
+            self.batcher.slot_epoch = slot_epoch
+            self._on_slot_epoch()
+
+    replace(ShardHandle, "route", route)
+
+
+@found_in(scripts.new_map_while_reads_are_queued, "rule 23: reads of two epochs share a request", timeout_ms=3000)
+def reads_of_two_epochs_batched(replace: Replace) -> None:
+    replace(reads, "_by_epoch", lambda queued: [queued] if queued else [])
+
+
+@found_in(scripts.new_map_while_reads_are_queued, "rule 23: a read joins a batch of a later epoch", timeout_ms=3000)
+def read_joins_later_epoch(replace: Replace) -> None:
+    replace(reads, "_may_join", lambda read, _batch, clients: read.caller.client in clients)
+
+
+@found_in(scripts.write_after_a_failover, "rule 24: a new leader proposes plain SETs at once", **REPLICATED)
 def sets_before_slot_epoch_is_known(replace: Replace) -> None:
     replace(LeaderRole, "_knows_slot_epoch", property(lambda _self: True))
 
 
-@found_in(
-    scripts.transaction_after_a_failover, "rule 26: a participant executes rounds of any epoch", nodes=3, replicas=3
-)
+@found_in(scripts.transaction_after_a_failover, "rule 26: a participant executes rounds of any epoch", **REPLICATED)
 def rounds_of_any_epoch(replace: Replace) -> None:
     replace(Participant, "_matches_slot_epoch", lambda _self, _part: True)
-
-
-# --- the gate ---
-
-
-@found_in(scripts.write_while_the_gate_is_closed, "a closed gate holds no client")
-def gate_holds_nothing(replace: Replace) -> None:
-    replace(Gate, "hold", lambda *_: False)
-
-
-@found_in(scripts.write_while_the_gate_is_closed, "the gate obeys an earlier leader of shard 0")
-def gate_obeys_old_leader(replace: Replace) -> None:
-    def receive(self: Gate, *args: Any) -> None:
-        self._term = 0
-        original(self, *args)
-
-    original = Gate.receive
-    replace(Gate, "receive", receive)
-
-
-@found_in(scripts.write_while_the_gate_is_closed, "the new map does not open the gate")
-def gate_ignores_new_map(replace: Replace) -> None:
-    review = Gate.review
-    replace(Gate, "review", lambda self: review(self) if self._maps.current.copying else None)
-
-
-@found_in(scripts.write_in_flight_as_the_gate_closes, "a node confirms the gate with requests in flight")
-def gate_confirmed_early(replace: Replace) -> None:
-    replace(gate, "_has_requests_in_flight", lambda _handle: False)
-
-
-@found_in(scripts.write_in_flight_as_the_gate_closes, "the handover starts after the first confirmation")
-def confirmations_not_awaited(replace: Replace) -> None:
-    def on_drained(self: HandoverCoordinator, _node: str, message: GateDrained) -> None:
-        for node in self._nodes():
-            original(self, node, message)
-
-    original = HandoverCoordinator.on_drained
-    replace(HandoverCoordinator, "on_drained", on_drained)
-
-
-@found_in(scripts.delayed_confirmation, "a confirmation of an earlier closure counts")
-def confirmation_of_any_closure(replace: Replace) -> None:
-    original = HandoverCoordinator.on_drained
-    replace(
-        HandoverCoordinator, "on_drained", lambda self, node, _: original(self, node, GateDrained(0, self._attempts))
-    )
-
-
-@found_in(scripts.delayed_confirmation, "the gates stay closed while a confirmation is missing")
-def gates_not_reopened(replace: Replace) -> None:
-    replace(HandoverCoordinator, "_postpone", lambda *_: None)
-
-
-@found_in(scripts.coordinator_fails_with_the_gates_closed, "the gate has no timeout")
-def gate_without_timeout(replace: Replace) -> None:
-    review = Gate.review
-    replace(Gate, "review", lambda self: None if self._maps.current.copying else review(self))
-
-
-@found_in(
-    scripts.failover_with_the_gates_closed,
-    "a new coordinator opens the gates before it has the map",
-    nodes=3,
-    replicas=3,
-    timeout_ms=3000,
-)
-def gates_opened_before_new_map(replace: Replace) -> None:
-    replace(Changes, "is_map_pending", property(lambda _self: False))
-
-
-@found_in(scripts.blocked_clients, "blocked clients keep waiting on the source")
-def blocked_clients_not_rerouted(replace: Replace) -> None:
-    replace(Gate, "reroute_blocked", lambda _self, _slots: None)
-
-
-@found_in(scripts.blocked_clients, "a node that has missed the gate does not reroute its blocked clients")
-def rerouted_only_at_the_gate(replace: Replace) -> None:
-    replace(Server, "_on_slots_moved", lambda _self, _slots: None)

@@ -1,9 +1,9 @@
 """A minimal, independent model of the commands: the specification that histories are checked against.
 
 A state is a tuple with one element per key of a group: None for an absent key, and otherwise `(value, expires)`. The
-value of a string is bytes, of a list a tuple of items, and of a hash or sorted set a sorted tuple of pairs. The model
-has no clock, so a key with a TTL may vanish at any access; it then stays absent until it is written again. `outcomes`
-returns every possible next state and reply of a command.
+value of a string is bytes, of a list a tuple of items, of a set a sorted tuple of members, and of a hash or sorted set
+a sorted tuple of pairs. The model has no clock, so a key with a TTL may vanish at any access; it then stays absent
+until it is written again. `outcomes` returns every possible next state and reply of a command.
 
 Replies are bytes, ints, None, lists, `str` for a simple string and `Failure` for an error. The model omits the rarer
 string and bit commands, and those whose replies do not follow from the state of a few keys: SCAN, RANDOMKEY,
@@ -318,6 +318,37 @@ def _zpopmin(db: Db, args: Args) -> list[bytes]:
     return [member, score]
 
 
+def _put_members(db: Db, key: bytes, members: set[bytes]) -> int:
+    """Replaces the members of a set, and returns by how much their number has changed."""
+    before = len(_items(db, key))
+    _put_items(db, key, tuple(sorted(members)))
+    return abs(len(members) - before)
+
+
+def _sadd(db: Db, args: Args) -> int:
+    return _put_members(db, args[1], {*_items(db, args[1]), *args[2:]})
+
+
+def _srem(db: Db, args: Args) -> int:
+    return _put_members(db, args[1], set(_items(db, args[1])) - set(args[2:]))
+
+
+def _smove(db: Db, args: Args) -> int:
+    moved = _srem(db, (args[0], args[1], args[3]))
+    if moved:
+        _sadd(db, (args[0], args[2], args[3]))
+    return moved
+
+
+def _storer(combine: Callable[..., set[bytes]]) -> Callable[[Db, Args], Any]:
+    def store(db: Db, args: Args) -> int:
+        members = combine(*(set(_items(db, key)) for key in args[2:]))
+        db.pop(args[1], None)
+        return _put_members(db, args[1], members)
+
+    return store
+
+
 def _keys(db: Db, args: Args) -> list[bytes]:
     """KEYS with a pattern that matches a single key: its name and `*`."""
     return [key for key in keys_of(args) if key in db]
@@ -354,22 +385,29 @@ COMMANDS: Final[dict[bytes, Callable[[Db, Args], Any]]] = {
     b"HSET": _hset, b"HINCRBY": _hincrby, b"HGET": _hget, b"HDEL": _remove_field, b"HGETALL": _pairs, b"HLEN": _count,
     b"ZINCRBY": _zincrby, b"ZSCORE": _hget, b"ZREM": _remove_field, b"ZPOPMIN": _zpopmin, b"ZRANGE": _pairs,
     b"ZCARD": _count,
+    b"SADD": _sadd, b"SREM": _srem, b"SMOVE": _smove, b"SMEMBERS": _all_items, b"SUNIONSTORE": _storer(set.union),
+    b"SINTERSTORE": _storer(set.intersection), b"SDIFFSTORE": _storer(set.difference),
 }  # fmt: skip
 
 READS: Final = frozenset((
     b"GET", b"STRLEN", b"EXISTS", b"TOUCH", b"TYPE", b"MGET", b"TTL", b"PTTL", b"EXPIRETIME", b"PEXPIRETIME",
     b"GETRANGE", b"GETBIT", b"BITCOUNT", b"LRANGE", b"LLEN", b"HGET", b"HGETALL", b"HLEN", b"ZSCORE", b"ZRANGE",
-    b"ZCARD", b"KEYS", b"SCRIPT_RO",
+    b"ZCARD", b"SMEMBERS", b"KEYS", b"SCRIPT_RO",
 ))  # fmt: skip
 PARTIAL: Final = frozenset((b"GETRANGE", b"SETRANGE", b"GETBIT", b"SETBIT", b"BITCOUNT"))
 """The commands that read or change part of a value."""
 BLOCKING: Final = frozenset((b"BLPOP", b"BRPOP", b"BLMOVE"))
 """The commands whose last argument is a timeout in seconds."""
 _NULL_IS_NO_EFFECT: Final = BLOCKING | {b"GETDEL", b"GETEX", b"LPOP", b"RPOP", b"LMOVE"}
-_ALL_OF: Final = {b"q": b"LRANGE %s 0 -1", b"h": b"HGETALL %s", b"z": b"ZRANGE %s 0 -1 WITHSCORES"}
+_ALL_OF: Final = {
+    b"q": b"LRANGE %s 0 -1",
+    b"h": b"HGETALL %s",
+    b"u": b"SMEMBERS %s",
+    b"z": b"ZRANGE %s 0 -1 WITHSCORES",
+}
 CLEARS: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
 _ZERO_IS_NO_EFFECT: Final = frozenset((b"SETNX", b"MSETNX", b"DEL", b"UNLINK", b"EXPIRE", b"PEXPIRE", b"PERSIST",
-                                b"RENAMENX", b"COPY", b"HDEL", b"ZREM"))  # fmt: skip
+                                b"RENAMENX", b"COPY", b"HDEL", b"ZREM", b"SADD", b"SREM", b"SMOVE"))  # fmt: skip
 
 
 NEXT: Final = b"|"
@@ -403,9 +441,9 @@ def keys_of(args: Sequence[bytes]) -> tuple[bytes, ...]:
         return (args[1].removesuffix(b"*"),)
     if name in {b"MSET", b"MSETNX"}:
         return tuple(args[1::2])
-    if name in {b"MGET", b"DEL", b"UNLINK", b"EXISTS", b"TOUCH"}:
+    if name in {b"MGET", b"DEL", b"UNLINK", b"EXISTS", b"TOUCH", b"SUNIONSTORE", b"SINTERSTORE", b"SDIFFSTORE"}:
         return tuple(args[1:])
-    if name in {b"RENAME", b"RENAMENX", b"COPY", b"LMOVE", b"BLMOVE"}:
+    if name in {b"RENAME", b"RENAMENX", b"COPY", b"LMOVE", b"BLMOVE", b"SMOVE"}:
         return (args[1], args[2])
     if name in {b"BLPOP", b"BRPOP"}:
         return tuple(args[1:-1])
@@ -455,5 +493,7 @@ def reply_of(args: Sequence[bytes], reply: Any, *, error: bool = False) -> Any:
         return Failure(str(reply).split(" ", 1)[0])
     if isinstance(reply, list) and args[0] in (b"HGETALL", b"ZRANGE"):
         return [word for pair in sorted(zip(reply[::2], reply[1::2], strict=True)) for word in pair]
+    if isinstance(reply, list) and args[0] == b"SMEMBERS":
+        return sorted(reply)
     status = args[0] in _STATUS or (args[0] == b"SET" and b"GET" not in args[3:])
     return reply.decode() if status and isinstance(reply, bytes) else reply

@@ -62,6 +62,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     cluster_mutations,
     cross_shard_mutations,
     forwarding_mutations,
+    gate_mutations,
     membership_mutations,
     migration_mutations,
 )

@@ -61,6 +61,9 @@ LARGE_VALUES: dict[str, Any] = {
 
 COLLECTIONS: dict[str, Any] = {"kinds": ("list", "list", "hash", "sorted set"), "page_items": 4}
 
+# Extra workload for migrations: commands that execute on one shard, and name keys that it may have staged.
+HIDDEN_KEY_KINDS = ("cross-shard set", "cross-shard set", "cross-shard list") * 3
+
 
 @dataclass(frozen=True)
 class Scenario:
@@ -108,6 +111,7 @@ class Scenario:
     cross_shard: bool = False  # clients start at cluster version 2, where commands are atomic across shards
     migrates: bool = False  # slots may move, so they are assigned by the real ring instead of in stripes
     part_rows: int = 4  # records per part of a migration
+    staging_s: float = 0.0  # the minimum duration of a migration's copy, as if its slots held much more data
     databases: tuple[int, ...] = (0,)  # the groups of keys are distributed over these
     preloads: bool = False  # keys of every type are written before the faults begin, and read at the end
     watch_delay_s: float = 0.0  # the maximum delay between WATCH and EXEC
@@ -319,7 +323,11 @@ def _with_migrations(scenario: Scenario, seed: int) -> Scenario:
         step_s=2.5,
         one_wrong_clock=False,
     )
-    return _with_large_cluster(scenario) if LARGE_CLUSTER_FROM <= seed < MIGRATIONS_FROM + CHANGES_FROM else scenario
+    if LARGE_CLUSTER_FROM <= seed < MIGRATIONS_FROM + CHANGES_FROM:
+        return _with_large_cluster(scenario)
+    if rng.random() < 0.5:
+        return replace(scenario, staging_s=0.5, kinds=(*scenario.kinds, *HIDDEN_KEY_KINDS))
+    return scenario
 
 
 def _with_large_cluster(scenario: Scenario) -> Scenario:

@@ -30,6 +30,7 @@ from respkv.keyspace import slots as slots_module
 from respkv.keyspace.collections import memory as memory_module
 from respkv.keyspace.collections import pages as pages_module
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
+from respkv.keyspace.write_txn import WriteTxn
 from respkv.node import idle_journal as idle_module
 from respkv.node import manifest as manifest_module
 from respkv.raft import chunking as chunking_module
@@ -491,14 +492,21 @@ def _migration_seams(world: World) -> list[tuple[Any, str, Any]]:
         requests.Import: "import", requests.Release: "release", requests.Acquire: "acquire", requests.Cancel: "cancel",
         requests.DropKeys: "drop", requests.FinishDrop: "end of drop",
     }  # fmt: skip
-    is_ready = vars(Sender)["is_ready"].fget
+
+    def masking(self: WriteTxn, keys: Sequence[bytes]) -> Any:
+        if any(key in self.engine or key in self.written.changes for key in keys):
+            world.event_log.counts["hidden key masked"] += 1
+        return mask(self, keys)
+
+    is_ready, mask = vars(Sender)["is_ready"].fget, WriteTxn.masking
     return [
         (copy_module, "PART_ROWS", world.scenario.part_rows),
         (copy_module, "LARGE_BYTES", 1000),
         (copy_module, "PROBED_PAGES_MAX", 4),
         (slots_module, "SCAN_STEP_KEYS", 8),
         (dropper_module, "DROP_KEYS", 4),
-        (Sender, "is_ready", property(lambda self: is_ready(self) and not world.delays_handover)),
+        (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
+        (WriteTxn, "masking", masking),
         reporting(MigrationOps, "run", lambda _self, data: f"{steps[type(requests.decode_request(data))]} proposed"),
         reporting(MigrationOps, "stage", lambda *_: "part proposed"),
         reporting(Gate, "_close", lambda *_: "gate closed"),

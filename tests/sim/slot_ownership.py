@@ -67,6 +67,10 @@ class SlotOwnership:
             if slot >= 0 and slot not in shard.slots and not is_staged and not is_dropped:
                 raise Broken(f"shard {number} writes {key!r} at {engine.applied}, but does not own its slot {slot}")
 
+    def forget_after(self, shard: int, index: int) -> None:
+        """Checks the entries after `index` again. The ones that they replace must not hold a handover."""
+        self._shards[shard].applied = index
+
     def _hand_over(self, number: int, gained: frozenset[int], lost: frozenset[int]) -> None:
         """The target may settle the handover first. The source is then still prepared, so it serves nothing."""
         for other, shard in self._shards.items():

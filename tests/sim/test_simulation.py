@@ -65,7 +65,7 @@ def test_shards_are_added_and_removed_under_faults() -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     changes = ("completed: shard add", "completed: shard remove", "cancelled: shard")
     faults = (f"fault after {step}" for step in ("import", "part", "gate", "release", "handover", "drop"))
-    for event in (*changes, *faults, "misses the gate", "refused as outdated"):
+    for event in (*changes, *faults, "misses the gate", "refused as outdated", "hidden key masked"):
         assert event in last_line(result)
 
 

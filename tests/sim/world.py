@@ -79,6 +79,7 @@ class World:
         self.round_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
         self.migration_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
         self.delays_handover = False
+        self._copy_began_at = 0.0
         self.slot_tables: dict[object, list[tuple[int, ...]]] = {}
         self.damaged: SimNode | None = None  # the node that has lost its data, until the cluster has recovered
         self.shrink_requested_at = -1  # the revision at the last request for fewer than three replicas
@@ -263,7 +264,20 @@ class World:
         """Notes that the running process has taken one of `tests.sim.aimed_faults.MIGRATION_STEPS`."""
         assert self.current is not None
         self.event_log.record(self.current.name, kind)
+        if kind == "import proposed":
+            self._copy_began_at = self.now
         self.migration_step(self.current, kind)
+
+    @property
+    def allows_handover(self) -> bool:
+        """Whether a source that has caught up may report that it is ready."""
+        return not self.delays_handover and self.now >= self._copy_began_at + self.scenario.staging_s
+
+    def forget_lost_entries(self, replica: SimReplica) -> None:
+        """Accepts that a shard's only replica has restarted without its unsynced entries, as `appendfsync` allows."""
+        assert self.scenario.appendfsync != "always"
+        for checker in (self.invariants, self.slot_ownership):
+            checker.forget_after(replica.shard.id, replica.group.log.last_index)
 
     def ended(self, node: SimNode) -> None:
         """Disconnects the clients of a process that has ended, and restarts it if faults are over."""

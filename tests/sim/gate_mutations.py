@@ -1,0 +1,237 @@
+"""Planted bugs that each remove one of the gate's rules in `docs/migration-design.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from respkv.cluster.timeofday import wall_ms
+from respkv.server import server
+from respkv.server.clients.backlog import NodeBacklog
+from respkv.server.dispatch.blocking import BlockedCall, ShardWait
+from respkv.server.dispatch.cross_shard import CrossShardRoute, _Submission
+from respkv.server.dispatch.cross_shard_read import OptimisticRead
+from respkv.server.dispatch.hooks import Hooks
+from respkv.server.dispatch.plan import Plan
+from respkv.server.limits.pause import Pause
+from respkv.server.membership.changes import Changes
+from respkv.server.migration import coordinator, gate
+from respkv.server.migration.coordinator import HandoverCoordinator
+from respkv.server.migration.gate import Gate
+from respkv.server.migration.messages import GateDrained, OpenGate
+from respkv.server.routing import SlotRouter
+from respkv.server.server import Server
+from respkv.shard.protocol.runs import command_of
+from tests.sim import directed_gate as scripts
+from tests.sim.membership_mutations import Replace
+from tests.sim.migration_controls import REPLICATED
+from tests.sim.migration_mutations import found_in
+
+# --- closing and opening ---
+
+
+@found_in(scripts.write_while_the_gate_is_closed, "a closed gate holds no client")
+def gate_holds_nothing(replace: Replace) -> None:
+    replace(Gate, "hold", lambda *_: False)
+
+
+@found_in(scripts.write_while_the_gate_is_closed, "the gate obeys an earlier leader of shard 0")
+def gate_obeys_old_leader(replace: Replace) -> None:
+    def receive(self: Gate, *args: Any) -> None:
+        self._term = 0
+        original(self, *args)
+
+    original = Gate.receive
+    replace(Gate, "receive", receive)
+
+
+@found_in(scripts.write_while_the_gate_is_closed, "the new map does not open the gate")
+def gate_ignores_new_map(replace: Replace) -> None:
+    review = Gate.review
+    replace(Gate, "review", lambda self: review(self) if self._maps.current.copying else None)
+
+
+@found_in(scripts.write_in_flight_as_the_gate_closes, "a node confirms the gate with requests in flight")
+def gate_confirmed_early(replace: Replace) -> None:
+    replace(gate, "_has_requests_in_flight", lambda _handle: False)
+
+
+@found_in(scripts.write_in_flight_as_the_gate_closes, "the handover starts after the first confirmation")
+def confirmations_not_awaited(replace: Replace) -> None:
+    def on_drained(self: HandoverCoordinator, _node: str, message: GateDrained) -> None:
+        for node in self._nodes():
+            original(self, node, message)
+
+    original = HandoverCoordinator.on_drained
+    replace(HandoverCoordinator, "on_drained", on_drained)
+
+
+@found_in(scripts.delayed_confirmation, "a confirmation of an earlier closure counts")
+def confirmation_of_any_closure(replace: Replace) -> None:
+    original = HandoverCoordinator.on_drained
+    replace(
+        HandoverCoordinator, "on_drained", lambda self, node, _: original(self, node, GateDrained(0, self._attempts))
+    )
+
+
+@found_in(scripts.delayed_confirmation, "the gates stay closed while a confirmation is missing")
+def gates_not_reopened(replace: Replace) -> None:
+    replace(HandoverCoordinator, "_postpone", lambda *_: None)
+
+
+@found_in(scripts.coordinator_fails_with_the_gates_closed, "the gate has no timeout")
+def gate_without_timeout(replace: Replace) -> None:
+    review = Gate.review
+    replace(Gate, "review", lambda self: None if self._maps.current.copying else review(self))
+
+
+@found_in(
+    scripts.failover_with_the_gates_closed,
+    "a new coordinator opens the gates before it has the map",
+    timeout_ms=3000,
+    **REPLICATED,
+)
+def gates_opened_before_new_map(replace: Replace) -> None:
+    replace(Changes, "is_map_pending", property(lambda _self: False))
+
+
+@found_in(scripts.coordinator_is_deposed, "a deposed coordinator opens the gates", timeout_ms=3000, **REPLICATED)
+def deposed_coordinator_opens_gates(replace: Replace) -> None:
+    def postpone(self: HandoverCoordinator, attempt: Any, reason: str) -> None:
+        original(self, attempt, reason)
+        self._announce(OpenGate(0, attempt.request.term))
+
+    original = HandoverCoordinator._postpone
+    replace(HandoverCoordinator, "_postpone", postpone)
+
+
+# --- what delays the gate ---
+
+
+@found_in(scripts.slow_command_on_the_source, "the gates close while a slow command is executing")
+def gate_closed_during_slow_command(replace: Replace) -> None:
+    replace(coordinator, "_busy_shard", lambda _migration, _view: None)
+
+
+@found_in(scripts.client_stops_reading, "a closed gate waits for a client that does not read its replies")
+def congested_reads_not_drained(replace: Replace) -> None:
+    replace(NodeBacklog, "is_congested", lambda _self, client: not isinstance(client, str) and client.is_write_blocked)
+
+
+# --- CLIENT PAUSE ---
+
+
+@found_in(scripts.gate_opens_during_a_pause, "a command that the gate releases ignores CLIENT PAUSE")
+def gate_ends_pause(replace: Replace) -> None:
+    def hold(self: Gate, connection: Any, spec: Any) -> bool:
+        if is_held := hold_at_gate(self, connection, spec):
+            held.add(connection)
+        return is_held
+
+    held: set[Any] = set()
+    hold_at_gate, hold_if_paused = Gate.hold, Hooks.hold_if_paused
+    replace(Gate, "hold", hold)
+    replace(Hooks, "hold_if_paused", lambda self, each, call: each not in held and hold_if_paused(self, each, call))
+
+
+@found_in(scripts.pause_ends_while_the_gate_is_closed, "a command that CLIENT UNPAUSE releases ignores the gate")
+def unpause_bypasses_gate(replace: Replace) -> None:
+    def hold(self: Pause, connection: Any) -> None:
+        held.add(connection)
+        hold_for_pause(self, connection)
+
+    held: set[Any] = set()
+    hold_for_pause, hold_at_gate = Pause.hold, Gate.hold
+    replace(Pause, "hold", hold)
+    replace(Gate, "hold", lambda self, each, spec: each not in held and hold_at_gate(self, each, spec))
+
+
+# --- commands between two steps ---
+
+
+def _ignore_gate(replace: Replace, place: type, name: str, gate_of: Callable[[Any], Gate]) -> None:
+    """Makes the gate appear open during each call of a method. `gate_of` takes the method's instance."""
+
+    def method(self: Any, *args: Any, **options: Any) -> None:
+        own_gate = gate_of(self)
+        closure, own_gate._closure = own_gate._closure, None
+        original(self, *args, **options)
+        own_gate._closure = closure
+
+    original = getattr(place, name)
+    replace(place, name, method)
+
+
+@found_in(scripts.script_needs_another_shard, "a transaction is resubmitted through a closed gate")
+def resubmission_ignores_gate(replace: Replace) -> None:
+    _ignore_gate(replace, _Submission, "_send", lambda submission: submission._route.gate)
+
+
+@found_in(scripts.blocked_read_is_woken, "a blocked cross-shard command is attempted through a closed gate")
+def blocked_attempt_ignores_gate(replace: Replace) -> None:
+    _ignore_gate(replace, CrossShardRoute, "submit", lambda route: route.gate)
+
+
+@found_in(scripts.read_awaits_validation, "a cross-shard read is validated through a closed gate")
+def validation_ignores_gate(replace: Replace) -> None:
+    _ignore_gate(replace, OptimisticRead, "_continue", lambda read: read._gate)
+
+
+@found_in(scripts.read_awaits_validation, "a cross-shard read keeps its shards after slots have moved")
+def cross_shard_read_not_rerouted(replace: Replace) -> None:
+    replace(OptimisticRead, "_continue", lambda self, step: self._gate.run(step))
+
+
+@found_in(scripts.undelivered_element, "the push that returns an element is routed before it waits for the gate")
+def push_back_not_rerouted(replace: Replace) -> None:
+    def route_restore(router: SlotRouter, own_gate: Gate, command: list[bytes]) -> None:
+        own_gate.run(partial(router.handle_of(command_of(command)[1][1]).blocked.push_back, command))
+
+    replace(server, "route_restore", route_restore)
+
+
+# --- transactions with a keyspace-wide command ---
+
+
+@found_in(scripts.exec_has_parts_to_submit, "the gate is confirmed before EXEC has submitted all parts", **REPLICATED)
+def unsubmitted_parts_not_awaited(replace: Replace) -> None:
+    def confirm_if_drained(self: Gate, send: Any) -> None:
+        self.unsubmitted.clear()
+        original(self, send)
+
+    original = Gate.confirm_if_drained
+    replace(Gate, "confirm_if_drained", confirm_if_drained)
+
+
+@found_in(scripts.exec_misses_the_gate, "EXEC submits its parts after slots have moved", timeout_ms=5000, **REPLICATED)
+def outdated_parts_submitted(replace: Replace) -> None:
+    replace(Plan, "is_outdated", property(lambda _self: False))
+
+
+# --- blocked clients ---
+
+
+@found_in(scripts.blocked_clients, "blocked clients keep waiting on the source")
+def blocked_clients_not_rerouted(replace: Replace) -> None:
+    replace(Gate, "reroute_blocked", lambda _self, _slots: None)
+
+
+@found_in(scripts.blocked_clients, "a node that has missed the gate does not reroute its blocked clients")
+def rerouted_only_at_the_gate(replace: Replace) -> None:
+    replace(Server, "_on_slots_moved", lambda _self, _slots: None)
+
+
+@found_in(scripts.blocked_clients_register_late, "a rerouted client gets a new arrival time")
+def rerouting_resets_arrival_time(replace: Replace) -> None:
+    def resubmit(self: BlockedCall) -> None:
+        self._arrived_ms = wall_ms()
+        original(self)
+
+    original = BlockedCall._resubmit
+    replace(BlockedCall, "_resubmit", resubmit)
+
+
+@found_in(scripts.blocked_clients_register_late, "a rerouted XREAD resolves `$` again")
+def rerouting_resets_stream_ids(replace: Replace) -> None:
+    replace(ShardWait, "args", property(lambda self: self._waiter.client.blocked._call.args))
