@@ -366,7 +366,8 @@ class TestCluster:
 
     def change(self, *words: str, through: NodeProcess | None = None) -> str:
         """Runs a membership change such as `shard replicas 3` to its end, and returns its output."""
-        done = self.operate(*words, "--yes", through=through)
+        patient = {"respkv.admin.changes.QUERY_TIMEOUT_S": REPLY_S}  # a stalled node must not fail the first query
+        done = (through or self.running[0]).operate(*words, "--yes", constants=patient)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
