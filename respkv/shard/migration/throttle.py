@@ -18,8 +18,8 @@ WINDOW_S: Final = 0.5
 """The period over which the command rate is measured."""
 BURST_S: Final = 0.1
 """Requests resume only on a tick, so the time since the previous tick counts as rest."""
-REQUEST_S_MAX: Final = 0.03
-"""A longer request counts as this long, so that an overloaded cluster can still grow."""
+INTERVAL_S_MAX: Final = 0.2
+"""A rest ends at most this long after the last request began, so that an overloaded cluster can still grow."""
 
 
 class Throttle:
@@ -48,5 +48,5 @@ class Throttle:
     def end_request(self) -> None:
         if self._is_busy:
             began_at = self._request_began_at
-            spent_s = min(Clock.now() - began_at, REQUEST_S_MAX)
-            self._resumes_at = max(self._resumes_at, began_at - BURST_S) + spent_s / BUSY_SHARE
+            resumes_at = max(self._resumes_at, began_at - BURST_S) + (Clock.now() - began_at) / BUSY_SHARE
+            self._resumes_at = min(resumes_at, began_at + INTERVAL_S_MAX)

@@ -8,7 +8,8 @@ import pytest
 
 from respkv.cluster.slots import slot_of
 from respkv.keyspace import slots
-from respkv.shard.migration import copy, dropper
+from respkv.raft.clock import Clock
+from respkv.shard.migration import copy, dropper, throttle
 from respkv.shard.migration.mover import Phase
 from tests.support.shard_world import ShardWorld, shard_world
 
@@ -51,3 +52,17 @@ def test_a_busy_shard_copies_and_drops_more_slowly_than_an_idle_one(
     idle, busy = migrate(tmp_path / "idle", 0), migrate(tmp_path / "busy", 5)
     for idle_steps, busy_steps in zip(idle, busy, strict=True):
         assert 3 * idle_steps < busy_steps < 8 * idle_steps
+
+
+def test_requests_that_do_not_rest_cause_no_long_rest_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The passes over changed keys are such requests."""
+    now, limiter = 0.0, throttle.Throttle()
+    monkeypatch.setattr(Clock, "now", staticmethod(lambda: now))
+    for request in range(100):
+        limiter.observe(100 * request)
+        limiter.begin_request()
+        now += 0.03
+        limiter.end_request()
+    assert limiter.is_resting
+    now += throttle.INTERVAL_S_MAX
+    assert not limiter.is_resting
