@@ -431,7 +431,8 @@ class LeaderRole:
         self._inflight.postpone(now + batcher.timeout_s)
         if now >= self._notify_at:
             self._notify_at = now + 1
-            for caller in {caller for batch in self._running + self._inflight.queue for caller in batch.callers}:
+            waiting = (caller for batch in self._running + self._inflight.queue for caller in batch.callers)
+            for caller in dict.fromkeys(waiting):  # the order of a set would differ between runs of the simulation
                 caller.postpone()
 
     def _end_run(self) -> None:
