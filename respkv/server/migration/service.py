@@ -195,7 +195,8 @@ class Migrations:
             status = self._movers[shard].status()
             if status is not None and (status.migration, status.phase) != self._logged_phase:
                 self._logged_phase = status.migration, status.phase
-                log.info(_PHASE_EVENTS[status.phase], migration=status.migration, shard=shard)
+                event = _PHASE_EVENTS[status.phase]
+                log.info(event, migration=status.migration, shard=shard)
 
     def close(self) -> None:
         for mover in self._movers:
