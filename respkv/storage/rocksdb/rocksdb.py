@@ -75,6 +75,7 @@ class RocksDB(Reader):
         self.closed = self.is_busy = self.is_loading = self._failed = False
         self.reserve_bytes = self.written_bytes = self._synced_bytes = 0
         self._write_corruption: Damaged | None = None  # found by a compaction; RocksDB then rejects all writes
+        self._failure_cause = ""  # a write can fail before the error of a flush in another thread is reported
         self._disk = disk or Disk()
         self._sync_lock = threading.Lock()
         self._unsynced = snapshot.UnsyncedEntries()
@@ -240,7 +241,7 @@ class RocksDB(Reader):
             self.on_damage(corruption)
             raise corruption.with_traceback(None)  # not `Failed`, because the caller can repair corruption
         if self._failed:
-            raise Failed(f"an earlier write to {self.path} failed")
+            raise Failed(f"an earlier write to {self.path} failed{self._failure_cause}")
         if self.closed:
             raise Failed(f"{self.path} is closed")
 
@@ -251,6 +252,7 @@ class RocksDB(Reader):
         """Rejects further writes after a write or flush has raised `error`. May run in any thread."""
         if isinstance(error, Damaged):
             self._write_corruption = error
+        self._failure_cause = self._failure_cause or f": {error}"
         self._failed = True
 
     # --- durability

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import subprocess
@@ -16,7 +17,7 @@ import rocksdict
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.storage.batch import Batch
-from respkv.storage.errors import Damaged, NewerFormat
+from respkv.storage.errors import Damaged, Failed, NewerFormat
 from respkv.storage.opening import check_directory, open_engine, refuse_newer, unsupported_settings
 from respkv.storage.rocksdb import metadata, rows
 from respkv.storage.rocksdb.rocksdb import CLEARS_PER_MEMTABLE
@@ -265,6 +266,19 @@ def test_a_snapshot_does_not_flush(tmp_path: Path) -> None:
         put_every_kind(engine)
         engine.snapshot().close()
         assert not list(tmp_path.rglob("*.sst"))
+
+
+def test_a_write_after_a_failed_flush_names_its_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def flush() -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0first")
+        monkeypatch.setattr(engine._database, "flush", flush)
+        with pytest.raises(OSError, match="No space left"):
+            engine.sync_point().run()
+        with pytest.raises(Failed, match="No space left"):
+            put(engine, b"0second")
 
 
 def test_estimates_in_a_large_bucket_are_close(tmp_path: Path) -> None:
