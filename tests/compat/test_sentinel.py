@@ -24,6 +24,7 @@ IDENTICAL = [
     "AUTH password", "AUTH default password", "AUTH user password", "AUTH a b c",
     "HELLO 4", "HELLO two", "HELLO 2 SETNAME",
     "CLIENT GETNAME", "CLIENT SETNAME app; CLIENT GETNAME", "CLIENT", "CLIENT nothing",
+    "CLIENT TRACKING ON OPTIN", "CLIENT TRACKING OFF", "CLIENT TRACKING maybe", "CLIENT NO-EVICT ON",
     "SENTINEL", "SENTINEL nothing", "SENTINEL MASTER", "SENTINEL MASTERS mymaster", "SENTINEL GET-MASTER-ADDR-BY-NAME",
     "SENTINEL GET-MASTER-ADDR-BY-NAME other", "SENTINEL MASTER other", "SENTINEL REPLICAS other",
     "sentinel slaves other", "sentinel sentinels other",

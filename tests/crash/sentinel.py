@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -27,7 +28,7 @@ def sentinel_cluster(directory: Path, **options: str) -> Iterator[tuple[TestClus
 def failed_master(cluster: TestCluster, mesh: Mesh, fault: str) -> Iterator[tuple[NodeProcess, NodeProcess]]:
     """Makes the master fail, and yields it and its successor. On exit the node returns to the cluster.
 
-    `fault` is "killed", "stopped" or "partitioned". Clients can still reach a partitioned node.
+    `fault` is "killed", "stopped", "frozen" or "partitioned". Clients can still reach a partitioned node.
     """
     old = agreed_master(cluster.nodes)
     others = [node for node in cluster.nodes if node is not old]
@@ -35,10 +36,14 @@ def failed_master(cluster: TestCluster, mesh: Mesh, fault: str) -> Iterator[tupl
         separate(mesh, [[old], others])
     elif fault == "stopped":
         assert old.stop() == 0
+    elif fault == "frozen":
+        old.process.send_signal(signal.SIGSTOP)
     else:
         old.kill()
     try:
         yield old, agreed_master(others)
     finally:
+        if fault == "frozen":
+            old.process.send_signal(signal.SIGCONT)
         mesh.heal()
         cluster.start()

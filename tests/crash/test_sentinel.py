@@ -1,14 +1,15 @@
-"""Tests that Sentinel clients move to another node when the master is killed, partitioned or stopped."""
+"""Tests that Sentinel clients move to another node when the master is killed, partitioned, frozen or stopped."""
 
 from __future__ import annotations
 
 import itertools
+import re
 import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ from tests.support.cluster import ROOT, NodeProcess, TestCluster, running_cluste
 from tests.support.running import HOST, Wire
 from tests.support.sentinel import agreed_master, enable_sentinel, master_port, sentinel_port
 
-IOREDIS = ROOT / "tests/compat/node/ioredis-sentinel.mjs"
+JAVASCRIPT = ROOT / "tests/compat/node"
 
 Writes = Callable[[], list[tuple[int, int]]]
 """Returns the numbers that a client has appended to its list so far, each with the port of the node that replied."""
@@ -60,15 +61,16 @@ def redis_py(ports: list[int], _directory: Path) -> Iterator[Writes]:
 
 
 @contextmanager
-def ioredis(ports: list[int], directory: Path) -> Iterator[Writes]:
-    output = directory / "ioredis.out"
+def javascript(program: str, ports: list[int], directory: Path) -> Iterator[Writes]:
+    if not (shutil.which("node") and (JAVASCRIPT / "node_modules").exists()):
+        pytest.skip(f"node or the JavaScript clients are not installed (.ci/node does that): {program} was not run")
+    output = directory / "client.out"
     with output.open("wb") as file:
-        process = subprocess.Popen(["node", str(IOREDIS), *map(str, ports)], stdout=file)
+        process = subprocess.Popen(["node", str(JAVASCRIPT / program), *map(str, ports)], stdout=file)
 
     def writes() -> list[tuple[int, int]]:
-        assert process.poll() is None, "the ioredis program has exited"
-        lines = (line.split() for line in output.read_text().split("\n")[:-1])
-        return [(int(number), int(port)) for number, port in lines if port.isdecimal()]
+        assert process.poll() is None, f"{program} has exited"
+        return [(int(number), int(port)) for number, port in re.findall(r"(?m)^(\d+) (\d+)\n", output.read_text())]
 
     try:
         yield writes
@@ -77,22 +79,32 @@ def ioredis(ports: list[int], directory: Path) -> Iterator[Writes]:
         process.wait()
 
 
+def ioredis(ports: list[int], directory: Path) -> AbstractContextManager[Writes]:
+    return javascript("ioredis-sentinel.mjs", ports, directory)
+
+
+def node_redis(ports: list[int], directory: Path) -> AbstractContextManager[Writes]:
+    return javascript("node-redis-sentinel.mjs", ports, directory)
+
+
 def wait_for_write(writes: Writes, node: NodeProcess) -> None:
     before = len(writes())
     wait_until(lambda: node.port in dict(writes()[before:]).values(), f"the client writes to {node.name}")
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("client", [redis_py, ioredis])
+@pytest.mark.parametrize(
+    ("client", "fault"),
+    [*itertools.product([redis_py, ioredis], FAULTS), (node_redis, "partitioned"), (node_redis, "frozen")],
+)
 def test_a_client_moves_to_the_new_master_and_loses_no_acknowledged_write(
     network: tuple[TestCluster, Mesh], tmp_path: Path, client: Callable, fault: str
 ) -> None:
-    if client is ioredis and not (shutil.which("node") and (IOREDIS.parent / "node_modules/ioredis").exists()):
-        pytest.skip("node or the JavaScript clients are not installed (.ci/node does that): ioredis was not run")
     cluster, mesh = network
     first = agreed_master(cluster.nodes)
     first.call("DEL", client.__name__)
     asked = sorted(cluster.nodes, key=lambda node: node is not first)  # the client asks the failing node first
+    if fault == "frozen":  # it could not tell the client anything
+        asked.reverse()
     with client([sentinel_port(node) for node in asked], tmp_path) as writes:
         wait_for_write(writes, first)
         with failed_master(cluster, mesh, fault) as (_, new):
@@ -133,7 +145,7 @@ def test_a_node_without_a_majority_names_no_master_and_closes_data_clients(netwo
             assert master_port(master) is None
             with redis.Redis(HOST, sentinel_port(master), protocol=2) as client:
                 assert client.sentinel_masters()["mymaster"]["is_sdown"]
-                assert all(replica["is_sdown"] for replica in client.sentinel_slaves("mymaster"))
+                assert all(each["is_sdown"] and "s-down-time" in each for each in client.sentinel_slaves("mymaster"))
             with Wire(master.port) as operator:
                 for command in ("SET key value", "SUBSCRIBE channel"):
                     with Wire(master.port) as returning:

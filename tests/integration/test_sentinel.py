@@ -69,6 +69,12 @@ def test_the_sentinel_port_gives_no_access_to_keys_or_application_messages(serve
     assert wire("PING") == [b"pong", b""]
 
 
+def test_the_options_that_libraries_set_on_every_connection_are_accepted(wire: Wire) -> None:
+    wire("HELLO 3")
+    for option in ("TRACKING ON OPTIN", "TRACKING ON BCAST PREFIX a", "NO-TOUCH ON", "NO-EVICT ON"):
+        assert wire(f"CLIENT {option}") == b"OK"
+
+
 def test_a_pipeline_larger_than_the_socket_buffers_gets_all_replies_in_order(wire: Wire) -> None:
     texts = [b"%4000d" % number for number in range(2000)]
     with ThreadPoolExecutor(1) as pool:

@@ -10,16 +10,15 @@ from typing import Final, NamedTuple
 
 from respkv import errors
 from respkv.acl.user import DEFAULT
-from respkv.address import HostPort
 from respkv.commands.core.glob import matches
 from respkv.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, Simple
 from respkv.resp.encoder import encode
 from respkv.server.commands.connection import is_printable, parse_protocol
+from respkv.server.sentinel.events import CHANNELS, EventSource
 from respkv.server.sentinel.records import Records
 from respkv.server.session.session import Session
 from respkv.version import REDIS_VERSION, __version__
 
-SWITCH_MASTER: Final = b"+switch-master"
 SUBSCRIPTIONS_MAX: Final = 64
 CHANNEL_BYTES_MAX: Final = 256
 
@@ -44,17 +43,17 @@ class SentinelClient:
     `records` describes the master, the replicas and the other sentinels for the replies.
 
     Attributes:
-        channels, patterns: its subscriptions, each mapped to whether it matches `+switch-master`.
+        channels, patterns: its subscriptions, each mapped to the event channels that it matches.
         has_quit: the connection must be closed after the last reply.
     """
 
     def __init__(self, session: Session, records: Records) -> None:
         self.session = session
         self.records = records
-        self.channels: dict[bytes, bool] = {}
-        self.patterns: dict[bytes, bool] = {}
+        self.channels: dict[bytes, list[bytes]] = {}
+        self.patterns: dict[bytes, list[bytes]] = {}
         self.has_quit = False
-        self._last_master: HostPort | None = None
+        self._events: EventSource | None = None
 
     @property
     def subscriptions(self) -> int:
@@ -73,18 +72,19 @@ class SentinelClient:
             return encode(error, self.session.protocol)
         return encode(reply, self.session.protocol)
 
-    def switch_messages(self) -> bytes:
-        """Returns the encoded `+switch-master` messages that are due if the master has changed since the last call.
-
-        If this client has seen no earlier master, the messages give the new address as the old one too.
-        """
-        old, new = self._last_master, self.records.master_address(self.session)
-        if new is None or new == old:
+    def event_messages(self) -> bytes:
+        """Returns the encoded messages for the subscribed events that have occurred since the last call."""
+        if not self.subscriptions:
+            self._events = None
             return b""
-        self._last_master = new
-        text = self.records.name + " {} {} {} {}".format(*(old or new), *new).encode()
-        messages = [[b"message", SWITCH_MASTER, text]] if SWITCH_MASTER in self.channels else []
-        messages += [[b"pmessage", each, SWITCH_MASTER, text] for each, matched in self.patterns.items() if matched]
+        self._events = self._events or EventSource(self.records, self.session)
+        messages = []
+        for channel, text in self._events.poll():
+            if channel in self.channels:
+                messages.append([b"message", channel, text])
+            messages += [
+                [b"pmessage", each, channel, text] for each, found in self.patterns.items() if channel in found
+            ]
         return self.pushed(messages).data
 
     def pushed(self, messages: Iterable[Sequence[Reply]]) -> Encoded:
@@ -150,6 +150,13 @@ def _set_name(client: SentinelClient, args: Args) -> Reply:
     return OK
 
 
+def _key_option(_client: SentinelClient, args: Args) -> Reply:
+    """Accepts a client option that has no effect on a port without keys. Libraries set those on every connection."""
+    if args[2].upper() not in (b"ON", b"OFF"):
+        raise errors.syntax()
+    return OK
+
+
 def _quit(client: SentinelClient, _args: Args) -> Reply:
     client.has_quit = True
     return OK
@@ -188,12 +195,12 @@ def _subscribe(client: SentinelClient, args: Args) -> Reply:
     is_pattern = kind == b"psubscribe"
     subscribed = client.patterns if is_pattern else client.channels
     if client.subscriptions + len(set(names) - subscribed.keys()) > SUBSCRIPTIONS_MAX:
-        raise errors.generic(f"at most {SUBSCRIPTIONS_MAX} subscriptions are allowed; only +switch-master is published")
+        raise errors.generic(f"at most {SUBSCRIPTIONS_MAX} subscriptions are allowed on the Sentinel port")
     if max(map(len, names)) > CHANNEL_BYTES_MAX:
         raise errors.generic(f"a channel or pattern may have at most {CHANNEL_BYTES_MAX} bytes")
     confirmations: list[list[Reply]] = []
     for name in names:
-        subscribed[name] = matches(name, SWITCH_MASTER) if is_pattern else name == SWITCH_MASTER
+        subscribed[name] = [each for each in CHANNELS if (matches(name, each) if is_pattern else name == each)]
         confirmations.append([kind, name, client.subscriptions])
     return client.pushed(confirmations)
 
@@ -214,6 +221,13 @@ def _unsubscribe(client: SentinelClient, args: Args) -> Reply:
 def _master_address(client: SentinelClient, args: Args) -> Reply:
     address = client.records.master_address(client.session) if args[2] == client.records.name else None
     return NULL_ARRAY if address is None else [address.host.encode(), b"%d" % address.port]
+
+
+def _master(records: Records, session: Session) -> Reply:
+    # node-redis asks the next sentinel only after an error. It would wait for a master that is flagged as down.
+    if records.master is None and records.sentinel_records(session):
+        raise RespError("IDONTKNOW this node is not ready and cannot name the master; ask another Sentinel port")
+    return records.master_record(session)
 
 
 def _by_name(describe: Callable[[Records, Session], Reply]) -> Callable[[SentinelClient, Args], Reply]:
@@ -249,13 +263,16 @@ _SUBCOMMANDS: Final = {
     "client": {
         "getname": _Command(2, lambda client, _: client.session.name or None),
         "id": _Command(2, lambda client, _: client.session.id),
+        "no-evict": _Command(3, _key_option),
+        "no-touch": _Command(3, _key_option),
         "setinfo": _Command(4, lambda _client, _args: OK),  # there is no CLIENT LIST that could show the values
         "setname": _Command(3, _set_name),
+        "tracking": _Command(-3, _key_option),
     },
     "sentinel": {
         "get-master-addr-by-name": _Command(3, _master_address),
         "help": _Command(2, lambda _client, _args: [Simple(line) for line in _HELP]),
-        "master": _Command(3, _by_name(Records.master_record)),
+        "master": _Command(3, _by_name(_master)),
         "masters": _Command(2, lambda client, _: [client.records.master_record(client.session)]),
         "myid": _Command(2, lambda client, _: client.records.own_id.encode()),
         "replicas": _Command(3, _by_name(Records.replica_records)),

@@ -78,7 +78,6 @@ class SentinelConnection(asyncio.Protocol):
     def _serve(self) -> None:
         """Executes the commands in the next `BYTES_PER_ITERATION` bytes of input, then pauses or resumes reading."""
         self._owner.refresh()
-        self.publish_switch()  # gives a new client the address that its first message will report as the old one
         if self.transport.is_closing():
             return
         data = bytes(self._unparsed[:BYTES_PER_ITERATION])
@@ -88,6 +87,7 @@ class SentinelConnection(asyncio.Protocol):
         if failure is not None and not self.client.has_quit:
             replies.append(encode(failure, self.client.session.protocol))
         self.transport.write(b"".join(replies))
+        self.publish_events()  # a new subscriber's events start from the current state
         if failure is not None or self.client.has_quit:
             self.transport.close()
         elif self._unparsed or self._is_write_blocked:
@@ -115,9 +115,9 @@ class SentinelConnection(asyncio.Protocol):
         self._is_scheduled = False
         self._serve()
 
-    def publish_switch(self) -> None:
-        """Sends `+switch-master` to a subscriber if the master has changed, or disconnects it if it is not reading."""
-        messages = self.client.switch_messages()
+    def publish_events(self) -> None:
+        """Sends a subscriber the events that are due, or disconnects it if it is not reading."""
+        messages = self.client.event_messages()
         if not messages or self.transport.is_closing():
             return
         if self._is_write_blocked:

@@ -10,6 +10,7 @@ serves all keys.
 from __future__ import annotations
 
 from respkv.address import HostPort
+from respkv.cluster.timeofday import wall_ms
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.selection import Candidate, MasterSelection
@@ -25,11 +26,13 @@ class Records:
     Attributes:
         name: the master name that clients ask for.
         master: the node that clients are sent to, or None while this node cannot name one. The caller sets it.
+        down_since_ms: when each instance that is down, by role and node, was first seen so, in Unix milliseconds.
     """
 
     def __init__(self, name: str, router: SlotRouter, endpoints: Endpoints, selection: MasterSelection) -> None:
         self.name = name.encode()
         self.master: Candidate | None = None
+        self.down_since_ms: dict[tuple[str, str], int] = {}
         self._router = router
         self._endpoints = endpoints
         self._selection = selection
@@ -39,6 +42,23 @@ class Records:
         """This node's id in Redis's format of 40 hexadecimal digits."""
         return self._router.topology.redis_id(self._router.node)
 
+    def update_down_times(self) -> None:
+        """Updates `down_since_ms`. Call it after every update of `master` and of the selection."""
+        selection, own, peers = self._selection, self._router.node, self._peers()
+        down = [("sentinel", peer) for peer in peers if not self._router.is_reachable(peer)]
+        down += [("slave", peer) for peer in peers if self.master is None or not selection.is_available(peer)]
+        if self.master is None:
+            down.append(("master", own))
+        elif not selection.status.since_ms:
+            down.append(("slave", own))
+        self.down_since_ms = {each: self.down_since_ms.get(each) or wall_ms() for each in down}
+
+    def replica_of(self, client: Session) -> HostPort | None:
+        """Returns the master's address if the records list this node as a replica, and otherwise None."""
+        if self.master is None or self.master.node == self._router.node:
+            return None
+        return self.master_address(client)
+
     def master_address(self, client: Session) -> HostPort | None:
         """Returns the address of the master's standalone view, or None if there is no master."""
         master = self.master
@@ -47,7 +67,7 @@ class Records:
     def master_record(self, client: Session) -> Record:
         """Returns the master's record. Without a master it describes this node, marked as down."""
         node, address = self._described_master(client)
-        return self._record(self.name.decode(), node, address, "master", is_up=self.master is not None) | {
+        return self._record(self.name.decode(), node, address, "master") | {
             b"role-reported": b"master",
             b"num-slaves": b"%d" % len(self.replica_records(client)),
             b"num-other-sentinels": b"%d" % len(self._peers()),
@@ -64,15 +84,14 @@ class Records:
             address = self._data_address(node, status.tls_port, client)
             if node == master or address is None:
                 continue
-            is_up = self.master is not None and (status.since_ms > 0 if node == own else selection.is_available(node))
             replication = {
                 b"role-reported": b"slave",
-                b"master-link-status": b"ok" if is_up else b"err",
+                b"master-link-status": b"err" if ("slave", node) in self.down_since_ms else b"ok",
                 b"master-host": master_address.host.encode(),
                 b"master-port": b"%d" % master_address.port,
                 b"slave-priority": b"100",
             }
-            records.append(self._record(str(address), node, address, "slave", is_up=is_up) | replication)
+            records.append(self._record(str(address), node, address, "slave") | replication)
         return records
 
     def sentinel_records(self, client: Session) -> list[Record]:
@@ -81,7 +100,7 @@ class Records:
         for peer in self._peers():
             address = HostPort(self._host(peer, client), self._selection.peers[peer].sentinel_port)
             name = self._router.topology.redis_id(peer)
-            records.append(self._record(name, peer, address, "sentinel", is_up=self._router.is_reachable(peer)))
+            records.append(self._record(name, peer, address, "sentinel"))
         return records
 
     def _described_master(self, client: Session) -> tuple[str, HostPort]:
@@ -106,11 +125,15 @@ class Records:
             return None
         return HostPort(self._host(node, client), tls_port or port)
 
-    def _record(self, name: str, node: str, address: HostPort, role: str, *, is_up: bool) -> Record:
-        return {
+    def _record(self, name: str, node: str, address: HostPort, role: str) -> Record:
+        record = {
             b"name": name.encode(),
             b"ip": address.host.encode(),
             b"port": b"%d" % address.port,
             b"runid": self._router.topology.redis_id(node).encode(),
-            b"flags": (role if is_up else f"s_down,{role},disconnected").encode(),
+            b"flags": role.encode(),
         }
+        if (since_ms := self.down_since_ms.get((role, node))) is not None:
+            record[b"flags"] = f"s_down,{role},disconnected".encode()
+            record[b"s-down-time"] = b"%d" % max(0, wall_ms() - since_ms)  # rueidis checks this instead of the flags
+        return record

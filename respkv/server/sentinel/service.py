@@ -37,7 +37,11 @@ log = structlog.get_logger()
 
 
 class Sentinel:
-    """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports."""
+    """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports.
+
+    Attributes:
+        records: the cluster as Sentinel clients see it.
+    """
 
     def __init__(
         self,
@@ -63,10 +67,10 @@ class Sentinel:
         self._user = user.with_password(settings.sentinel_password)
         tls_port = 0 if settings.tls_port == settings.port else settings.tls_port
         self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
-        self._records = Records(settings.sentinel_master_name, router, endpoints, self._selection)
+        self.records = Records(settings.sentinel_master_name, router, endpoints, self._selection)
         self._connections: set[SentinelConnection] = set()
         self._sent: dict[str, Status] = {}  # by peer: the last status sent on the current link
-        self._published: object = None  # the master and the topology when subscribers were last notified
+        self._published: object = None  # the state of the cluster when subscribers were last notified
         self._is_running = settings.sentinel_port > 0
         self._has_been_ready = self._has_closed_clients = False
 
@@ -75,7 +79,7 @@ class Sentinel:
     def connect(self) -> SentinelConnection:
         """Returns the protocol object for a client that the Sentinel listener has accepted."""
         session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
-        return SentinelConnection(self, SentinelClient(session, self._records))
+        return SentinelConnection(self, SentinelClient(session, self.records))
 
     def admit(self, connection: SentinelConnection) -> RespError | None:
         """Registers a client, or returns the error to reject it with. `maxclients` and `protected-mode` apply."""
@@ -125,14 +129,16 @@ class Sentinel:
                 peers.send(peer, status.wire())
 
     def _set_master(self, master: Candidate | None) -> None:
-        if master != self._records.master:
+        if master != self.records.master:
             log.info("sentinel_master_changed", master=master.node if master is not None else None)
-            self._records.master = master
-        state = (master, self._router.topology.epoch)  # a new topology may give the master another address
+            self.records.master = master
+        self.records.update_down_times()
+        # A new topology may give the nodes other addresses.
+        state = (master, self._router.topology.epoch, len(self._selection.peers), set(self.records.down_since_ms))
         if state != self._published:
             self._published = state
             for connection in list(self._connections):
-                connection.publish_switch()
+                connection.publish_events()
 
     def tick(self) -> None:
         """Selects the master again, and disconnects clients of the data port (`port`) if the node is no longer ready.
@@ -172,7 +178,7 @@ class Sentinel:
             return
         self._is_running = False
         self._update_status(is_ready=False)
-        if self._records.master is not None:
+        if self.records.master is not None:
             self._set_master(self._selection.master)
         for connection in list(self._connections):
             connection.transport.close()
