@@ -12,7 +12,7 @@ from pathlib import Path
 from random import Random
 
 from respkv.commands.core.glob import matcher
-from respkv.commands.core.table import all_specs
+from respkv.commands.core.table import all_specs, resolve
 from respkv.config import Config, ConfigError, load
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import encode_string
@@ -27,6 +27,7 @@ from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, 
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.machine import Machine
 from respkv.storage import Bitcask
+from tests.fuzz import extremes
 from tests.fuzz.source import cut, mutate, some_bytes
 from tests.support.packed import FORMS, payload
 
@@ -170,12 +171,25 @@ def data_commands(rng: Random) -> None:
         args += [rng.choice((*pool, rng.choice(words), rng.choice(ARGUMENTS))) for _ in range(count - len(args))]
         if spec.name == "restore" and rng.randrange(2):
             args[2:4] = [b"0", dump_payload(rng)]
+        ops.append(args)
+    _execute(machine, rng.randrange(1 << 45), ops)
+
+
+def extreme_values(rng: Random) -> None:
+    """A data command with extreme arguments is executed or rejected, whatever extreme values its keys hold."""
+    machine, spec = _machine(), rng.choice([spec for spec in extremes.specs() if spec.kind == "data"])
+    _run(machine, 1, [[b"FLUSHALL"], *extremes.SETUP])
+    dumps = [[b"DUMP", command[1]] for command in extremes.SETUP]
+    _execute(machine, rng.randrange(1 << 45), [*(extremes.extreme_command(rng, spec) for _ in range(20)), *dumps])
+
+
+def _execute(machine: Machine, now_ms: int, ops: list[list[bytes]]) -> None:
+    for args in ops:
         assert machine.can_run(args), args
-        if spec.is_readonly:
+        if resolve(args).is_readonly:
             with suppress(ReadNeedsLog):  # the write path answers it
                 encode(machine.read(args), 2)
-        ops.append(args)
-    for reply in _run(machine, rng.randrange(1 << 45), ops):
+    for reply in _run(machine, now_ms, ops):
         for protocol in (2, 3):
             assert encode(reply, protocol).endswith(b"\r\n")
 

@@ -17,6 +17,7 @@ TARGETS: Final[dict[str, Target]] = {
         clients.inline,
         clients.glob,
         clients.data_commands,
+        clients.extreme_values,
         clients.dumps,
         clients.configuration,
         peers.before_the_handshake,
@@ -38,6 +39,7 @@ TARGETS: Final[dict[str, Target]] = {
 
 # Number of cases per target in the test suite: one to four seconds of CPU each.
 CASES: Final = {
+    "extreme_values": 300,
     "messages_of_a_peer": 150,
     "data_files": 250,
     "journals": 250,

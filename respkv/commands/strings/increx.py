@@ -98,6 +98,8 @@ def increx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     at_ms = _expiry(db, options)
     text, old_ms = db.string_and_expiry(key)
     old = numbers.parse(b"0" if text is None else text, "value")
+    if isinstance(old, float):
+        raise errors.generic("value cannot be Infinity")
     total = longdouble.add(old, increment)
     if total is None:  # overflow
         total = -math.inf if longdouble.is_less(increment, (0, 0)) else math.inf

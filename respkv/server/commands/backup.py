@@ -171,9 +171,11 @@ def backup_read(call: Call, snapshots: BackupSnapshots) -> Reply:
     if not (0 <= number < len(snapshot.files) and offset >= 0):
         raise errors.generic("no such file")
     file = snapshot.files[number]
+    if offset >= file.length:
+        return b""
     try:
         platform.prefetch(file.fd, offset + PIECE_BYTES, AHEAD_BYTES)
-        return os.pread(file.fd, max(0, min(PIECE_BYTES, file.length - offset)), offset)
+        return os.pread(file.fd, min(PIECE_BYTES, file.length - offset), offset)
     except OSError as error:
         raise errors.generic(f"the file cannot be read: {error.strerror}") from None
 

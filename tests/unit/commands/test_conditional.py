@@ -84,6 +84,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("INCREX a BYFLOAT inf", "ERR BYFLOAT increment cannot be Infinity"),
         ("INCREX a BYFLOAT 1 LBOUND x", "ERR LBOUND is not a valid float"),
         ("SET s x", OK), ("INCREX s BYFLOAT 1", "ERR value is not a valid float"),
+        ("SET s -inf", OK), ("INCREX s BYFLOAT 1 SATURATE", "ERR value cannot be Infinity"), ("GET s", b"-inf"),
     ],
     "a counter that expires": [
         ("INCREX a EX 100", [1, 1]), ("INCREX a", [2, 1]), ("TTL a", 100), ("INCREX a EX 200 ENX", [3, 1]),

@@ -1,0 +1,65 @@
+"""Sends every command with extreme arguments to a node. Each must be executed or refused, on an open connection."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+import respkv.server.commands  # noqa: F401 - fills the table
+from respkv.commands.core.table import Spec
+from tests.fuzz import extremes
+from tests.support.cluster import NodeProcess
+from tests.support.running import Wire, stable_cluster
+
+# By design, these end or silence a connection, wait without a limit, or reconfigure the node.
+DISRUPTIVE = (
+    *("quit", "shutdown", "monitor", "debug", "wait", "waitaof", "sync", "psync", "replconf", "client|kill"),
+    *("client|pause", "client|reply", "acl|setuser", "acl|deluser", "config|set", "cluster|change", "cluster|join"),
+)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    with stable_cluster(tmp_path_factory.mktemp("extremes"), nodes=1, shards=2, APPENDFSYNC="no") as cluster:
+        yield cluster.nodes[0]
+
+
+def calls(rng: Random, spec: Spec) -> Iterator[str | list[bytes]]:
+    """Yields calls of `spec` in both protocols, with the commands that give them their state."""
+    if spec.is_write:
+        yield "FLUSHALL"
+        yield from extremes.SETUP
+    for protocol in (2, 3):
+        yield f"HELLO {protocol}"
+        for _ in range(min(10, 1 + len(spec.syntax) // 3)):
+            command = extremes.extreme_command(rng, spec)
+            is_queued = "blocking" in spec.flags or rng.randrange(5) == 0  # nothing blocks in a transaction
+            yield from ("MULTI", command, "EXEC") if is_queued else (command,)
+        yield "RESET"
+
+
+def replies(port: int, commands: list[str | list[bytes]]) -> bytes:
+    with Wire(port) as wire:
+        wire.send(*commands)
+        return wire.raw("PING")
+
+
+@pytest.mark.parametrize("view", ["port", "cluster_port"])
+def test_no_command_fails_internally_or_closes_the_connection(node: NodeProcess, view: str) -> None:
+    rng = Random(view)
+    for spec in extremes.specs():
+        # The cluster view executes data commands as the standalone view does.
+        if spec.name not in DISRUPTIVE and (view == "port" or spec.kind != "data"):
+            found = replies(getattr(node, view), list(calls(rng, spec)))
+            assert b"internal error" not in found, f"{spec.name}: {node.log()[-3000:]}"
+            assert found.endswith(b"+PONG\r\n"), spec.name
+    assert "Traceback" not in node.log()
+
+
+def test_a_snapshot_has_no_data_at_a_huge_offset(node: NodeProcess) -> None:
+    with Wire(node.port) as wire:
+        wire.send(*extremes.SETUP)
+        wire.raw("BACKUP BEGIN 0")
+        assert wire(f"BACKUP READ 0 {extremes.INT_MAX}") == b""
