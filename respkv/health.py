@@ -2,7 +2,7 @@
 
 It sends the HTTP request `GET /readyz` to the node's client port, so it needs neither a password nor a metrics port.
 The port and the TLS settings are read as `respkv server` reads them, from flags, the environment and the configuration
-file.
+file. On a TLS-only port it presents the node's certificate, unless `--cert` and `--key` give another.
 
 Without flags, in a container whose process 1 is the node, it uses the flags of that process and connects to the
 container's own address. It therefore fails if clients outside the container would be refused.
@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Final
 
 from respkv.admin.client import Address, connect
+from respkv.admin.tls import TlsOptionError, describe_error, explain_rejection, move_to_environment
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.redis_flags import redis_flags
-from respkv.net import tls
 from respkv.system import platform
 
 TIMEOUT_S: Final = 3.0
@@ -31,7 +31,7 @@ _RESPONSE_BYTES_MAX: Final = 4096
 def configuration(command: Sequence[str]) -> Config:
     """Returns the configuration of a node started by `command`: `... server --port 7000`. Raises ConfigError."""
     given = command[command.index("server") + 1 :]
-    flags = redis_flags(given) or _flag_pairs(given)
+    flags = move_to_environment(redis_flags(given) or _flag_pairs(given))
     file = flags.pop("config", None) or os.environ.get(CONFIG_VARIABLE)
     return load(Path(file) if file else None, flags=flags)
 
@@ -45,23 +45,27 @@ def _flag_pairs(given: Sequence[str]) -> dict[str, str]:
 
 def problem(config: Config, host: str) -> str | None:
     """Returns why the node cannot serve clients that connect to `host`, or None if it can."""
-    address = Address(host, config.port, tls=tls.for_tools(config))
+    address = Address(host, config.port)
     try:
+        address = address.of_node(config)
         connection = connect(address, TIMEOUT_S)
+    except TlsOptionError as error:
+        return str(error)
     except OSError as error:
-        return f"cannot connect to {address}: {error.strerror or error}"
+        return f"cannot connect to {address}: {describe_error(error)}"
+    hint = "" if address.tls is None else f"; {explain_rejection(address.tls_options)}"
     try:
         with connection, connection.makefile("rb") as response:
             connection.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
             status = response.readline(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
             if not status.startswith("HTTP/"):  # the connection was refused with a RESP error
-                return status.removeprefix("-") or "the server closed the connection"
+                return status.removeprefix("-") or f"the server closed the connection{hint}"
             if status.split()[1:2] == ["200"]:
                 return None
             body = response.read(_RESPONSE_BYTES_MAX).partition(b"\r\n\r\n")[2]
             return f"not ready: {body.decode(errors='replace').strip() or status}"
     except OSError as error:
-        return f"no answer from {address}: {error.strerror or error}"
+        return f"no answer from {address}: {describe_error(error)}{'' if isinstance(error, TimeoutError) else hint}"
 
 
 def own_host() -> str:

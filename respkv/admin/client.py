@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import socket
 import ssl
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from types import TracebackType
 from typing import Any, Final, Self
 from urllib.parse import unquote, urlsplit
@@ -15,6 +16,8 @@ from urllib.parse import unquote, urlsplit
 import hiredis
 
 from respkv.address import HostPort, connect_host
+from respkv.admin.tls import TlsOptions, describe_error, explain_handshake, explain_rejection
+from respkv.config import Config
 
 READ_BYTES: Final = 1 << 16
 _CONNECT_S: Final = 5.0
@@ -40,23 +43,27 @@ def error_code(reply: hiredis.ReplyError) -> str:
     return str(reply).split(" ", 1)[0]
 
 
+def uses_tls(url: str) -> bool:
+    return url.partition("://")[0].lower() in _TLS_SCHEMES
+
+
 @dataclass(frozen=True)
 class Address:
-    """A server to connect to, with the credentials and the TLS context to use."""
+    """A server to connect to, with the credentials to use, and the TLS context with the options that it was made of."""
 
     host: str
     port: int
     password: str = field(default="", repr=False)
     user: str = ""
     tls: ssl.SSLContext | None = field(default=None, compare=False, repr=False)
+    tls_options: TlsOptions = field(default=TlsOptions(), compare=False, repr=False)
 
     @classmethod
     def parse(cls, url: str) -> Address:
         """Parses `redis[s]://[[user]:password@]host[:port]` or `host:port`. Raises ValueError(reason).
 
-        The reason never quotes the URL, because the password can be anywhere in a malformed one. With `rediss`, the
-        server's certificate must be signed by a CA that this machine trusts, or by one in SSL_CERT_FILE.
-        `valkey` and `valkeys` are synonyms of the two schemes.
+        The reason never quotes the URL, because the password can be anywhere in a malformed one. A `rediss` URL may
+        have `TlsOptions` as query parameters. `valkey` and `valkeys` are synonyms of the two schemes.
         """
         try:
             parts = urlsplit(url if "://" in url else f"redis://{url}")
@@ -69,9 +76,41 @@ class Address:
             raise ValueError(_URL_FORM)
         if parts.path not in ("", "/", "/0"):
             raise ValueError(f"{_URL_FORM}, without a database number or path")
-        context = _verifying_context() if parts.scheme in _TLS_SCHEMES else None
         password = unquote(parts.password or "", errors="surrogateescape")
-        return cls(parts.hostname, port, password, unquote(parts.username or ""), context)
+        address = cls(parts.hostname, port, password, unquote(parts.username or ""))
+        return address.with_tls(TlsOptions.from_query(parts.query)) if parts.scheme in _TLS_SCHEMES else address
+
+    def with_tls(self, options: TlsOptions) -> Address:
+        """Returns this address for a TLS connection with `options`. Raises TlsOptionError."""
+        return replace(self, tls=options.context(), tls_options=options)
+
+    def with_node_tls(self, config: Config) -> Address:
+        """Returns this address for a TLS connection whose options default to the environment, then to a node's files.
+
+        As between nodes, a certificate from the node's CA is accepted whatever names it lists. Raises TlsOptionError.
+        """
+        own = TlsOptions.of_node(config)
+        options = self.tls_options.with_defaults(TlsOptions.from_environment()).with_defaults(own)
+        context = options.context()
+        if config.tls_ciphers:
+            with suppress(ssl.SSLError):  # the node itself reports an invalid list
+                context.set_ciphers(config.tls_ciphers)
+        if own.cacert and options.cacert == own.cacert:
+            context.check_hostname = bool(options.sni)
+            if config.tls_ca_cert_dir is not None:
+                context.load_verify_locations(capath=config.tls_ca_cert_dir)
+        return replace(self, tls=context, tls_options=options)
+
+    def of_node(self, config: Config) -> Address:
+        """Returns this address of a local node's `port`, with TLS if that port needs it. Raises TlsOptionError."""
+        if config.tls_port != config.port:
+            return self
+        address = self.with_node_tls(config)
+        assert address.tls is not None
+        address.tls.check_hostname = False  # a certificate seldom lists the loopback address
+        if not address.tls_options.cacert:
+            address.tls.verify_mode = ssl.CERT_NONE
+        return address
 
     @classmethod
     def local(cls, bind: str, port: int) -> Address:
@@ -89,10 +128,12 @@ class Client:
         self._reader = hiredis.Reader()
         # Appended to connection errors until the first reply. Peer and TLS ports close on a plain command.
         self._hint = f"; check that {address} is a client port, not a peer port, and use rediss:// if it needs TLS"
+        if address.tls is not None:
+            self._hint = f"; {explain_rejection(address.tls_options)}"
         try:
             self._socket = connect(address, timeout_s)
         except OSError as error:
-            raise ClientError(f"cannot connect to {address}: {error.strerror or error}") from None
+            raise ClientError(f"cannot connect to {address}: {describe_error(error)}") from None
         try:
             if address.password:
                 self.call("AUTH", *filter(None, (address.user, address.password)))
@@ -108,22 +149,41 @@ class Client:
     def call(self, *args: str | bytes) -> Any:
         """Sends one command and returns its reply: bytes, int, None or a list of these."""
         parts = [arg if isinstance(arg, bytes) else arg.encode(errors="surrogateescape") for arg in args]
-        try:
-            self._socket.sendall(hiredis.pack_command(tuple(parts)))  # type: ignore[arg-type]  # it takes any length
-            while (reply := self._reader.gets()) is False:
-                data = self._socket.recv(READ_BYTES)
-                if not data:
-                    raise ClientError(f"the server closed the connection{self._hint}")
-                self._reader.feed(data)
-        except OSError as error:
-            hint = self._hint if isinstance(error, ConnectionError) else ""
-            raise ClientError(f"no answer: {error.strerror or error}{hint}") from None
-        except hiredis.ProtocolError as error:
-            raise ClientError(f"not a Redis server: {error}") from None
-        self._hint = ""
+        self.send(hiredis.pack_command(tuple(parts)))  # type: ignore[arg-type]  # it takes any length
+        reply = self._read_replies(1)[0]
         if isinstance(reply, hiredis.ReplyError):
             raise ClientError(str(reply), error_code(reply))
         return reply
+
+    def send(self, data: bytes) -> None:
+        """Sends commands that are already encoded, without waiting."""
+        try:
+            self._socket.sendall(data)
+        except OSError as error:
+            raise self._no_answer(error) from None
+
+    def _read_replies(self, count: int) -> list[Any]:
+        """Reads the next `count` replies."""
+        found: list[Any] = []
+        try:
+            while len(found) < count:
+                reply = self._reader.gets()
+                if reply is not False:
+                    found.append(reply)
+                elif data := self._socket.recv(READ_BYTES):
+                    self._reader.feed(data)
+                    self._hint = ""
+                else:
+                    raise ClientError(f"the server closed the connection{self._hint}")
+        except OSError as error:
+            raise self._no_answer(error) from None
+        except hiredis.ProtocolError as error:
+            raise ClientError(f"not a Redis server: {error}") from None
+        return found
+
+    def _no_answer(self, error: OSError) -> ClientError:
+        hint = self._hint if isinstance(error, (ConnectionError, ssl.SSLError)) else ""
+        return ClientError(f"no answer: {describe_error(error)}{hint}")
 
     def text(self, *args: str | bytes) -> str:
         """Sends one command and returns its string reply, decoded."""
@@ -144,25 +204,15 @@ class Client:
         self.close()
 
 
-def _verifying_context() -> ssl.SSLContext:
-    """Returns a context that verifies certificates and host names as Redis's tools do.
-
-    It omits the strict RFC 5280 checks, which CA certificates made with `openssl req -x509` fail.
-    """
-    context = ssl.create_default_context()
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
-
-
 def connect(address: Address, timeout_s: float) -> socket.socket:
     """Opens a connection, with TLS if the address has a context. Raises OSError."""
     found = socket.create_connection((address.host, address.port), min(timeout_s, _CONNECT_S))
     if address.tls is not None:
         try:
-            found = address.tls.wrap_socket(found, server_hostname=address.host)
-        except OSError:
+            found = address.tls.wrap_socket(found, server_hostname=address.tls_options.sni or address.host)
+        except OSError as error:
             found.close()
-            raise
+            raise ConnectionError(explain_handshake(error, address.tls_options)) from None
     found.settimeout(timeout_s)
     return found
 

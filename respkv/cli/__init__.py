@@ -11,6 +11,7 @@ import os
 import sys
 from collections.abc import Sequence
 
+from respkv.admin.tls import move_to_environment
 from respkv.cli import credentials, server
 from respkv.cli.output import print_error, refuse
 from respkv.config import ConfigError
@@ -25,7 +26,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         flags = (redis_flags(words[1:]) or server.plain_flags(words[1:])) if words[:1] == ["server"] else None
         if flags is not None:
-            return server.run(flags)
+            return server.run(move_to_environment(flags))
 
         if words[:1] != ["server"]:  # a node masks its arguments after it has loaded its configuration
             credentials.hide_from_process_list()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import App, Parameter
 
-from respkv.cli.credentials import AUTH_VARIABLE, with_password
+from respkv.cli.connection import DEFAULT_URL, NO_TLS, TlsFlags, Url
 
 if TYPE_CHECKING:
     from respkv.cli.change import Words
@@ -122,8 +122,6 @@ For example:
     respkv change upgrade --dead n3      if n3 is lost and will be replaced
 """
 
-_DEFAULT_URL = "redis://127.0.0.1:6379"
-_URL = Annotated[str, Parameter(help=f"Any node of the cluster. The password can be given in {AUTH_VARIABLE}.")]
 _NODE = Annotated[str, Parameter(name="ID", help="The node's id.")]
 
 
@@ -132,9 +130,10 @@ _NODE = Annotated[str, Parameter(name="ID", help="The node's id.")]
 class Flags:
     """The flags of every command that changes the cluster."""
 
-    url: _URL = _DEFAULT_URL
+    url: Url = DEFAULT_URL
     yes: Annotated[bool, Parameter(alias="-y", negative="", help="Do not ask for confirmation.")] = False
     no_wait: Annotated[bool, Parameter(negative="", help="Return as soon as the change has begun.")] = False
+    tls: TlsFlags = NO_TLS
 
 
 _DEFAULTS = Flags()
@@ -148,7 +147,7 @@ GROUPS = (node, shard, change)
 def _run(request: Words | list[str], flags: Flags) -> int:
     from respkv.cli.change import run
 
-    return run(with_password(flags.url), request, yes=flags.yes, wait=not flags.no_wait)
+    return run(flags.tls.url(flags.url), request, yes=flags.yes, wait=not flags.no_wait)
 
 
 @node.command(name="remove", help=REMOVE)
@@ -229,11 +228,14 @@ def _move(
 
 @change.command(name="status", help=STATUS)
 def _status(
-    *, url: _URL = _DEFAULT_URL, json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False
+    *,
+    url: Url = DEFAULT_URL,
+    json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import change_status
 
-    return change_status.run(with_password(url), as_json=json)
+    return change_status.run(tls.url(url), as_json=json)
 
 
 @change.command(name="cancel", help=CANCEL)

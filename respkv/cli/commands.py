@@ -10,8 +10,10 @@ from cyclopts import App, CycloptsError, Group, Parameter
 from cyclopts.exceptions import UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
+from respkv.admin.tls import move_to_environment
 from respkv.cli import change_commands
-from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_password
+from respkv.cli.connection import DEFAULT_URL, NO_SOURCE_TLS, NO_TLS, TLS_HELP, SourceTlsFlags, TlsFlags, Url
+from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted
 from respkv.cli.output import refuse, resolve_path_argument
 from respkv.config import Option, options
 from respkv.config.redis import as_text
@@ -227,7 +229,6 @@ The exit status is 0 if they are equal, otherwise 1.
 
 _PASSWORD = f"The password can be given in {AUTH_VARIABLE}."
 _SOURCE_PASSWORD = f"The password can be given in {SOURCE_AUTH_VARIABLE}."
-_URL = Annotated[str, Parameter(help=f"Any node of the cluster. {_PASSWORD}")]
 
 app = App(
     name="respkv", version=f"respkv {__version__}", version_flags=["--version"], help=ABOUT, help_format="plaintext"
@@ -253,7 +254,8 @@ def run(words: Sequence[str]) -> int:
 def _server(**flags: str | None) -> int:
     from respkv.cli import server
 
-    return server.run({name.replace("_", "-"): value for name, value in flags.items() if value is not None})
+    given = {name.replace("_", "-"): value for name, value in flags.items() if value is not None}
+    return server.run(move_to_environment(given))
 
 
 def _help_text(option: Option) -> str:
@@ -279,6 +281,8 @@ def _server_signature() -> inspect.Signature:
     for option in options().values():
         parameters.append(flag(option.flag[2:], _help_text(option)))
     parameters.append(flag("cluster-nodes", "All nodes: n1=10.0.0.1:6379,n2=10.0.0.2:6379,..."))
+    group = Group("TLS options for --join rediss://, if not the node's tls-* files", sort_key=2)
+    parameters += [flag(name, about) for name, about in TLS_HELP.items()]
     return inspect.Signature(parameters, return_annotation=int)
 
 
@@ -315,10 +319,12 @@ def _cluster(
     join: Annotated[str | None, Parameter(help="With --processes: members of a cluster, HOST:PORT,...")] = None,
     engine: Annotated[str | None, Parameter(help=f"Storage engine: {' or '.join(ENGINES)}. [default: bitcask]")] = None,
     init_only: Annotated[bool, Parameter(negative="", help="Write the configuration and exit.")] = False,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import cluster
     from respkv.cli.cluster_files import ClusterFlags
 
+    tls.export()
     wanted = ClusterFlags(
         nodes, shards, replicas, port, hosts, sentinel_port, processes, shared_port, host, join, engine
     )
@@ -328,35 +334,38 @@ def _cluster(
 @app.command(name="status", help=STATUS)
 def _status(
     *,
-    url: _URL = "redis://127.0.0.1:6379",
+    url: Url = DEFAULT_URL,
     json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import status
 
-    return status.run(with_password(url), as_json=json)
+    return status.run(tls.url(url), as_json=json)
 
 
 @app.command(name="verify", help=VERIFY)
 def _verify(
     *,
-    url: _URL = "redis://127.0.0.1:6379",
+    url: Url = DEFAULT_URL,
     json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import verify
 
-    return verify.run(with_password(url), as_json=json)
+    return verify.run(tls.url(url), as_json=json)
 
 
 @app.command(name="top", help=TOP)
 def _top(
     *,
-    url: _URL = "redis://127.0.0.1:6379",
+    url: Url = DEFAULT_URL,
     every: Annotated[float, Parameter(help="Refresh interval in seconds.")] = 1.0,
     once: Annotated[bool, Parameter(negative="", help="Print one sample and exit.")] = False,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import top
 
-    return top.run(with_password(url), every, once=once)
+    return top.run(tls.url(url), every, once=once)
 
 
 @app.command(name="check", help=CHECK)
@@ -404,16 +413,17 @@ def _recover(
 
 @app.command(name="keyslot", help=KEYSLOT)
 def _keyslot(
-    key: Annotated[str, Parameter(name="KEY", help="The key.")],
+    name: Annotated[str, Parameter(name="KEY", help="The key.")],
     /,
     *,
     url: Annotated[
         str | None, Parameter(help=f"Any node of a running cluster. {_PASSWORD}", show_default=False)
     ] = None,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import keyslot
 
-    return keyslot.run(key, None if url is None else with_password(url))
+    return keyslot.run(name, None if url is None else tls.url(url))
 
 
 _SOURCE = (
@@ -429,18 +439,20 @@ def _import(
     source: Annotated[str, Parameter(name="SOURCE", help=_SOURCE, show_default=False)] = "",
     /,
     *,
-    url: _URL = "redis://127.0.0.1:6379",
+    url: Url = DEFAULT_URL,
     replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys.")] = False,
     once: Annotated[bool, Parameter(negative="", help="Copy a snapshot without following new writes.")] = False,
     skip_unsupported: Annotated[bool, Parameter(negative="", help=_SKIP)] = False,
     users: Annotated[bool, Parameter(negative="", help="Also restore the ACL users of a backup.")] = False,
+    tls: TlsFlags = NO_TLS,
+    source_tls: SourceTlsFlags = NO_SOURCE_TLS,
 ) -> int:
     from respkv.cli import transfer
 
-    if transfer.is_address(source):
-        source = with_password(source, SOURCE_AUTH_VARIABLE)
+    source_url, url = source_tls.urls(source if transfer.is_address(source) else "", url, tls)
+    source = source_url or source
     return transfer.run_import(
-        source, with_password(url), replaces=replace, once=once, skips_unsupported=skip_unsupported, with_users=users
+        source, url, replaces=replace, once=once, skips_unsupported=skip_unsupported, with_users=users
     )
 
 
@@ -449,12 +461,13 @@ def _export(
     file: Annotated[str, Parameter(name="FILE", help=_FILE, show_default=False)] = "",
     /,
     *,
-    url: _URL = "redis://127.0.0.1:6379",
+    url: Url = DEFAULT_URL,
     users: Annotated[bool, Parameter(negative="", help="Include the ACL users and their password hashes.")] = False,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import transfer
 
-    url = with_password(url)
+    url = tls.url(url)
     if file:
         return transfer.run_export(resolve_path_argument("FILE", file), url, with_users=users)
     return transfer.run_export_to_stream(url, with_users=users)
@@ -465,8 +478,10 @@ def _compare(
     source: Annotated[str, Parameter(name="SOURCE", help=f"The other server: redis://host:port. {_SOURCE_PASSWORD}")],
     /,
     *,
-    url: _URL = "redis://127.0.0.1:6379",
+    url: Url = DEFAULT_URL,
+    tls: TlsFlags = NO_TLS,
+    source_tls: SourceTlsFlags = NO_SOURCE_TLS,
 ) -> int:
     from respkv.cli import transfer
 
-    return transfer.run_compare(with_password(source, SOURCE_AUTH_VARIABLE), with_password(url))
+    return transfer.run_compare(*source_tls.urls(source, url, tls))

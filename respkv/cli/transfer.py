@@ -50,7 +50,7 @@ _IDLE_S: Final = 0.02
 _REPORT_INTERVAL_S: Final = 5.0
 _COPY_TIMEOUT_S: Final = 60.0
 _DIFFERENCES_SHOWN: Final = 100
-_URL_WITH_DATABASE: Final = re.compile(r"([a-z]+://[^/?#]*)(?:/|/?\?db=)([0-9]{1,9})")
+_URL_WITH_DATABASE: Final = re.compile(r"([a-z]+://[^/?#]*)(?:/|/?\?db=)([0-9]{1,9})(?:[?&](.*))?")
 _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"
 
 
@@ -92,7 +92,7 @@ def _split_database(url: str) -> tuple[str, int | None]:
     `/0` also means all databases, because many URLs end in it by default.
     """
     match = _URL_WITH_DATABASE.fullmatch(url)
-    return (match[1], int(match[2]) or None) if match else (url, None)
+    return (f"{match[1]}?{match[3] or ''}", int(match[2]) or None) if match else (url, None)
 
 
 def _target_address(url: str, only_database: int | None) -> Address:

@@ -6,7 +6,6 @@ The *cluster map* is the replicated record of the cluster's nodes and of each sh
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import hmac
 import os
 import time
@@ -18,11 +17,11 @@ import structlog
 from respkv.address import is_loopback
 from respkv.admin.changes import is_transient
 from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.tls import TlsOptionError
 from respkv.cluster.join import JoinRequest, sign_request, sign_response
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
-from respkv.net import tls
 from respkv.net.listener import listen
 from respkv.shard.replica.repair import StartError
 
@@ -62,12 +61,11 @@ async def join(config: Config) -> ClusterMap:
 def _members(config: Config) -> list[Address]:
     try:
         members = [Address.parse(part.strip()) for part in config.join.split(",")]
+        return [member.with_node_tls(config) if member.tls else member for member in members]
+    except TlsOptionError as error:
+        raise ConfigError("join", str(error)) from None
     except ValueError:
         raise ConfigError("join", "must be HOST:PORT or rediss://HOST:PORT, several separated by commas") from None
-    if config.tls_cert_file is None or (config.tls_ca_cert_file is None and config.tls_ca_cert_dir is None):
-        return members
-    context = tls.for_peers(config, dials=True)
-    return [dataclasses.replace(member, tls=context) if member.tls else member for member in members]
 
 
 async def _check_ports(config: Config) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import hiredis
 
-from respkv.admin.client import READ_BYTES, Address, Client, ClientError, error_code
+from respkv.admin.client import Address, Client, ClientError, error_code
 
 TIMEOUT_S: Final = 60.0
 TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
@@ -49,30 +49,9 @@ class Pipeline(Client):
         """Sends the commands without waiting; read their results with `replies`."""
         self.send(b"".join([hiredis.pack_command(tuple(command)) for command in commands]))
 
-    def send(self, data: bytes) -> None:
-        """Sends commands that are already encoded, without waiting."""
-        try:
-            self._socket.sendall(data)
-        except OSError as error:
-            raise ClientError(f"no answer: {error.strerror or error}") from None
-
     def replies(self, count: int) -> list[Any]:
         """Reads the next `count` replies."""
-        found: list[Any] = []
-        try:
-            while len(found) < count:
-                reply = self._reader.gets()
-                if reply is not False:
-                    found.append(reply)
-                elif data := self._socket.recv(READ_BYTES):
-                    self._reader.feed(data)
-                else:
-                    raise ClientError("the server closed the connection")
-        except OSError as error:
-            raise ClientError(f"no answer: {error.strerror or error}") from None
-        except hiredis.ProtocolError as error:
-            raise ClientError(f"not a Redis server: {error}") from None
-        return found
+        return self._read_replies(count)
 
 
 class ReadingPipeline(Pipeline):
