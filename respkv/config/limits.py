@@ -8,7 +8,7 @@ keep their limits. Files and flags, but not CONFIG SET, also accept a single siz
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from respkv.config.values import INT_MAX, ULONG_MAX, memory, parse_strtoll, split
@@ -33,12 +33,14 @@ class Limit:
 class OutputLimits:
     """The output limit of each client class.
 
-    `pubsub` covers subscribers and monitors. `slave` only appears in CONFIG GET: no client has that class.
+    `pubsub` covers subscribers and monitors. `slave` only appears in CONFIG GET: no client has that class. `given`
+    names the classes that the parsed value has set.
     """
 
     normal: Limit = Limit()
     slave: Limit = Limit(256 << 20, 64 << 20, 60)
     pubsub: Limit = Limit(32 << 20, 8 << 20, 60)
+    given: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
 
     def __str__(self) -> str:
         return f"normal {self.normal} slave {self.slave} pubsub {self.pubsub}"
@@ -62,7 +64,7 @@ def output_limits(current: OutputLimits) -> Callable[[object], OutputLimits]:
             except ValueError:
                 wrong = "Error in hard, soft or soft_seconds setting in buffer limit configuration."
                 raise ValueError(wrong) from None
-        return OutputLimits(**found)
+        return OutputLimits(**found, given=frozenset(_NAMES[name.lower()] for name in words[::4]))
 
     return parse
 
@@ -77,6 +79,6 @@ def _seconds(word: str) -> int:
 def output_limits_or_size(value: object) -> OutputLimits:
     """Parses the option from a file or flag, where a single size is also accepted."""
     try:
-        return OutputLimits(normal=Limit(_BYTES(value)))
+        return OutputLimits(normal=Limit(_BYTES(value)), given=frozenset({"normal"}))
     except ValueError:
         return output_limits(OutputLimits())(value)

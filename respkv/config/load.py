@@ -18,11 +18,12 @@ from typing import Any, Final
 
 from respkv.address import connect_host
 from respkv.config import redis_directives, secret_file
+from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import variables
-from respkv.config.redis_conf import Directive, RedisConfError, is_redis_conf, read_directives
+from respkv.config.redis_conf import Directive, Reader, RedisConfError, is_redis_conf
 from respkv.config.toml import parse_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, ConfigWarning, Option, options
-from respkv.config.typed import did_you_mean, resolve_path, unquote
+from respkv.config.typed import did_you_mean, resolve_path, shown_name, unquote
 from respkv.config.values import HOST, NODE_ID, PORT, PORT_OR_ZERO, ZONE, Parser, directory, lines, path, shown
 
 CLUSTER_PORT_OFFSET: Final = 1_000
@@ -58,37 +59,56 @@ def load(
     process's environment. Warnings about values that are valid but probably unintended are in `Config.warnings`.
     """
     warnings: list[ConfigWarning] = []
-    values = _from_environment(os.environ if environ is None else environ, warnings) | _from_flags(
-        flags or {}, warnings
-    )
-    if file is not None:
-        values = _from_file(file, values, warnings) | values
+    flags = dict(flags or {})
+    includes = flags.pop("include").split("\n") if "include" in flags else []
+    values = _from_environment(os.environ if environ is None else environ, warnings)
+    values = combine(values, _from_flags(flags, warnings))
+    values = combine(_from_files(file, includes, values, warnings), values)
     return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings))
 
 
-def _from_file(file: Path, overrides: Mapping[str, Any], warnings: list[ConfigWarning]) -> dict[str, Any]:
-    """Returns the values in a TOML file or a `redis.conf`. `overrides` are those from the environment and flags."""
+def _from_files(
+    file: Path | None, includes: list[str], overrides: Mapping[str, Any], warnings: list[ConfigWarning]
+) -> dict[str, Any]:
+    """Returns the values in a TOML file or a `redis.conf`, followed by those in the files of `--include`.
+
+    `overrides` are the values from the environment and flags.
+    """
+    values: dict[str, Any] = {}
+    reader = Reader()
     try:
-        data = file.read_bytes()
-    except OSError as error:
-        raise ConfigError(str(file), (error.strerror or str(error)).lower()) from None
-    if not is_redis_conf(file, data):
-        return _from_toml(file, data, warnings)
-    try:
-        directives = read_directives(file, data)
+        if file is not None:
+            data = _read(file)
+            if is_redis_conf(file, data):
+                reader.read(file, data)
+            else:
+                values = _from_toml(file, data, warnings)
+        for pattern in includes:
+            reader.include_flag(pattern)
     except RedisConfError as error:
         raise ConfigError(error.location, str(error)) from None
-    return _from_redis_conf(file, directives, overrides, warnings)
+    if not reader.files:
+        return values
+    return combine(values, _from_redis_conf(reader.files[0], reader.directives, values, overrides, warnings))
+
+
+def _read(file: Path) -> bytes:
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise ConfigError(str(file), (error.strerror or str(error)).lower()) from None
 
 
 def _from_redis_conf(
-    file: Path, directives: list[Directive], overrides: Mapping[str, Any], warnings: list[ConfigWarning]
-) -> dict[str, Any]:
+    file: Path, directives: list[Directive], base: Mapping[str, Any], overrides: Mapping[str, Any],
+    warnings: list[ConfigWarning],
+) -> dict[str, Any]:  # fmt: skip
+    """Returns the values that `directives` set. They take precedence over `base`, but not over `overrides`."""
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     ignored: list[str] = []
     for directive in directives:
-        written = f"{directive.location}: {directive.name}"
+        written = f"{directive.location}: {shown_name(directive.name)}"
         setting = _setting_of(written, directive, warnings)
         if setting is None:
             ignored.append(directive.name)
@@ -96,12 +116,12 @@ def _from_redis_conf(
         name, text = setting
         values[name], sources[name] = _redis_value(written, name, text, values.get(name)), written
     _list_ignored(str(file), ignored, warnings)
+    merged = {**base, **values, **overrides}
     for name, value in values.items():
         if isinstance(value, Path) and name != "dir":  # Redis runs in `dir`
-            values[name] = overrides.get("dir", values.get("dir", Path())) / value
-        if overrides.get(name, values[name]) != values[name]:
+            values[name] = merged.get("dir", Path()) / value
+        if name not in CUMULATIVE and overrides.get(name, values[name]) != values[name]:
             warnings.append(ConfigWarning(sources[name], "is overridden by a flag or an environment variable"))
-    merged = values | dict(overrides)
     if merged.get("port") == 0:
         values |= _tls_only_ports(sources["port"], merged)
     if values.get("maxmemory"):
@@ -186,7 +206,7 @@ def _from_toml(file: Path, data: bytes, warnings: list[ConfigWarning]) -> dict[s
     raw = tables | {f"cluster.{key}": value for key, value in cluster.items()}
     values: dict[str, Any] = {}
     for name, value in raw.items():
-        written = f"{file}: {name}"
+        written = f"{file}: {shown_name(name)}"
         if name == NODES:
             values[name] = _nodes_from_tables(written, value)
             continue
@@ -219,7 +239,7 @@ def _from_flags(flags: Mapping[str, str], warnings: list[ConfigWarning]) -> dict
     names = _flag_names()
     values, ignored = {}, []
     for flag, text in flags.items():
-        written = f"--{flag}"
+        written = f"--{shown_name(flag)}"
         if flag not in names and flag not in redis_directives.redis_only():
             raise ConfigError(written, "unknown option" + did_you_mean(flag, names, "--"))
         setting = (names[flag], text) if flag in names else _translated(written, flag, text, warnings)

@@ -50,27 +50,21 @@ def _settings(data: bytes) -> Iterator[tuple[int, bytes]]:
             yield number, line.strip()
 
 
-def read_directives(file: Path, data: bytes) -> list[Directive]:
-    """Returns the directives in `data`, the content of `file`, with `include` expanded.
-
-    Raises RedisConfError if a line cannot be parsed.
-    """
-    reader = _Reader()
-    reader.read(file, data, ())
-    return reader.directives
-
-
-class _Reader:
+class Reader:
     """Collects the directives of a file and its includes.
 
-    Redis changes its working directory at each `dir`, so a later `include` or `dir` is relative to it.
+    Redis changes its working directory at each `dir`, so a later `include` or `dir` is relative to it. The methods
+    raise RedisConfError if a line cannot be parsed.
     """
 
     def __init__(self) -> None:
         self.directives: list[Directive] = []
+        self.files: list[Path] = []
         self._directory = Path()
 
-    def read(self, file: Path, data: bytes, parents: tuple[Path, ...]) -> None:
+    def read(self, file: Path, data: bytes, parents: tuple[Path, ...] = ()) -> None:
+        """Adds the directives in `data`, the content of `file`, which the files `parents` include."""
+        self.files.append(file)
         for number, line in _settings(data):
             location = f"{file}:{number}"
             try:
@@ -81,24 +75,30 @@ class _Reader:
             if name in ("include", "dir") and (len(args) != 1 or not args[0] or "\0" in args[0]):
                 raise RedisConfError(location, f"{name}: takes one path")
             if name == "include":
-                self._include(args[0], location, (*parents, file.resolve()))
+                self._include(args[0], self._directory, f"{location}: include", (*parents, file.resolve()))
                 continue
             if name == "dir":
                 self._directory /= args[0]
                 args = [str(self._directory)]
             self.directives.append(Directive(name, args, location))
 
-    def _include(self, pattern: str, location: str, parents: tuple[Path, ...]) -> None:
+    def include_flag(self, pattern: str) -> None:
+        """Adds the files of `--include`. Like other paths in flags, `pattern` is relative to the working directory."""
+        if not pattern or "\0" in pattern:
+            raise RedisConfError("--include", "takes one path")
+        self._include(pattern, Path(), "--include", ())
+
+    def _include(self, pattern: str, folder: Path, location: str, parents: tuple[Path, ...]) -> None:
         is_pattern = any(character in pattern for character in "*?[")
-        names = sorted(glob.glob(pattern, root_dir=self._directory)) if is_pattern else [pattern]  # noqa: PTH207
+        names = sorted(glob.glob(pattern, root_dir=folder)) if is_pattern else [pattern]  # noqa: PTH207
         for name in names:
-            file = self._directory / name
+            file = folder / name
             try:
                 data = file.read_bytes()
             except OSError as error:
-                raise RedisConfError(location, f"include: {file}: {error.strerror}") from None
+                raise RedisConfError(location, f"{file}: {error.strerror}") from None
             if file.resolve() in parents:
-                raise RedisConfError(location, f"include: {file} includes itself")
+                raise RedisConfError(location, f"{file} includes itself")
             self.read(file, data, parents)
 
 

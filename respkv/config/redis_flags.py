@@ -2,36 +2,43 @@
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Sequence
 from typing import Final
 
 from respkv.config.load import ConfigError
 from respkv.config.redis_directives import MULTI_WORD, joined, redis_only
+from respkv.config.typed import shown_name
+from respkv.quoting import UnbalancedQuotesError, split_words
 
-_SEPARATORS: Final = {"user": "\n", "rename-command": "\n", "client-output-buffer-limit": " "}
+_SEPARATORS: Final = {"user": "\n", "rename-command": "\n", "include": "\n", "client-output-buffer-limit": " "}
 """The flags whose repeated values are joined, each with its separator. For any other flag, the last value wins."""
+_FLAG_WITH_ARGUMENTS: Final = re.compile(r"--[\w-]+\s")
 
 
 def redis_flags(words: Sequence[str]) -> dict[str, str] | None:
     """Returns the flags in `words` as name -> value; a leading FILE is returned as `config`. Raises ConfigError.
 
     Returns None if `words` ask for help, or use nothing that is specific to Redis: a leading file, a flag that only
-    Redis has, or a flag with several arguments, such as `--bind a b`.
+    Redis has, a flag with several arguments, such as `--bind a b`, or one word with both, such as `"--port 6379"`.
     """
     has_file = bool(words) and not words[0].startswith("-")
     names = {word[2:].partition("=")[0].lower() for word in words if word.startswith("--")}
     if names & {"help", "version"} or "-h" in words:
         return None
-    if not (has_file or names & redis_only() or _has_multiple_arguments(words)):
+    has_redis_flag = names & redis_only() or "include" in names or any(map(_FLAG_WITH_ARGUMENTS.match, words))
+    if not (has_file or has_redis_flag or _has_multiple_arguments(words)):
         return None
-    if has_file and "config" in names:
+    groups = _grouped(words[1:] if has_file else words)
+    if has_file and "config" in dict(groups):
         raise ConfigError("--config", "the configuration file is already given as the first argument")
     flags = {"config": words[0]} if has_file else {}
-    for name, args in _grouped(words[1:] if has_file else words):
+    for name, args in groups:
         try:
             value = joined(name, args)
         except ValueError as error:
-            raise ConfigError(f"--{name}", str(error)) from None
+            raise ConfigError(f"--{shown_name(name)}", str(error)) from None
         flags[name] = flags[name] + _SEPARATORS[name] + value if name in flags and name in _SEPARATORS else value
     return flags
 
@@ -47,7 +54,9 @@ def _grouped(words: Sequence[str]) -> list[tuple[str, list[str]]]:
     """Returns each flag's name with the arguments that follow it."""
     groups: list[tuple[str, list[str]]] = []
     for word in words:
-        if word.startswith("--"):
+        if _FLAG_WITH_ARGUMENTS.match(word):
+            groups.append(_split_flag(word))
+        elif word.startswith("--"):
             name, equals, value = word[2:].partition("=")
             groups.append((name.lower(), [value] if equals else []))
         elif groups:
@@ -55,3 +64,12 @@ def _grouped(words: Sequence[str]) -> list[tuple[str, list[str]]]:
         else:
             raise ConfigError("server", "takes one configuration file, followed by flags such as --port 6379")
     return groups
+
+
+def _split_flag(word: str) -> tuple[str, list[str]]:
+    """Returns the name and the arguments in one word, which is quoted like a line of a `redis.conf`."""
+    try:
+        flag, *args = map(os.fsdecode, split_words(os.fsencode(word)))
+    except UnbalancedQuotesError:
+        raise ConfigError(word.split(maxsplit=1)[0], "unbalanced quotes") from None
+    return flag[2:].lower(), args

@@ -54,6 +54,11 @@ def _is_in_use(path: Path) -> bool:
         return True  # it exists but cannot be inspected
 
 
+def shown_name(name: str) -> str:
+    """Returns an option's name for an error message, without a value that was joined to it and may be a password."""
+    return re.sub(r"(?s)[^\w.-].+", "...", name)
+
+
 def did_you_mean(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Returns a suffix such as `, did you mean port?` if a known name is similar, otherwise ""."""
     names = {_normalized(each): each for each in known}

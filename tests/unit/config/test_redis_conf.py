@@ -133,6 +133,60 @@ def test_flags_with_several_arguments_need_no_other_flag_of_redis() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        (
+            "user default off\nuser app on >old\nrename-command FLUSHALL ''\nrename-command CONFIG c\n"
+            "client-output-buffer-limit pubsub 1k 0 0\n"
+        ),
+        (
+            """user = ["default off", "app on >old"]\nrename-command = ['FLUSHALL ""', "CONFIG c"]\n"""
+            "client-output-buffer-limit = 'pubsub 1k 0 0'\n"
+        ),
+    ],
+    ids=["redis.conf", "toml"],
+)
+def test_flags_and_variables_add_to_cumulative_options(text: str) -> None:
+    Path("file").write_text(text)
+    environ = {"RESPKV_USER": "monitor on", "RESPKV_CLIENT_OUTPUT_BUFFER_LIMIT": "replica 2k 0 0"}
+    flags = {"user": "app on >new", "rename-command": 'config ""', "client-output-buffer-limit": "3k"}
+    config = load(Path("file"), environ, flags)
+    assert config.user == ("default off", "monitor on", "app on >new")
+    assert config.rename_command == ('FLUSHALL ""', 'config ""')
+    assert str(config.client_output_buffer) == "normal 3000 0 0 slave 2000 0 0 pubsub 1000 0 0"
+    assert "overridden" not in warnings(config)
+
+
+def test_an_empty_flag_keeps_the_users_of_the_file() -> None:
+    assert loaded("user default off\n", user="").user == ("default off",)
+
+
+def test_a_flag_and_its_value_may_be_one_argument() -> None:
+    words = ["--maxmemory 100mb", '--requirepass "a b"', '--save ""', "--user al on", ">pw", "--dir=c d", "--port", "1"]
+    config = load(None, {}, redis_flags(words))
+    assert (config.maxmemory_bytes, config.requirepass, config.user) == (100 << 20, "a b", ("al on >pw",))
+    assert (config.dir, config.port) == (Path("c d"), 1)
+
+
+@pytest.mark.parametrize("text", ["dir d\nport 1\nuser default off\n", 'dir = "d"\nport = 1\nuser = ["default off"]\n'])
+def test_included_files_come_between_the_file_and_the_flags(text: str) -> None:
+    Path("file").write_text(text)
+    Path("a.conf").write_text("port 2\ntimeout 2\nuser a on\nlogfile x.log\n")
+    Path("b1.conf").write_text("user b on\n")
+    flags = redis_flags(["--timeout", "3", "--include", "a.conf", "--include", "b*.conf"])
+    config = load(Path("file"), {}, flags)
+    assert (config.port, config.timeout_s, config.log_file) == (2, 3, Path("d/x.log"))
+    assert config.user == ("default off", "a on", "b on")
+    assert load(None, {}, flags).user == ("a on", "b on")
+
+
+@pytest.mark.parametrize("path", ["missing.conf", ""])
+def test_an_unreadable_included_file_is_refused(path: str) -> None:
+    with pytest.raises(ConfigError, match=r"^--include: "):
+        load(None, {}, redis_flags(["--include", path]))
+
+
 def test_every_argument_of_a_user_flag_is_masked() -> None:
     assert masked(["--user", "u", ">pw", "--port", "1"]) == ["--user", "*", "***", "--port", "1"]
 
