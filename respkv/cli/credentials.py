@@ -14,6 +14,7 @@ from typing import Final
 from urllib.parse import quote
 
 from respkv.config import options
+from respkv.config.typed import unquote
 from respkv.system import platform
 
 # Outside the RESPKV_ prefix, which holds the options of a node.
@@ -22,8 +23,9 @@ SOURCE_AUTH_VARIABLE: Final = "RESPKVCLI_SOURCE_AUTH"
 
 _URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:@]*:(.+)@|.*[?&](?:ssl_)?password=(.+)", re.DOTALL)
 # Also matches misspelled flags and redis-cli's -a, but no flag that names a file.
-_PASSWORD_FLAG: Final = re.compile(r"-a|--.*(pass|secret|auth$).*(?<!-file)")
-_MULTI_WORD_SECRETS: Final = ("--user", "--rename-command")  # as in redis-server: --user alice on >password
+_PASSWORD_FLAG: Final = re.compile(r"-a|-.*(pass|secret|auth$).*(?<!-file)")
+# A flag and the character that joins it to a value. One word may hold a flag and its value, or a whole command line.
+_FLAG: Final = re.compile(r"(?<![^\s\"'])(-[\w.-]+)(\W?)")
 
 
 def with_password(url: str, variable: str = AUTH_VARIABLE) -> str:
@@ -48,22 +50,35 @@ def with_login_hint(error: str) -> str:
 def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
     """Returns `words` with each byte of a password or secret replaced by `*`, except the values of the flags `keep`."""
     secret_flags = {option.flag for option in options().values() if option.secret}
-    found, previous = [], ""
+
+    def is_secret(flag: str) -> bool:
+        return flag not in keep and (flag in secret_flags or bool(_PASSWORD_FLAG.fullmatch(flag)))
+
+    found, flag, has_value = [], "", False
     for word in words:
-        name, equals, value = word.partition("=")
-        flag, prefix, value = (name, name + equals, value) if equals and name.startswith("--") else (previous, "", word)
-        if flag in _MULTI_WORD_SECRETS and not prefix and word.startswith("--"):
-            flag = ""
-        flag = flag.lower()
-        if flag not in keep and (flag in secret_flags or _PASSWORD_FLAG.fullmatch(flag)):
-            value = _stars(value)
-        elif match := _URL_PASSWORD.match(value):
-            start, end = match.span(match.lastindex or 0)
-            value = value[:start] + _stars(value[start:end]) + value[end:]
-        found.append(prefix + value)
-        takes_more = flag in _MULTI_WORD_SECRETS and (bool(prefix) or not word.startswith("--"))
-        previous = flag if takes_more else "" if prefix else word
+        # A secret option takes all words up to the next flag: `--user alice on >password`, or an unquoted password.
+        is_value = flag in secret_flags and not word.startswith("--")
+        if is_secret(flag) and (is_value or not has_value):
+            found.append(_stars(word))
+            has_value = True
+            continue
+        flags = list(_FLAG.finditer(word))
+        match = next((each for each in flags if is_secret(each[1].lower())), flags[0] if flags else None)
+        flag, has_value = (match[1].lower(), bool(match[2])) if match else ("", False)
+        if match and is_secret(flag):
+            found.append(word[: match.end()] + _stars(word[match.end() :]))
+        else:
+            start = match.end() if match and not match.start() else 0
+            found.append(word[:start] + _without_url_password(word[start:]))
     return found
+
+
+def _without_url_password(value: str) -> str:
+    match = _URL_PASSWORD.match(value)
+    if match is None:
+        return value
+    start, end = match.span(match.lastindex or 0)
+    return value[:start] + _stars(value[start:end]) + value[end:]
 
 
 def _stars(text: str) -> str:
@@ -73,8 +88,9 @@ def _stars(text: str) -> str:
 def redacted(message: str, words: Sequence[str]) -> str:
     """Returns the error `message` with the passwords masked wherever it quotes one of the command-line `words`."""
     for word, mask in zip(words, masked(words), strict=True):
-        if word != mask:
-            for shown, hidden in ((word, mask), (repr(word)[1:-1], mask), (str(Path(word)), str(Path(mask)))):
+        if word != mask and unquote(word):
+            forms = ((word, mask), (repr(word)[1:-1], mask), (str(Path(unquote(word))), str(Path(unquote(mask)))))
+            for shown, hidden in forms:
                 message = re.sub(rf"(?<![\w-]){re.escape(shown)}(?![\w-])", hidden.replace("\\", r"\\"), message)
     return message
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import socket
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from respkv.cli.credentials import AUTH_VARIABLE, masked, with_password
 from respkv.config import ConfigError, load, parameters
 from respkv.server.metrics.slowlog import trimmed
 from tests.support.cluster import ROOT, START_S, environment, free_ports, wait_until
+from tests.support.running import Wire, respkv
 
 
 @pytest.mark.parametrize(
@@ -38,10 +40,19 @@ from tests.support.cluster import ROOT, START_S, environment, free_ports, wait_u
         "server --requirepass -hunter2",
         "server --requirepass hunter2 --requirepass hunter2",
         "server --cluster-secret=hunter2\0",
+        "server '--requirepass hunter2 more'",
+        "server '--requirepass \"hunter2'",
+        "server '--requirepas hunter2'",
+        "server ' --requirepass hunter2'",
+        "server --requirepass:hunter2 --save 1 1",
+        "server --requirepass my hunter2",
+        "server --rename-command CONFIG hunter2 more",
+        "'server --port 1 --requirepass hunter2'",
+        "cluster data '--requirepass hunter2'",
     ],
 )
 def test_command_line_errors_do_not_quote_passwords(line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(line.split()) == 2
+    assert main(shlex.split(line)) == 2
     assert "hunter2" not in "".join(capsys.readouterr())
 
 
@@ -54,6 +65,34 @@ def test_configuration_errors_do_not_quote_secrets(text: str, tmp_path: Path) ->
     with pytest.raises(ConfigError) as raised:
         load(tmp_path / "c.toml", {})
     assert "4242" not in raised.value.reason
+
+
+@pytest.mark.parametrize("line", ["requirepass=4242", "requirepass\u00a04242", '"requirepass 4242"', ">4242 ~* +@all"])
+def test_an_unknown_directive_is_shown_without_its_value(line: str, tmp_path: Path) -> None:
+    (tmp_path / "redis.conf").write_text(f"port 1\n{line}\n")
+    with pytest.raises(ConfigError, match="unknown directive") as raised:
+        load(tmp_path / "redis.conf", {})
+    assert "4242" not in str(raised.value).removeprefix(str(tmp_path))
+
+
+def test_renamed_commands_show_neither_passwords_nor_new_names(tmp_path: Path) -> None:
+    options = ["--slowlog-log-slower-than", "0"]
+    for name in ("config", "acl", "auth", "hello", "migrate"):
+        options += ["--rename-command", f"{name} hidden-{name}"]
+    with respkv(tmp_path, *options) as port, Wire(port) as wire, Wire(port) as monitor:
+        monitor("MONITOR")
+        for command in (
+            "config SET requirepass hunter2", "acl SETUSER al on >hunter2", "auth hunter2",
+            "hello 2 AUTH default hunter2", "migrate 127.0.0.1 1 k 0 1 AUTH hunter2",
+        ):  # fmt: skip
+            wire(f"hidden-{command}")
+        wire("ECHO end")
+        shown = repr(wire("SLOWLOG GET -1"))
+        assert "[b'config', b'SET', b'requirepass', b'(redacted)']" in shown
+        while "ECHO" not in (line := repr(monitor.reply())):
+            shown += line
+    assert "hunter2" not in shown
+    assert "hidden" not in shown
 
 
 def test_acl_errors_and_the_slow_log_do_not_quote_passwords() -> None:
@@ -87,6 +126,9 @@ def test_the_environment_supplies_a_missing_password(
 def test_only_secrets_are_masked() -> None:
     line = "--port 1 --user=é --tls-auth-clients no --requirepass {0} --url rediss://al:{0}@h:1 redis://h:1"
     assert masked(line.format("a@b").split()) == line.format("***").replace("é", "**").split()
+    words = ["--requirepass pw", "--tls-key-file-pass pw", "--user al", ">pw", "--port 1", "-a", "pw", "file"]
+    expected = ["--requirepass **", "--tls-key-file-pass pw", "--user **", "***", "--port 1", "-a", "**", "file"]
+    assert masked(words, keep=["--tls-key-file-pass"]) == expected
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

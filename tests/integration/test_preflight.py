@@ -27,7 +27,7 @@ def startup_error(flags: dict[str, str]) -> str:
     [
         (
             {"rename-command": "a b c"},
-            "rename-command: must be a command and its new name (or \"\"), not 'a b c'",
+            'rename-command: entry 1 must be a command and its new name (or "")',
         ),
         ({"rename-command": "NOSUCH x"}, "rename-command: no such command: NOSUCH"),
         ({"user": "foo bar"}, "user: line:1: Syntax error."),

@@ -35,18 +35,20 @@ def renamed(lines: Iterable[str]) -> dict[bytes, bytes]:
     """Parses lines of the form `<command> <new name>`; the new name `""` disables the command. Raises ConfigError."""
     removed: dict[bytes, bytes] = {}
     aliases: dict[bytes, bytes] = {}
-    for line in lines:
+    for number, line in enumerate(lines, 1):  # errors omit the new name, which serves as a secret
         words = [unquote(word) for word in line.split()]
         if len(words) != 2 or _QUOTE.search("".join(words)):
-            raise ConfigError(_OPTION, f'must be a command and its new name (or ""), not {line!r}')
+            raise ConfigError(_OPTION, f'entry {number} must be a command and its new name (or "")')
         old, new = (word.encode("utf-8", "surrogateescape").lower() for word in words)
         if old not in COMMANDS:
             raise ConfigError(_OPTION, f"no such command: {words[0]}")
         removed[old] = b""
         if new:
             if new in aliases or (new in COMMANDS and new != old):
-                raise ConfigError(_OPTION, f"the target command name already exists: {words[1]}")
+                raise ConfigError(_OPTION, f"the target command name already exists for {words[0]}")
             aliases[new] = old.upper()
+        else:
+            aliases = {alias: name for alias, name in aliases.items() if name != old.upper()}
     return removed | aliases
 
 

@@ -6,6 +6,7 @@ As in Redis, administrative commands and commands rejected before execution are 
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -76,20 +77,28 @@ def printed(text: bytes) -> bytes:
     return b"".join(map(_ESCAPED_BYTES.__getitem__, text))
 
 
-_SECRET_OPTIONS: Final = frozenset(
-    (b"masterauth", b"masteruser", b"requirepass", b"tls-key-file-pass", b"tls-client-key-file-pass")
-)
+# Also matches misspelled names, and those that CONFIG SET rejects.
+_SECRET_OPTION: Final = re.compile(rb"pass|secret|auth$|user$|rename-command", re.IGNORECASE)
+_COMMAND_AT: Final = {(b"acl", b"dryrun"): 3, (b"command", b"getkeys"): 2, (b"command", b"getkeysandflags"): 2}
+"""The subcommands whose arguments end with another command, and the index at which it starts."""
 
 
 def redacted(args: Sequence[bytes]) -> Sequence[bytes]:
     """Returns the command with its passwords replaced, for MONITOR and the slow log."""
+    start = 0
+    while len(args) > start + 2 and (skip := _COMMAND_AT.get((args[start].lower(), args[start + 1].lower()))):
+        start += skip
+    return [*args[:start], *_redacted(args[start:])] if 0 < start < len(args) else _redacted(args)
+
+
+def _redacted(args: Sequence[bytes]) -> Sequence[bytes]:
     name = args[0].lower()
     if name == b"auth":
         secret = set(range(1, len(args)))
     elif name == b"acl" and len(args) > 2 and args[1].lower() == b"setuser":
         secret = set(range(2, len(args)))
     elif name == b"config" and len(args) > 2 and args[1].lower() == b"set":
-        secret = {i + 1 for i in range(2, len(args), 2) if args[i].lower() in _SECRET_OPTIONS}
+        secret = {i + 1 for i in range(2, len(args), 2) if _SECRET_OPTION.search(args[i])}
     elif name in (b"hello", b"migrate"):
         secret = _credential_indexes(args)
     else:
@@ -99,5 +108,5 @@ def redacted(args: Sequence[bytes]) -> Sequence[bytes]:
 
 def _credential_indexes(args: Sequence[bytes]) -> set[int]:
     """Returns the indexes of the credentials after AUTH or AUTH2. Only HELLO's AUTH takes a user name."""
-    first, counts = (2, {b"auth": 2}) if args[0].lower() == b"hello" else (6, {b"auth": 1, b"auth2": 2})
+    first, counts = (1, {b"auth": 2}) if args[0].lower() == b"hello" else (6, {b"auth": 1, b"auth2": 2})
     return {at + i for at in range(first, len(args)) for i in range(1, counts.get(args[at].lower(), 0) + 1)}

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+from respkv.commands.core.table import Spec
 from respkv.server.events.monitor import redacted
 
 ARGUMENTS_MAX: Final = 32
@@ -57,6 +58,15 @@ class Slowlog:
 
     def clear(self) -> None:
         self._entries.clear()
+
+
+def with_original_name(spec: Spec, args: Sequence[bytes]) -> Sequence[bytes]:
+    """Returns a call of `spec` under its name before `rename-command`.
+
+    Redaction recognizes a command by that name, and the new name is itself a secret.
+    """
+    name = spec.name.partition("|")[0].encode()
+    return args if args[0].lower() == name else [name, *args[1:]]
 
 
 def trimmed(args: Sequence[bytes]) -> list[bytes]:

@@ -26,7 +26,7 @@ from respkv.raft.clock import Clock
 from respkv.reply import RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.latency import LatencyMonitor
-from respkv.server.metrics.slowlog import Slowlog
+from respkv.server.metrics.slowlog import Slowlog, with_original_name
 from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import command_name
 from respkv.shard.protocol.cross_shard import CROSS_OP
@@ -146,7 +146,7 @@ class Timekeeper:
 
     def _record_slow(self, client: Any, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
         if "skip_slowlog" not in spec.flags:
-            self.log(client, args, seconds)
+            self.log(client, with_original_name(spec, args), seconds)
         if seconds >= self._latency_s:
             self.latency.note("fast-command" if "fast" in spec.flags else "command", seconds)
 
