@@ -196,6 +196,8 @@ def test_bumpepoch_and_saveconfig_are_no_ops(wire: Wire) -> None:
 def test_manual_topology_commands_are_rejected(wire: Wire) -> None:
     for command in ("ADDSLOTS 1", "MEET 127.0.0.1 1", "SETSLOT 1 STABLE", "FAILOVER", "FORGET x", "REPLICATE x"):
         assert " is not supported: " in error(wire("CLUSTER " + command))
+    for command in ("ADDSLOTS 1", "SETSLOT 1 STABLE", "FLUSHSLOTS", "REPLICATE x"):
+        assert "`respkv shard " in error(wire("CLUSTER " + command))
     assert error(wire("CLUSTER ADDSLOTS")) == "ERR wrong number of arguments for 'cluster|addslots' command"
 
 

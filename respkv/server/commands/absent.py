@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from respkv import errors
 from respkv.commands.core.table import KeySpec, command
-from respkv.reply import OK, Reply, Verbatim
+from respkv.reply import OK, Reply, RespError, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.routing import SlotRouter
@@ -93,7 +93,9 @@ def replicaof(call: Call) -> Reply:
     doc_flags="syscmd",
 )
 def sync(call: Call) -> Reply:
-    raise errors.generic(f"{_name(call.args[0])} is not supported: {_RAFT}; {_EXPORT}")
+    """Refuses a Redis replica. It retries PSYNC once a second after NOMASTERLINK, but at once after ERR."""
+    code = "NOMASTERLINK" if call.spec.name == "psync" else "ERR"
+    raise RespError(f"{code} {_name(call.args[0])} is not supported: {_RAFT}; {_EXPORT}")
 
 
 def _migrate_keys(args: Sequence[bytes]) -> list[bytes]:

@@ -354,7 +354,8 @@ def cluster_links(call: Call, router: SlotRouter, peers: Peers) -> Reply:
 
 # --- topology changes, which respkv manages itself ---
 
-_SLOTS = "slots are assigned by the cluster's configuration"
+_SLOTS = "move slots with `respkv shard add` and `respkv shard remove`"
+_REPLICAS = "place replicas with `respkv shard replicas` and `respkv shard move`"
 _NODES = "change the membership with `respkv server --join` and `respkv node`"
 _LEADERS = "send FAILOVER to the node that should give up leadership"
 _EPOCH = "respkv manages the topology epoch itself"
@@ -371,7 +372,7 @@ REFUSED = {  # subcommand -> (arity, since, syntax, reason)
     "FLUSHSLOTS": (2, "3.0.0", "", _SLOTS),
     "FORGET": (3, "3.0.0", "node-id", _NODES),
     "MEET": (-4, "3.0.0", "ip port:integer [cluster_bus_port:integer@4.0.0]", _NODES),
-    "REPLICATE": (3, "3.0.0", "node-id", _SLOTS),
+    "REPLICATE": (3, "3.0.0", "node-id", _REPLICAS),
     "RESET": (-2, "3.0.0", "[hard_soft: HARD | SOFT]", _NODES),
     "SET-CONFIG-EPOCH": (3, "3.0.0", "config-epoch:integer", _EPOCH),
     "SETSLOT": (-4, "3.0.0", _SETSLOT, _SLOTS),
