@@ -227,7 +227,6 @@ return type(rawget)
 return type(rawset)
 return type(xpcall)
 return type(__redis__err__handler)
-return type(os)
 return type(io)
 return type(debug)
 return type(print)
@@ -240,12 +239,11 @@ return type(jit)
 return type(KEYS)
 return type(ARGV)
 return type(server)
-return type(os.clock)
 return _VERSION
 return {type(redis.REDIS_VERSION),type(redis.REDIS_VERSION_NUM)}
 return {redis.LOG_DEBUG,redis.LOG_VERBOSE,redis.LOG_NOTICE,redis.LOG_WARNING,redis.REPL_ALL,redis.REPL_NONE,redis.REPL_AOF,redis.REPL_SLAVE,redis.REPL_REPLICA}
 local n={} for k in pairs(redis) do n[#n+1]=k end table.sort(n) return n
-local n={} for k in pairs(_G) do n[#n+1]=k end table.sort(n) return n
+local n={} for k in pairs(_G) do if k~='os' then n[#n+1]=k end end table.sort(n) return n
 local n={} for k in pairs(string) do n[#n+1]=k end table.sort(n) return n
 local n={} for k in pairs(cjson) do n[#n+1]=k end table.sort(n) return n
 local n={} for k in pairs(cmsgpack) do n[#n+1]=k end table.sort(n) return n

@@ -182,6 +182,33 @@ def test_scripts_see_the_same_redis_version_as_info(client: redis.Redis) -> None
     assert reply == [version.encode(), major * 65536 + minor * 256 + patch]
 
 
+def test_the_os_library_has_only_clock(client: redis.Redis) -> None:
+    assert client.eval("local names = {} for name in pairs(os) do names[#names + 1] = name end return names", 0) == [
+        b"clock"
+    ]
+    assert client.eval("local began = os.clock() while os.clock() == began do end return os.clock() > began", 0) == 1
+    with pytest.raises(redis.ResponseError, match="readonly table"):
+        client.eval("os.clock = nil", 0)
+
+
+def test_scripts_can_inspect_subscribers_and_the_cluster(node: NodeProcess) -> None:
+    with Wire(node.port) as subscriber, Wire(node.port) as wire:
+
+        def call(command: str) -> object:
+            return wire([b"EVAL_RO", b"return redis.call(unpack(ARGV))", b"0", *command.encode().split()])
+
+        subscriber("SUBSCRIBE inspected")
+        assert call("PUBSUB NUMSUB inspected other") == [b"inspected", 1, b"other", 0]
+        assert (wire("SELECT 3"), wire("SET counted 1")) == (b"OK", b"OK")
+        slot = wire("CLUSTER KEYSLOT counted")
+        assert call(f"CLUSTER GETKEYSINSLOT {slot} 9") == [b"counted"]
+        same = ["PUBSUB CHANNELS insp*", "PUBSUB NUMPAT", "PUBSUB SHARDCHANNELS", "PUBSUB SHARDNUMSUB a", "OBJECT HELP"]
+        same += ["CLUSTER KEYSLOT a", "CLUSTER MYID", "CLUSTER NODES", "CLUSTER SLOTS", "CLUSTER INFO", "SLOWLOG GET 0"]
+        for command in same:
+            assert call(command) == wire(command), command
+        assert b"keys.count" in call("MEMORY STATS")
+
+
 def test_script_show_returns_the_source(client: redis.Redis) -> None:
     sha = client.script_load("return 'shown'")
     assert client.execute_command("SCRIPT", "SHOW", sha.upper()) == b"return 'shown'"

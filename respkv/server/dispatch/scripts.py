@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, cast
@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 from respkv import errors
 from respkv.commands.core.table import Spec
 from respkv.config.live import Live
+from respkv.keyspace.db import Db
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import RenamedCommands
@@ -26,10 +27,14 @@ from respkv.server.session.session import Session
 from respkv.shard.pipeline.batcher import DiscardingCaller
 
 _INFORMATIONAL: Final = frozenset((
-    "info", "lastsave", "lolwut",
+    "info", "lastsave", "lolwut", "memory|doctor", "memory|malloc-stats", "memory|stats",
+    "slowlog|get", "slowlog|len", "slowlog|reset",
+    "pubsub|channels", "pubsub|numpat", "pubsub|numsub", "pubsub|shardchannels", "pubsub|shardnumsub",
+    "cluster|countkeysinslot", "cluster|getkeysinslot", "cluster|info", "cluster|keyslot", "cluster|myid",
+    "cluster|myshardid", "cluster|nodes", "cluster|replicas", "cluster|shards", "cluster|slaves", "cluster|slots",
     "command|count", "command|docs", "command|getkeys", "command|getkeysandflags", "command|info", "command|list",
 ))  # fmt: skip
-"""The server commands that scripts may call. They change nothing and reply immediately."""
+"""The server commands that scripts may call. They change no data and reply immediately."""
 _DEBUG_SUBCOMMANDS: Final = frozenset((b"ERROR", b"LOG", b"PROTOCOL", b"SLEEP"))
 """The DEBUG subcommands that scripts may call after DEBUG SET-DISABLE-DENY-SCRIPTS."""
 
@@ -91,14 +96,18 @@ class ScriptBridge:
             if handle.shard != self._shard and handle.restriction is None:
                 handle.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
 
-    def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
+    def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
         if spec.name in ("publish", "spublish"):
             sharded = spec.name == "spublish"
-            when_applied(partial(self._publish, args[1], args[2], sharded=sharded))
+            db.when_applied(partial(self._publish, args[1], args[2], sharded=sharded))
             return self._channels.audience(args[1], sharded=sharded)
-        if spec.name not in _INFORMATIONAL and not self.permits(spec, args):
+        if spec.name not in _INFORMATIONAL and not spec.name.endswith("|help") and not self.permits(spec, args):
             raise errors.generic("This Redis command is not allowed from script")
-        session = Session(cluster_view=False, user=self._access.initial_user(), authenticated=True)
+        # A script cannot wait for peers, and in the cluster view PUBSUB covers only this node.
+        cluster_view = clustered or spec.group == "pubsub"
+        session = Session(cluster_view=cluster_view, user=self._access.initial_user(), authenticated=True)
+        session.database = db.number
+        session.is_unix = True  # it has no local address, so CLUSTER reports the configured ones
         connection = cast("Any", SimpleNamespace(session=session, is_local=False))  # all that these handlers use
         return cast(
             "Reply", self._handlers.run(Call(spec, args, connection, DiscardingCaller(), 0, in_transaction=True))

@@ -55,10 +55,11 @@ class ScriptServer(Protocol):
     def load_on_other_shards(self, body: bytes) -> None:
         """Loads a script on all other shards."""
 
-    def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
+    def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
         """Executes a command that the server handles and not a shard, such as PUBLISH. Raises RespError.
 
-        `when_applied` defers its visible effects until the script's writes are applied.
+        `db` is the script's selected database. Messages are published only when its writes are applied. `clustered` is
+        as in `ScriptHost`.
         """
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
@@ -92,7 +93,7 @@ class NoServer:
     def load_on_other_shards(self, body: bytes) -> None:
         """Does nothing, because there are no other shards."""
 
-    def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
+    def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
         raise _not_allowed()
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
@@ -112,6 +113,7 @@ _BUILT_IN: Final[dict[str, Callable[[list[bytes]], Reply]]] = {
     "ping": lambda args: args[1] if len(args) > 1 else PONG,
 }
 """The server commands that can be answered without a server."""
+_PUBLISHING: Final = frozenset(("publish", "spublish"))
 
 
 def _not_allowed() -> RespError:
@@ -282,12 +284,14 @@ class Script(msgspec.Struct, eq=False):
                 raise errors.generic("SELECT is not allowed in cluster mode")
             self.db = self.host.db.database(database(words[1], DATABASES_MAX))
             return OK
-        if "pubsub" in spec.flags:  # the message is kept until the script's writes commit
+        if spec.name in _PUBLISHING:  # the message is kept until the script's writes commit
             if self.host.db.is_full:
                 raise errors.batch_too_large(WRITTEN_BYTES_MAX)
             self.host.db.retain(None, sum(map(len, words)))
         built_in = _BUILT_IN.get(spec.name)
-        return self.server.run(spec, words, self.db.when_applied) if built_in is None else built_in(words)
+        if built_in is not None:
+            return built_in(words)
+        return self.server.run(spec, words, self.db, clustered=self.host.clustered)
 
     def _permit(self, spec: Spec, words: list[bytes]) -> None:
         """Raises RespError if ACL rules, read-only mode or a lack of memory or disk space forbid the command."""
@@ -298,7 +302,7 @@ class Script(msgspec.Struct, eq=False):
             denial = self.server.denial(self.host.user, spec, words, self.db.number)
             if denial is not None:
                 raise denial
-        if not spec.is_write and "pubsub" not in spec.flags and spec.name != "pfcount":  # PFCOUNT caches its result
+        if not spec.is_write and spec.name not in _PUBLISHING and spec.name != "pfcount":  # PFCOUNT caches its result
             return
         if self.reads:
             raise errors.generic("Write commands are not allowed from read-only scripts.")
