@@ -59,10 +59,11 @@ metadata:
 spec:
   replicas: 3  # run `respkv node remove` before you lower this
   serviceName: respkv-peers
-  # No pod is ready without its peers, so OrderedReady would wait for respkv-0 forever. Updates still go one by one.
+  # No pod is ready without its peers, so OrderedReady would wait for respkv-0 forever.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
-  minReadySeconds: 15  # lets a restarted node catch up before the next one stops
+  # With Parallel, a rolling update can delete a pod while another is not ready. Restart the pods as the manual says.
+  updateStrategy:
+    type: OnDelete
   selector:
     matchLabels: {app.kubernetes.io/name: respkv}
   template:

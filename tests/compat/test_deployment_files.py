@@ -14,6 +14,7 @@ import pytest
 from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
 from tests.support.deployment import ALERTS, MANIFEST, TOOLS, load_yaml, manifest
 from tests.support.machines import require
+from tests.support.runbooks import sections
 from tests.unit.test_docs import anchors
 
 SHARD = {"shard": "0"}
@@ -107,6 +108,32 @@ def test_selectors_ports_and_volumes_of_the_manifest_refer_to_what_exists() -> N
     volumes = [*pod["volumes"], *(claim["metadata"] for claim in spec["volumeClaimTemplates"])]
     assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in volumes}
     assert f"USER {pod['securityContext']['runAsUser']}\n" in (ROOT / "conf/Dockerfile").read_text()
+
+
+def test_kubernetes_starts_all_pods_at_once_but_replaces_none_by_itself() -> None:
+    require(str(TOOLS / "kubernetes-validate"))
+    spec = manifest()["StatefulSet", "respkv"]["spec"]
+    assert (spec["podManagementPolicy"], spec["updateStrategy"]) == ("Parallel", {"type": "OnDelete"})
+
+
+# `respkv status` fails twice at the start, as if a pod were being refilled, and twice after each deletion.
+FAKE_KUBECTL = """
+failures=2
+sleep() { :; }
+kubectl() {
+    case $1 in
+        get) echo pod/respkv-0 pod/respkv-1 pod/respkv-2 ;;
+        exec) [ $failures = 0 ] || { failures=$((failures - 1)); return 1; } ;;
+        delete) echo "$2 with $failures"; failures=2 ;;
+    esac
+}
+"""
+
+
+def test_the_update_loop_deletes_a_pod_only_while_all_are_ready() -> None:
+    script = FAKE_KUBECTL + sections("kubernetes.md")["Update"][0] + '\necho "end with $failures"'
+    done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True, timeout=START_S, check=True)
+    assert done.stdout.splitlines() == [*(f"pod/respkv-{number} with 0" for number in range(3)), "end with 0"]
 
 
 def test_promtool_accepts_the_configuration_and_its_rules(rules: list[dict[str, Any]]) -> None:

@@ -110,6 +110,7 @@ class StatefulSet:
         objects = manifest()
         self.spec = objects["StatefulSet", "respkv"]["spec"]
         assert self.spec["podManagementPolicy"] == "Parallel"
+        assert self.spec["updateStrategy"] == {"type": "OnDelete"}
         assert objects["Service", self.spec["serviceName"]]["spec"]["publishNotReadyAddresses"]
         template = self.spec["template"]["spec"]
         self.pods = [Pod(directory, f"respkv-{ordinal}", ordinal + 1, template) for ordinal in range(4)]
@@ -181,7 +182,8 @@ def rotate_secret_and_update(cluster: StatefulSet) -> None:
     for step, lines in enumerate([(SECRET, NEW_SECRET), (NEW_SECRET, SECRET), (NEW_SECRET,)], 1):
         cluster.set_secret(*lines)
         wait_until(lambda n=step: all(pod.log().count("cluster_secret_reloaded") == n for pod in founders), "a reload")
-    for pod in reversed(founders):
+    for pod in founders:
+        wait_until(lambda pod=pod: pod.execute("/opt/respkv/bin/respkv", "status", check=False), "all are ready")
         pod.terminate()
         for other in founders:
             if other is not pod:
