@@ -156,7 +156,8 @@ class ClientBatch:
     request: int = 0
     origin_follows_log: bool = False  # `origin` finds the outcome in its own log, or queries the replicas for it
     target: str = ""  # the node it was forwarded to
-    sent_after: int = -1  # a log index that precedes its entry, if it was forwarded with the leader's position
+    sent_after: int = -1  # a log index that precedes its entry, if the replicas are to be queried for its outcome
+    applied_when_sent: int = -1  # `LeaderHint.applied` when it was forwarded
     link_lost: bool = False  # the link to `target` broke after it was forwarded
     is_delayed: bool = False  # `target` has reported a delay
     has_lost_leader: bool = False  # a leader's process ended while it held the batch

@@ -77,6 +77,7 @@ class ForwardClient:
 
     def _forward_batches(self, name: str, term: int) -> bool:
         """Forwards batches to node `name`, the presumed leader in `term`. Returns False if one could not be sent."""
+        self._outcomes.query_lost_batches()
         sent_after = -1
         if term < 0 and self._outcomes.can_query(name):
             position = self._outcomes.position_of(name)
@@ -117,6 +118,7 @@ class ForwardClient:
             return False
         del inflight.queue[0]
         batch.term, batch.target, batch.sent_after = term, name, sent_after
+        batch.applied_when_sent = self._leadership.applied
         batch.outcome_only_at_target = not self._leadership.follows_log
         inflight.forwards[self._request] = batch
         return True

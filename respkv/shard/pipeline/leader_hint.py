@@ -115,6 +115,11 @@ class LeaderHint:
         """The current term of this node's replica, or -1 without a replica."""
         return -1 if self._local is None else self._local.term
 
+    @property
+    def applied(self) -> int:
+        """The index that the local replica has applied, or -1 unless this node follows its log."""
+        return -1 if self._group is None else self._group.applied
+
     def leader(self) -> tuple[str, int] | None:
         """Returns the presumed leader and its term (-1 if unknown), or None if the local replica knows no leader."""
         group = self._group

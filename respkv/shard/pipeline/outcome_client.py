@@ -6,6 +6,8 @@ response is late, the node sends an *outcome query* to the shard's replicas, whi
 (`respkv.shard.pipeline.outcome_server`). An applied batch is completed with the replies from its entry, and one that
 was not applied is retried. The responses also reveal a new leader while the connection to the old one is still open.
 
+A node with a replica sends the query too, if its connection breaks while the leader stays the same.
+
 The same query finds out whether a blocked client (BLPOP and similar) was served, if a new leader does not remember.
 
 Nodes that support only cluster version 1 are never queried. A batch for such a leader has no position, and fails with
@@ -115,11 +117,27 @@ class OutcomeClient:
 
     def tick(self, now: float) -> None:
         """Queries the replicas if an outcome is missing or the leader is silent. Call it a few times per second."""
+        self.query_lost_batches()
         batches = self._queryable_batches()
         is_stalled = now - self._checked_at >= STALL_CHECK_S and self._check_for_stall(batches, now)
         is_orphaned = any(batch.link_lost or batch.term < self._term for batch in batches.values())
         if is_stalled or is_orphaned or self._blocked.unresolved:
             self._query_replicas()
+
+    def query_lost_batches(self) -> None:
+        """Queries for the batches of a node with a replica whose link has broken, once their leader is connected again.
+
+        If such a batch never arrived, the local log would show that only in a later term.
+        """
+        lost = [
+            batch
+            for batch in self._inflight.forwards.values()
+            if batch.link_lost and not batch.is_queryable and self._leadership.leader() == (batch.target, batch.term)
+        ]
+        if lost and self.can_query(lost[0].target):
+            for batch in lost:
+                batch.sent_after = batch.applied_when_sent
+            self._send(lost[0].target, self._query().wire())
 
     def _queryable_batches(self) -> dict[int, ClientBatch]:
         return {request: batch for request, batch in self._inflight.forwards.items() if batch.is_queryable}

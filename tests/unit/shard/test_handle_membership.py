@@ -36,6 +36,7 @@ class Node(NonReplica):
             leader=False,
             leader_id="a",
             term=3,
+            applied=1,
             votes=True,
             lease_until=0.0,
             configuration=Configuration(voters=dict.fromkeys(voters, "")),

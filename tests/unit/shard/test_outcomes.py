@@ -16,7 +16,7 @@ from respkv.cluster.topology import Shard
 from respkv.net.schema import BadMessage
 from respkv.raft import chunking, group
 from respkv.raft.group import Clock
-from respkv.raft.messages import ACK
+from respkv.raft.messages import ACK, APPEND
 from respkv.reply import Reply, Simple
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.forward_client import SCRIPTS_MAX
@@ -423,3 +423,29 @@ def test_a_response_does_not_overtake_an_earlier_one_that_was_lost(cluster: Clus
     assert second.ended == 0
     cluster.finish(first, second)
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
+
+
+# --- a node with a replica ---
+
+
+@pytest.mark.parametrize("has_later_write", [False, True])
+def test_a_batch_lost_with_the_link_to_a_lasting_leader_is_retried_once(
+    cluster: Cluster, has_later_write: bool
+) -> None:
+    follower = cluster.nodes["b"]
+    cluster.settle(0.3)
+    follower.handle.hooks.peer_version = lambda _peer: NEWEST_VERSION
+    term = cluster.leader().group.term
+    clients = []
+    for keys, lost in (([b"1"], {FORWARDED, APPEND}), ([b"2", b"3"], {FORWARD, APPEND})):
+        cluster.intercept = lambda source, target, message, lost=lost: "c" in (source, target) or message[0] not in lost
+        clients.append(writes(cluster, follower, keys))
+        cluster.run(0.02)
+    assert len(follower.handle.inflight.forwards) == 2
+    cluster.intercept = lambda source, target, message: True
+    cluster.relink("a", "b")
+    if has_later_write:
+        clients.append(writes(cluster, follower, [b"4"] * 10))
+    assert cluster.finish(*clients) == [b"1", b"2", b"3", *[b"4"] * 10 * has_later_write]
+    assert {outcome(client) for client in clients} == {"applied"}
+    assert cluster.leader().group.term == term
