@@ -5,6 +5,9 @@ node's configuration. The node with the higher id waits before dialing, so that 
 cluster version 1 (the oldest peer protocol) the wait is long, because a peer of that version cannot choose between two
 links.
 
+After a change of `tls-cluster`, a link that differs from the new value in the use of TLS stays open until a dial with
+the new value succeeds. A peer that is not ready for the change therefore stays connected.
+
 A single node listens too, in case it is a cluster member that has lost its disk: the other members then dial it and
 tell it so (`respkv.node.standalone`). Unless it has had a peer before, it starts even if its peer port is taken.
 
@@ -18,16 +21,21 @@ import contextlib
 import errno
 import random
 import socket
+import ssl
 from collections.abc import Callable, Iterable, Sequence
 
 import structlog
 
+from respkv.address import HostPort
+from respkv.cluster.acceptor import Acceptor
 from respkv.cluster.link import HANDSHAKE_S, Link
+from respkv.cluster.link_failures import ALIGN_TLS, Failure, FailureLog, connect_failure, tls_failure
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Node, precedes
 from respkv.config import ConfigError
-from respkv.net.listener import cannot_listen, connect, listen, relisten
-from respkv.net.tls import PeerContexts
+from respkv.net import resolver
+from respkv.net.listener import cannot_listen, connect, listen
+from respkv.net.tls import PeerTls
 
 log = structlog.get_logger()
 
@@ -37,6 +45,8 @@ REDIAL_MAX_S = 1.0
 HEAD_START_S = 0.25
 FIRST_VERSION_HEAD_START_S = 2.0
 RELISTEN_S = 5.0
+REPLACE_RETRY_S = 10.0
+REPLACE_GAP_S = 0.25  # a leader that lost several links at once would lose its majority
 
 
 class Connector:
@@ -53,7 +63,8 @@ class Connector:
         cluster_map: ClusterMap,
         node: str,
         configured: Iterable[Node],
-        tls: PeerContexts | None,
+        tls: PeerTls,
+        failures: FailureLog,
         *,
         make_link: Callable[[str | None], Link],
         link_to: Callable[[str], Link | None],
@@ -62,19 +73,27 @@ class Connector:
         self._map = cluster_map
         self._node = node
         self._configured = {each.id: each for each in configured}
-        self._tls = tls
+        self._failures = failures
+        self._acceptor = Acceptor(tls, lambda: make_link(None), failures)
         self._make_link = make_link
         self._link_to = link_to
         self._bind: tuple[Sequence[str], int] | None = None  # set while the connector runs
         self._servers: list[asyncio.Server] = []
         self._opening: asyncio.Task[None] | None = None
         self._dialers: dict[str, asyncio.Task[None]] = {}
+        self._replacing: asyncio.Task[None] | None = None
+        self._tls_changed = asyncio.Event()
+
+    @property
+    def tls(self) -> PeerTls:
+        return self._acceptor.tls
 
     async def start(self, addresses: Sequence[str], port: int) -> None:
         """Starts to listen and to dial. Raises ConfigError if it cannot listen on the peer port."""
         if self._needs_listener():
             await self._listen(addresses, port)
         self._bind = (addresses, port)
+        self._replacing = self._loop.create_task(self._keep_replacing())
         self.use(self._map)
 
     def use(self, cluster_map: ClusterMap) -> None:
@@ -90,27 +109,20 @@ class Connector:
         for name in others - self._dialers.keys():
             self._dialers[name] = self._loop.create_task(self._keep_dialing(name))
 
-    async def renew(self, tls: PeerContexts | None) -> None:
-        """Uses these certificates for connections that are established from now on.
-
-        Raises ConfigError if the listener cannot be replaced. It then keeps its old certificate.
-        """
-        self._tls = tls
-        if tls is not None:
-            try:
-                self._servers = await relisten(self._loop, self._accept, self._servers, BACKLOG, tls.listens)
-            except OSError as error:
-                raise cannot_listen("peer-port", "cannot replace the listener", error) from None
+    def use_tls(self, tls: PeerTls) -> None:
+        """Uses these settings for connections that are established from now on."""
+        self._acceptor.tls = tls
+        self._tls_changed.set()
 
     async def stop(self) -> None:
         """Closes the listener and stops dialing. Established connections stay open."""
         self._bind = None
-        tasks = [*self._dialers.values(), *filter(None, [self._opening])]
+        tasks = [*self._dialers.values(), *filter(None, [self._opening, self._replacing])]
         for task in tasks:
             task.cancel()
         for server in self._servers:
             server.close()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*tasks, self._acceptor.stop(), return_exceptions=True)
 
     # -- listening
 
@@ -122,7 +134,8 @@ class Connector:
         for address in addresses:
             host = address.removeprefix("-")
             try:
-                socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+                for ip in resolver.known(host)[:1]:
+                    socket.create_server((ip, port), family=resolver.family_of(ip)).close()
             except OSError as error:
                 if host == address or error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
                     raise cannot_listen("peer-port", f"{port} at {host}", error) from None
@@ -134,12 +147,8 @@ class Connector:
         """
         return bool(len(self._map.topology.nodes) > 1 or self._map.removed or self._map.former_clusters)
 
-    def _accept(self) -> Link:
-        return self._make_link(None)
-
     async def _listen(self, addresses: Sequence[str], port: int) -> None:
-        context = self._tls.listens if self._tls is not None else None
-        self._servers = await listen(self._loop, self._accept, addresses, port, BACKLOG, context, option="peer-port")
+        self._servers = await listen(self._loop, self._acceptor.accept, addresses, port, BACKLOG, option="peer-port")
 
     async def _listen_when_possible(self, addresses: Sequence[str], port: int) -> None:
         """Opens the listener of a running node. Until that succeeds, the node has only the links that it dials."""
@@ -160,10 +169,10 @@ class Connector:
             await asyncio.sleep(self._head_start_s(name))
         delay_s = REDIAL_MIN_S
         while True:
-            for host, port in self._addresses_of(name):
-                if self._link_to(name) is None:
-                    await self._dial(name, host, port)
+            await self._dial_each(name, None)
             if (link := self._link_to(name)) is not None:
+                for address in self._addresses_of(name):  # the peer may have dialed, so that no lookup was needed
+                    resolver.refresh(address.host)
                 await link.closed.wait()
                 delay_s = REDIAL_MIN_S if link.was_unblocked else delay_s
             await asyncio.sleep(self._head_start_s(name) + delay_s * (0.75 + random.random() / 2))
@@ -175,23 +184,66 @@ class Connector:
             return 0.0
         return FIRST_VERSION_HEAD_START_S if self._map.version == FIRST_VERSION else HEAD_START_S
 
-    def _addresses_of(self, name: str) -> list[tuple[str, int]]:
-        entries = filter(None, (self._map.topology.node(name), self._configured.get(name)))
-        return list(dict.fromkeys((entry.host, entry.peer_port) for entry in entries))
+    async def _keep_replacing(self) -> None:
+        """Redials, one at a time, the peers whose links differ from `tls-cluster` in the use of TLS."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REPLACE_RETRY_S):
+                    await self._tls_changed.wait()
+            self._tls_changed.clear()
+            for name in sorted(self._dialers):
+                link = self._link_to(name)
+                if link is not None and link.is_tls != (self.tls.dials is not None):
+                    await self._dial_each(name, link)
+                    await asyncio.sleep(REPLACE_GAP_S)
 
-    async def _dial(self, name: str, host: str, port: int) -> None:
-        """Dials node `name` once, and returns when the handshake has succeeded or failed."""
-        with contextlib.suppress(OSError, TimeoutError):
+    def _addresses_of(self, name: str) -> list[HostPort]:
+        in_map = self._map.topology.node(name) if name in self._map.node_ids else None
+        entries = filter(None, (in_map, self._configured.get(name)))
+        return list(dict.fromkeys(HostPort(entry.host, entry.peer_port) for entry in entries))
+
+    async def _dial_each(self, name: str, current: Link | None) -> None:
+        """Dials the addresses of node `name` for as long as its link is `current`, and records why that has failed."""
+        failures = {}
+        for address in self._addresses_of(name):
+            if self._link_to(name) is current and (failure := await self._dial(name, address, current)):
+                failures[address] = failure
+        if failures and self._link_to(name) is current:
+            self._failures.dial_failed(name, failures)
+
+    async def _dial(self, name: str, address: HostPort, current: Link | None) -> Failure | None:
+        """Dials one address, and again without TLS if `tls-cluster` allows that and there is no link to replace."""
+        tls = self.tls
+        failure = await self._connect(name, address, tls.dials, current)
+        if _is_about_tls(failure) and tls.mode == "optional" and current is None:
+            plaintext = await self._connect(name, address, None, current)
+            return failure if _is_about_tls(plaintext) else plaintext
+        return failure
+
+    async def _connect(
+        self, name: str, address: HostPort, context: ssl.SSLContext | None, current: Link | None
+    ) -> Failure | None:
+        """Opens one connection to node `name`, and waits for its handshake. Returns why that failed, if it did."""
+        try:
+            sock = await connect(self._loop, *address, timeout_s=HANDSHAKE_S)
+        except OSError as error:
+            return connect_failure(error)
+        if self._link_to(name) is not current:  # the peer has dialed in the meantime
+            sock.close()
+            return None
+        try:
             async with asyncio.timeout(HANDSHAKE_S):
-                sock = await connect(self._loop, host, port)
-                if self._link_to(name) is not None:  # the peer has dialed in the meantime
-                    sock.close()
-                    return
-                context = self._tls.dials if self._tls is not None else None
                 _, link = await self._loop.create_connection(
                     lambda: self._make_link(name),
                     sock=sock,
                     ssl=context,
-                    server_hostname=host if context is not None else None,
+                    server_hostname=address.host if context is not None else None,
                 )
-            await link.handshake_done.wait()
+        except OSError as error:
+            return connect_failure(error) if context is None else tls_failure(error)
+        await link.handshake_done.wait()
+        return link.failure
+
+
+def _is_about_tls(failure: Failure | None) -> bool:
+    return failure is not None and failure.remedy == ALIGN_TLS

@@ -23,6 +23,7 @@ import hmac
 import os
 
 MAGIC = b"RKV1"
+TLS_RECORD = b"\x16"  # the first byte of a TLS handshake
 NONCE_BYTES = 32
 PROOF_BYTES = 32
 
@@ -75,7 +76,10 @@ class Handshake:
     def _feed_acceptor(self) -> None:
         head = self._buffer[: len(MAGIC)]
         if not self._theirs and head != MAGIC[: len(head)]:
-            raise HandshakeError("not a respkv node")
+            is_tls = head.startswith(TLS_RECORD + b"\x03")
+            raise HandshakeError(
+                "the peer uses TLS, but tls-cluster is no on this node" if is_tls else "not a respkv node"
+            )
         if not self._theirs and len(self._buffer) >= len(MAGIC) + NONCE_BYTES:
             self._take(len(MAGIC))
             self._theirs = self._take(NONCE_BYTES)

@@ -38,7 +38,7 @@ from respkv.cluster.frames import (
     shard_of,
 )
 from respkv.cluster.handshake import Handshake, HandshakeError
-from respkv.cluster.link_failures import FailureLog
+from respkv.cluster.link_failures import ALIGN_TLS, Failure, FailureLog
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.cluster.messages import GATE_KINDS, HELLO, LEAVING, LEFT, PING, Greeting, Hello, greeting_in, parse_ping
 from respkv.cluster.timeofday import wall_ms
@@ -111,6 +111,8 @@ class Link(asyncio.Protocol):
         dialed: the id of the node that this end meant to reach; None if it accepted the connection.
         greeting: the peer's protocol version and the random id of its process, sent with `HELLO`, its first message.
         handshake_done: set when the peer's `HELLO` has been handled or the connection is closed.
+        failure: why the connection has ended before the peer's `HELLO`, if it has.
+        is_tls: whether the connection uses TLS.
         is_leaving: whether the peer has announced its shutdown with `LEAVING`.
         out: the messages queued for the next `flush`.
     """
@@ -119,6 +121,8 @@ class Link(asyncio.Protocol):
         self.name: str | None = None
         self.dialed = dialed
         self.greeting = Greeting()
+        self.failure: Failure | None = None
+        self.is_tls = False
         self.is_leaving = False
         self.is_blocked = False  # only pings and control messages are delivered
         self.was_unblocked = False
@@ -150,6 +154,7 @@ class Link(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        self.is_tls = transport.get_extra_info("ssl_object") is not None
         assert self._handshake is not None
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._owner.admit(self)
@@ -179,6 +184,8 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
+        if self._handshake is not None and self.failure is None:
+            self.failure = Failure("the peer closed the connection during the handshake", ALIGN_TLS)
         self.handshake_done.set()
         self.closed.set()
         self._owner.lost(self)
@@ -192,6 +199,7 @@ class Link(asyncio.Protocol):
             self._handshake.feed(data)
         except HandshakeError as error:
             self._owner.failures.refused(str(error), self._transport.get_extra_info("peername"))
+            self.failure = Failure(str(error), "check the peer's address, and cluster.secret on both nodes")
             self.abort()
             return b""
         self._transport.write(self._handshake.take_output())
@@ -366,6 +374,12 @@ class Link(asyncio.Protocol):
         """Sends a last message on a link that was not accepted, and ignores all input until the peer closes it."""
         self.send_now([message])
         self._is_rejected = True
+
+    def time_out(self) -> None:
+        """Closes a connection whose handshake has taken too long."""
+        if not self.handshake_done.is_set():
+            self.failure = Failure("the handshake timed out", may_be_lost=True)
+        self.abort()
 
     def abort(self) -> None:
         if self._transport is not None:

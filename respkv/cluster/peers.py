@@ -5,7 +5,8 @@ the first frame names the sender, its cluster and the hash of the initial topolo
 most `HANDSHAKES_MAX` connections may be in this phase; beyond that the oldest is closed.
 
 If both nodes dial at once, the link dialed by the lower node id is kept. A link that carries traffic is never replaced
-by one to a second process with the same node id.
+by one to a second process with the same node id. After a change of `tls-cluster`, a new link replaces one that differs
+from it in the use of TLS.
 
 With a `Gate`, which decides whether to accept a peer, a new link is *blocked*: it carries only pings and *control
 messages* (those between the two nodes' gates), and counts as connected once the gate unblocks it. A ping may carry a
@@ -23,7 +24,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -33,13 +34,13 @@ from respkv.cluster.admission import rejection_reason
 from respkv.cluster.connector import Connector
 from respkv.cluster.frames import Message
 from respkv.cluster.link import DEAD_AFTER_S, HANDSHAKE_S, Counts, Link
-from respkv.cluster.link_failures import FailureLog
+from respkv.cluster.link_failures import Failure, FailureLog
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.messages import DUPLICATE, HELLO, LEAVING, LEFT, PING, Hello, Ping
 from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Node, Topology, precedes
-from respkv.config import Config
-from respkv.net.tls import PeerContexts
+from respkv.config import Config, ConfigError
+from respkv.net.tls import PeerTls
 
 log = structlog.get_logger()
 
@@ -76,7 +77,7 @@ class Peers:
         connected, disconnected: called with the peer's id when a link becomes ready and when it is lost.
         dirty: called when there is output to flush in this loop iteration.
         configured: the nodes in this node's configuration. Their addresses are dialed as well as the cluster map's.
-        tls: the TLS contexts for links, or None for plain TCP.
+        tls: whether and how links use TLS.
         on_peer_time: called with a peer's id and the current reading of its wall clock in milliseconds.
         on_topology_mismatch: called with the topology hash of a peer of this cluster whose topology differs.
     """
@@ -93,7 +94,7 @@ class Peers:
         disconnected: Callable[[str], None],
         dirty: Callable[[], None],
         configured: Sequence[Node] = (),
-        tls: PeerContexts | None = None,
+        tls: PeerTls = PeerTls(),  # noqa: B008 - it is immutable
         on_peer_time: Callable[[str, int], None] = lambda name, unix_ms: None,
         on_topology_mismatch: Callable[[str], None] = lambda fingerprint: None,
     ) -> None:
@@ -116,7 +117,7 @@ class Peers:
         self._disconnected = disconnected
         self._dirty = dirty
         self._connector = Connector(
-            self._map, node, configured, tls, make_link=partial(Link, self), link_to=self._link_to
+            self._map, node, configured, tls, self.failures, make_link=partial(Link, self), link_to=self._link_to
         )
         self._waiting: list[Link] = []
         self._handshaking: dict[Link, asyncio.TimerHandle] = {}  # connections in the handshake, oldest first
@@ -147,9 +148,26 @@ class Peers:
         """Raises ConfigError if this node could not accept the links of a node that joins."""
         self._connector.check_listener()
 
-    async def renew(self, tls: PeerContexts | None) -> None:
-        """Uses these certificates for links that are established from now on."""
-        await self._connector.renew(tls)
+    def check_tls(self, config: Config) -> None:
+        """Raises ConfigError if `config` requires TLS while a peer is connected without it."""
+        plaintext = sorted(name for name, link in self.links.items() if not link.is_tls)
+        if config.tls_cluster == "yes" and plaintext:
+            raise ConfigError(
+                "tls-cluster",
+                f"this node is connected to {', '.join(plaintext)} without TLS: set tls-cluster to optional on all"
+                " nodes, and wait until INFO shows peers_tls equal to peers_connected",
+            )
+
+    def use_tls(self, tls: PeerTls) -> None:
+        """Uses these settings for new links, and replaces the links that differ from them in the use of TLS."""
+        self._connector.use_tls(tls)
+        for name, link in (self.links | self._blocked).items():
+            if not link.is_tls and not tls.allows(is_tls=False):
+                self.close(name, "tls-cluster has changed to yes")
+
+    def latest_failures(self) -> Mapping[str, Failure]:
+        """Returns, by peer, why the last attempt to establish a link has failed."""
+        return self.failures.latest
 
     async def leave(self) -> None:
         """Asks all peers to stop sending and waits up to `LEAVE_S` for their remaining messages."""
@@ -226,7 +244,7 @@ class Peers:
             link.is_blocked, link.was_unblocked = False, True
             self.failures.connected(name)
             self.links[name] = link
-            log.info("peer_connected", peer=name)
+            log.info("peer_connected", peer=name, tls=link.is_tls)
             self._connected(name)
 
     def block(self, name: str) -> None:
@@ -253,7 +271,7 @@ class Peers:
             oldest = next(iter(self._handshaking))
             self._end_handshake(oldest)
             oldest.abort()
-        self._handshaking[link] = self.loop.call_later(HANDSHAKE_S, link.abort)
+        self._handshaking[link] = self.loop.call_later(HANDSHAKE_S, link.time_out)
 
     def _end_handshake(self, link: Link) -> None:
         timer = self._handshaking.pop(link, None)
@@ -286,6 +304,8 @@ class Peers:
         name, version = hello.node, link.greeting.version
         if name == self._node or (version == FIRST_VERSION and link.dialed not in {None, name}):
             return f"unexpected node {name!r}"
+        if not link.is_tls and not self._connector.tls.allows(is_tls=False):
+            return "tls-cluster has changed to yes during the handshake"
         if self._map.is_standalone and link.greeting.dialed not in {None, self._node}:
             return f"node {name} of another cluster expects its member {link.greeting.dialed} at this address"
         if hello.cluster_id != self.hello.cluster_id:
@@ -304,7 +324,7 @@ class Peers:
         """Returns whether the existing link to a node stays when a second one arrives. Both ends decide alike."""
         if old.greeting.process != new.greeting.process:
             return not old.is_blocked
-        if new.greeting.version == FIRST_VERSION:
+        if new.greeting.version == FIRST_VERSION or new.is_tls != old.is_tls:
             return False
         if new.dialed not in {None, old.name} or new.greeting.dialed not in {None, self._node}:
             return True  # an outdated address of another node has led here

@@ -47,6 +47,7 @@ from respkv.config.values import (
     text,
     tls_versions,
     yes_no,
+    yes_no_optional,
 )
 
 ENVIRONMENT_PREFIX: Final = "RESPKV_"
@@ -284,7 +285,9 @@ class Config:
     tls_cluster_port: int = option(
         0, "tls-cluster-port", PORT_OR_ZERO, "TLS port of the cluster view; may equal cluster-port.", own=True
     )
-    tls_cluster: bool = option(False, "tls-cluster", yes_no, "Use TLS between nodes.")
+    tls_cluster: str = option(
+        "no", "tls-cluster", yes_no_optional, "Use TLS between nodes; optional also allows plaintext.", live=True
+    )
     tls_cert_file: Path | None = option(None, "tls-cert-file", path, "This node's certificate chain (PEM).", live=True)
     tls_key_file: Path | None = option(None, "tls-key-file", path, "This node's private key (PEM).", live=True)
     tls_key_file_pass: str = option("", "tls-key-file-pass", secret, "Passphrase of the private key.", secret=True)

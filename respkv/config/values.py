@@ -108,6 +108,13 @@ def yes_no(value: object) -> bool:
     return word == "yes"
 
 
+def yes_no_optional(value: object) -> str:
+    """Parses `yes`, `no`, `optional` or a TOML boolean."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return choice("no", "yes", "optional")(value)
+
+
 def percentiles(value: object) -> tuple[float, ...]:
     """Parses numbers from 0 to 100, separated by single spaces or given as a TOML array."""
     words = split(value) if isinstance(value, str) else value if isinstance(value, list | tuple) else [value]

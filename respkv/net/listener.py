@@ -22,12 +22,14 @@ from pathlib import Path
 from typing import TypeVar
 
 from respkv.config import ConfigError
+from respkv.net import resolver
 from respkv.system import platform
 
 ACCEPTS_PER_ITERATION = 16
 HANDSHAKE_S = 10.0  # for TLS
 BIND_TIMEOUT_S = 3.0
 RETRY_S = 0.1
+CONNECT_S = 5.0
 
 Opened = TypeVar("Opened")
 
@@ -79,8 +81,9 @@ async def open_each(
     *,
     first: bool = False,
 ) -> list[Opened]:
-    """Binds each address by calling `open_at`, and returns the results. With `first`, it stops at the first success.
-    `option` names the configuration option of `port`, for error messages.
+    """Calls `open_at` with each IP address that `addresses` resolve to, and returns the results.
+
+    With `first`, it stops at the first success. `option` names the option that sets `port`, for error messages.
 
     An address with the prefix `-` is skipped if it is unavailable. Raises ConfigError if any other bind fails, or if no
     address is available.
@@ -89,7 +92,7 @@ async def open_each(
     for address in addresses:
         host = address.removeprefix("-")
         try:
-            found.append(await _bind_with_retry(port, functools.partial(open_at, host)))
+            found += await _bind_host(host, port, open_at, first=first)
         except OSError as error:
             if host == address or error.errno != errno.EADDRNOTAVAIL:
                 raise _cannot_bind(option, host, port, error) from None
@@ -97,6 +100,23 @@ async def open_each(
             break
     if not found:
         raise _no_address_error(addresses)
+    return found
+
+
+async def _bind_host(host: str, port: int, open_at: Callable[[str], Awaitable[Opened]], *, first: bool) -> list[Opened]:
+    """Binds those IP addresses of `host` that this machine has. Raises OSError, also if it has none of them."""
+    found, missing = [], []
+    for address in await resolver.to_bind(host):
+        try:
+            found.append(await _bind_with_retry(port, functools.partial(open_at, address)))
+        except OSError as error:
+            if error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
+                raise
+            missing.append(error)
+        if found and first:
+            break
+    if not found:
+        raise missing[0]
     return found
 
 
@@ -127,25 +147,25 @@ def _cannot_bind(option: str, address: str, port: int, error: OSError) -> Config
     return ConfigError(option, f"{taken.reason}: {remedy}")
 
 
-async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> socket.socket:
+async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int, timeout_s: float = CONNECT_S) -> socket.socket:
     """Opens an outgoing connection with SO_REUSEADDR, so that a listener can still bind its local port.
 
-    Raises OSError.
+    Each IP address of `host` gets `timeout_s`. Raises OSError, that of the first address if all fail.
     """
-    refused = OSError(errno.EADDRNOTAVAIL, f"{host}: no address")
-    for family, kind, protocol, _, address in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
-        with contextlib.ExitStack() as stack:
-            sock = stack.enter_context(socket.socket(family, kind, protocol))
-            sock.setblocking(False)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                await loop.sock_connect(sock, address)
-            except OSError as error:
-                refused = error
-                continue
-            stack.pop_all()
-            return sock
-    raise refused
+    errors = []
+    for address in await resolver.to_dial(host):
+        try:
+            with contextlib.ExitStack() as on_error:
+                sock = on_error.enter_context(socket.socket(resolver.family_of(address)))
+                sock.setblocking(False)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                async with asyncio.timeout(timeout_s):
+                    await loop.sock_connect(sock, resolver.socket_address(address, port))
+                on_error.pop_all()
+                return sock
+        except OSError as error:
+            errors.append(error)
+    raise errors[0]
 
 
 async def relisten(

@@ -20,6 +20,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from respkv.config import ConfigError
+from respkv.net import resolver
 from respkv.net.listener import open_each
 from respkv.system import platform
 
@@ -57,26 +58,22 @@ class SharedPort:
         return sockets
 
     async def _bind(self, host: str, port: int, cluster: str) -> list[socket.socket]:
-        """Binds and registers a socket for each address that `host` resolves to. Raises OSError."""
-        resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        sockets = []
-        for family, kind, protocol, _, address in dict.fromkeys(resolved):
-            # The registration is created first, so that it is closed after the listener.
-            registration = self._sockets.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
-            try:
-                sock = self._sockets.enter_context(socket.socket(family, kind, protocol))
-            except OSError as error:
-                if error.errno != errno.EAFNOSUPPORT:
-                    raise
-                continue
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            if family == socket.AF_INET6:
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            sock.bind(address)
-            registration.bind(_name(cluster, os.fstat(sock.fileno()).st_ino))
-            sockets.append(sock)
-        return sockets
+        """Binds and registers a socket for the IP address `host`, unless its family is unsupported. Raises OSError."""
+        # The registration is created first, so that it is closed after the listener.
+        registration = self._sockets.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        try:
+            sock = self._sockets.enter_context(socket.socket(resolver.family_of(host)))
+        except OSError as error:
+            if error.errno != errno.EAFNOSUPPORT:
+                raise
+            return []
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        if sock.family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.bind(resolver.socket_address(host, port))
+        registration.bind(_name(cluster, os.fstat(sock.fileno()).st_ino))
+        return [sock]
 
     def close(self) -> None:
         """Closes the sockets and their registrations. Close any duplicates of the sockets first."""

@@ -10,6 +10,12 @@
 With `tls-cluster`, links between nodes use mutual TLS with a common CA. Host names are not verified, because a node
 proves its membership with the shared cluster secret. A certificate that serves as both client and server certificate
 needs both extended key usages, or none.
+
+| `tls-cluster` | accepts           | dials                                  |
+| ------------- | ----------------- | -------------------------------------- |
+| `no`          | plaintext         | plaintext                              |
+| `optional`    | TLS and plaintext | TLS, and plaintext if the peer refuses |
+| `yes`         | TLS               | TLS                                    |
 """
 
 from __future__ import annotations
@@ -29,7 +35,7 @@ _VERSIONS: Final = {
 
 
 def is_used(config: Config) -> bool:
-    return bool(config.tls_port or config.tls_cluster_port or config.tls_cluster)
+    return bool(config.tls_port or config.tls_cluster_port or config.tls_cluster != "no")
 
 
 def options_of(config: Config) -> tuple[object, ...]:
@@ -73,18 +79,23 @@ def for_tools(config: Config) -> ssl.SSLContext | None:
     return context
 
 
-class PeerContexts(NamedTuple):
-    """The TLS contexts for outgoing and incoming peer links."""
+class PeerTls(NamedTuple):
+    """The value of `tls-cluster`, and unless that is `no`, the contexts for outgoing and incoming peer links."""
 
-    dials: ssl.SSLContext
-    listens: ssl.SSLContext
+    mode: str = "no"
+    dials: ssl.SSLContext | None = None
+    listens: ssl.SSLContext | None = None
+
+    def allows(self, *, is_tls: bool) -> bool:
+        """Whether a new link may use TLS (`is_tls`) or plaintext."""
+        return self.mode != ("no" if is_tls else "yes")
 
 
-def peer_contexts(config: Config) -> PeerContexts | None:
-    """Returns the contexts for peer links, or None if they do not use TLS. Raises ConfigError."""
-    if not config.tls_cluster:
-        return None
-    return PeerContexts(for_peers(config, dials=True), for_peers(config, dials=False))
+def peer_contexts(config: Config) -> PeerTls:
+    """Returns the TLS settings for peer links. Raises ConfigError."""
+    if config.tls_cluster == "no":
+        return PeerTls()
+    return PeerTls(config.tls_cluster, for_peers(config, dials=True), for_peers(config, dials=False))
 
 
 def check(config: Config) -> None:

@@ -446,7 +446,13 @@ class NodeCore:
         self.server.stats.sample()
         self.server.client_limits.poll()
         self._gossip.tick()
-        self._majority_log.poll(self.topology, self.replica_set.groups, self.peers.links, self._environment.now())
+        self._majority_log.poll(
+            self.topology,
+            self.replica_set.groups,
+            self.peers.links,
+            self.peers.latest_failures(),
+            self._environment.now(),
+        )
         self._prepared_log.poll(
             {shard: replica.machine.locks.held_s for shard, replica in self.replicas.items() if replica.group.leader}
         )

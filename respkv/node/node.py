@@ -135,8 +135,7 @@ class Node:
         self._keep_running(
             self._listeners.open_shared(lambda: not server.readiness.problem(), lambda: core.vetting.manifest.cluster)
         )
-        if tls.is_used(config):
-            self._watch_certificates()
+        self._watch_certificates()
         log.info(
             "node_started",
             node=config.node,
@@ -214,6 +213,7 @@ class Node:
         """Reloads the certificates whenever CONFIG SET changes a TLS option or SIGHUP arrives."""
         self._tls_options = tls.options_of(self.config)
         self.live.guard(tls.check)
+        self.live.guard(self.core.peers.check_tls)
         self.live.watch(self._on_config_change)
         self._loop.add_signal_handler(signal.SIGHUP, self.renew_tls)
 
@@ -231,12 +231,13 @@ class Node:
     async def _renew_tls(self, config: Config) -> None:
         try:
             tls.check(config)
+            self.core.peers.use_tls(tls.peer_contexts(config))
             await self._listeners.renew(config)
-            await self.core.peers.renew(tls.peer_contexts(config))
         except ConfigError as error:
             log.warning("certificates_not_renewed", option=error.option, reason=error.reason)
         else:
-            log.info("certificates_renewed")
+            if tls.is_used(config):
+                log.info("certificates_renewed")
 
     # -- periodic work
 

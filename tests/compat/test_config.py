@@ -26,7 +26,7 @@ VALUES = [
 ]  # fmt: skip
 
 FIXED_HERE = (FIXED.keys() - IMMUTABLE) | {
-    "bind", "dir", "port", "tls-cluster", "tls-key-file-pass", "tls-port", "min-slaves-max-lag",
+    "bind", "dir", "port", "tls-key-file-pass", "tls-port", "min-slaves-max-lag",
     "min-slaves-to-write", "cluster-slave-no-failover",
 }  # fmt: skip
 NOT_COMPARED = FIXED_HERE | {
@@ -34,6 +34,7 @@ NOT_COMPARED = FIXED_HERE | {
     "appendonly",  # always yes in respkv
     "proto-max-bulk-len",  # at most 2 GiB in respkv
     "requirepass",  # accepts any text
+    "tls-cluster",  # respkv requires certificates for it, and has a third value
     "tls-protocols",  # Redis validates it only when a TLS port is set
 }
 # The open file limit caps the number of clients, and each server reserves a different share of it. A small client

@@ -148,6 +148,9 @@ class SimPeers:
             world = self._node.world
             world.at(world.now + world.rng.random() * 0.05, None, world.network.redial)
 
+    def latest_failures(self) -> dict[str, Any]:
+        return {}
+
     def waiting_bytes(self, peer: str) -> int:
         return 0
 

@@ -22,7 +22,7 @@ def lengthen_admin_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def lengthen_link_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keeps peer links open however long their handshake takes and however long the peer is silent."""
-    for name in ("link.DEAD_AFTER_S", "peers.HANDSHAKE_S", "connector.HANDSHAKE_S"):
+    for name in ("link.DEAD_AFTER_S", "peers.HANDSHAKE_S", "connector.HANDSHAKE_S", "acceptor.HANDSHAKE_S"):
         monkeypatch.setattr(f"respkv.cluster.{name}", LONG_S)
 
 

@@ -45,7 +45,7 @@ def _needed(config: Config, data_files: int, nodes: int = 0) -> tuple[int, int]:
     """
     nodes = nodes or len(config.cluster.nodes)
     ports = len({config.port, config.cluster_port, config.tls_port, config.tls_cluster_port} - {0}) + (nodes > 1)
-    renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0) + config.tls_cluster  # open twice during a reload
+    renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0)  # open twice during a reload
     for _ in filter(None, (config.sentinel_port, config.shared_port)):
         ports, renewed = ports + 1, renewed + (config.tls_port > 0)
     listeners = ACCEPTS_PER_ITERATION * (ports + renewed) * len(config.bind_addresses)

@@ -90,6 +90,7 @@ def respkv(sources: MetricSources) -> Fields:
         "replicas_held": len(sources.replicas),
         "shards_led": leads,
         "peers_connected": len(sources.peers.links),
+        "peers_tls": sum(link.is_tls for link in sources.peers.links.values()),
         "engine": config.engine,
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,

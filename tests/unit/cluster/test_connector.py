@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import socket
 from typing import Any
-from unittest.mock import AsyncMock, MagicMock
 
 import msgspec
 import pytest
@@ -157,13 +155,3 @@ async def test_a_node_with_two_secrets_connects_to_one_that_has_only_its_alterna
     peers.secret, peers.alternate_secret = b"new", peers.secret
     async with started(*ends.values()):
         await until(lambda: all(end.peers.links for end in ends.values()))
-
-
-@in_a_loop
-async def test_a_failed_certificate_renewal_is_reported_with_its_option(monkeypatch: pytest.MonkeyPatch) -> None:
-    failure = OSError(errno.EMFILE, "Too many open files")
-    monkeypatch.setattr("respkv.cluster.connector.relisten", AsyncMock(side_effect=failure))
-    one = End(topology(peer_ports(1)), "n1")
-    async with started(one):
-        with pytest.raises(ConfigError, match=r"peer-port.*Too many open files"):
-            await one.peers.renew(MagicMock())

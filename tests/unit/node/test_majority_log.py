@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import socket
+
+import pytest
 from structlog.testing import capture_logs
 
+from respkv.cluster.link_failures import Failure, connect_failure, tls_failure
 from respkv.cluster.topology import Node, Topology
+from respkv.net.resolver import LookupFailed
 from respkv.node.majority_log import FIRST_S, REPEAT_S, MajorityLog
 
 TOPOLOGY = Topology.build([Node(f"n{i}", f"10.0.0.{i}", 1, 2, 3) for i in (1, 2, 3)], shards=1, replicas=3)
@@ -15,10 +20,36 @@ def test_only_a_lasting_loss_is_logged_and_it_is_repeated_rarely() -> None:
 
     def events(now: float, *peers: str) -> list[object]:
         with capture_logs() as logs:
-            watcher.poll(TOPOLOGY, {}, peers, now)
+            watcher.poll(TOPOLOGY, {}, peers, {}, now)
         return [(each["shards"], each["unreachable"]) for each in logs]
 
     assert events(0) == events(1, "n2") == events(100) == events(99 + FIRST_S) == []
     assert events(100 + FIRST_S) == [([0], ["n2", "n3"])]
     assert events(101 + FIRST_S) == []
     assert events(100 + FIRST_S + REPEAT_S) == [([0], ["n2", "n3"])]
+
+
+REFUSED = connect_failure(ConnectionRefusedError(111, ""))
+NO_RESOLVER = connect_failure(LookupFailed(socket.EAI_AGAIN, "cannot resolve"))
+NO_RECORD = connect_failure(LookupFailed(socket.EAI_NONAME, "cannot resolve"))
+NO_TLS = tls_failure(ConnectionResetError())
+
+
+@pytest.mark.parametrize(
+    ("n2", "n3", "first", "suggests_recovery"),
+    [
+        (REFUSED, REFUSED, "start or reconnect", True),
+        (NO_RECORD, NO_RECORD, "check the host name", True),
+        (NO_RESOLVER, NO_RESOLVER, "check this machine's name servers", False),
+        (NO_TLS, REFUSED, "check tls-cluster", False),
+    ],
+)
+def test_the_remedy_follows_the_cause(n2: Failure, n3: Failure, first: str, suggests_recovery: bool) -> None:
+    watcher = MajorityLog("n1")
+    with capture_logs() as logs:
+        for now in (0, FIRST_S):
+            watcher.poll(TOPOLOGY, {}, (), {"n2": n2, "n3": n3}, now)
+    [event] = logs
+    assert event["reason"] == f"n2: {n2.reason}; n3: {n3.reason}"
+    assert event["remedy"].startswith(first)
+    assert ("respkv recover" in event["remedy"]) == suggests_recovery
