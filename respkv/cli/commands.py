@@ -171,6 +171,8 @@ fenced off. The command prints what may be lost and asks for confirmation. If it
 is interrupted, run it again. Then start the survivors as usual, and grow the
 cluster with `respkv server --join` and `respkv shard replicas`.
 
+It refuses while other members answer and the cluster still has a majority.
+
 A directory of cluster version 1 needs the node's configuration: pass the file
 instead of DIR, unless it is DIR/respkv.toml or set by RESPKV_* variables.
 """
@@ -399,6 +401,7 @@ def _recover(
         bool, Parameter(negative="", help="Recreate shards without a surviving replica as empty.")
     ] = False,
     yes: Annotated[bool, Parameter(negative="", help="Do not ask for confirmation.")] = False,
+    force: Annotated[bool, Parameter(negative="", help="Recover even if a majority still answers.")] = False,
 ) -> int:
     from respkv.cli import recover
 
@@ -407,6 +410,7 @@ def _recover(
         summaries=[resolve_path_argument("--summaries", file) for file in summaries or ()],
         recreate_lost_shards=recreate_lost_shards,
         yes=yes,
+        force=force,
     )
     return recover.run([resolve_path_argument("DIR", path) for path in paths], flags)
 

@@ -18,6 +18,7 @@ import msgspec
 
 from respkv import log
 from respkv.cli.output import ask, print_error, say
+from respkv.cli.recover_check import check_other_members
 from respkv.cluster.planner import Refused
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
@@ -42,14 +43,16 @@ class Flags:
     Attributes:
         save_summary: only write the summary of the local directories to this file.
         summaries: the summary files of all survivors; empty if all survivors' directories are on this machine.
-        recreate_lost_shards: recreate a shard that has no surviving replica as empty, instead of refusing.
+        recreate_lost_shards: let slots start empty if their shard has no surviving replica, instead of refusing.
         yes: do not ask for confirmation.
+        force: recover even if the other members still have a majority.
     """
 
     save_summary: Path | None
     summaries: Sequence[Path]
     recreate_lost_shards: bool
     yes: bool
+    force: bool = False
 
 
 def run(paths: Sequence[Path], flags: Flags) -> int:
@@ -124,13 +127,11 @@ def _recover(configs: dict[Path, Config], flags: Flags) -> int:
         say("Already recovered; nothing was changed.")
         return 0
     outdated = _compare_with_summaries(remaining, survivors)
+    answering = check_other_members(survivors, next(iter(configs.values())), force=flags.force)
     say(*report.findings(survivors), "", "Plan:", *(f"  {line}" for line in report.actions(plan, survivors)))
-    say(*(f"warning: {line}" for line in (*report.warnings(plan, survivors), *outdated)))
-    if plan.recreated and not flags.recreate_lost_shards:
-        raise Refused(
-            f"no survivor has a replica of {counted(len(plan.recreated), 'shard')}; add a directory or a backup that"
-            " has one, or accept the loss with --recreate-lost-shards"
-        )
+    say(*(f"warning: {line}" for line in (*report.warnings(plan, survivors), *outdated, *answering)))
+    if not flags.recreate_lost_shards:
+        _refuse_lost_slots(plan)
     if not (flags.yes or ask()):
         say("Nothing was changed.")
         return 1
@@ -138,6 +139,21 @@ def _recover(configs: dict[Path, Config], flags: Flags) -> int:
     if flags.summaries:
         say("Every other survivor must be recovered with the same summaries, and must print the same cluster id.")
     return 0
+
+
+def _refuse_lost_slots(plan: Plan) -> None:
+    """Raises Refused if the plan gives up a lost shard, or keys that a survivor still has."""
+    if lost := [shard for shard in plan.recreated if shard == 0 or shard in plan.slots.unclaimed]:
+        raise Refused(
+            f"no survivor has a replica of {counted(len(lost), 'shard')}; add a directory or a backup that has one, or"
+            " accept the loss with --recreate-lost-shards"
+        )
+    if nodes := ", ".join(dict.fromkeys(node for node, _, _ in plan.passed_over)):
+        raise Refused(
+            f"the only copy of some slots is in an older replica on {nodes}, which the plan discards. Save those keys"
+            " first: run a copy of that directory as a single node and use `respkv export`. Then repeat the command"
+            " with --recreate-lost-shards, and import the keys that are missing"
+        )
 
 
 def _is_repeated(local: dict[Path, Survivor], plan: Plan) -> bool:

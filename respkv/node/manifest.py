@@ -213,7 +213,8 @@ def fenced_message(directory: Path) -> str:
     return (
         f"{directory} belongs to a cluster that `respkv recover` has since rebuilt without it. Its data is unchanged,"
         " and may hold writes that the recovered cluster lacks. To add this machine to the recovered cluster, start it"
-        " with --join, a new --node id and an empty directory."
+        " with --join, a new --node id and an empty directory. If the recovery was a mistake, stop the recovered nodes"
+        " and run `respkv recover` on the directories of all nodes that it left out."
     )
 
 

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from tests.crash.test_operator_mistakes import replace_directory, save, startup_error
+from tests.crash.test_operator_mistakes import replace_directory, save, startup_error, wipe
 from tests.released.version import CURRENT, single
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.support.recovery import KEYS, read_keys, recover, wait_fenced, write_keys
@@ -69,6 +69,58 @@ def test_one_survivor_grows_again_and_fences_off_the_old_majority(tmp_path: Path
         n3.kill()
         assert read_keys(n4) == KEYS | {"new"}
         assert has_alice(n4)
+
+
+def test_a_serving_majority_is_spared_and_a_forced_recovery_can_be_undone(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, shards=1, REQUIREPASS="password") as cluster:
+        n1, n2, n3 = cluster.nodes
+        n3.stop()
+        write_keys(n1, ["later"])
+        for credentials in ({}, {"REQUIREPASS": "password"}):
+            assert "still has a majority" in recover(n3.directory, "--yes", status=1, **credentials)
+        assert "n1 answers at" in recover(n3.directory, "--yes", "--force")
+        start(n3)
+        wait_fenced(n1)
+        wait_fenced(n2)
+        assert "If the recovery was a mistake" in n1.log()
+
+        n3.stop()
+        output = recover(n1.directory, n2.directory, "--yes")
+        assert "already recovered without n1, n2" in output
+        assert "need no recovery" not in output
+        start(n1, n2)
+        assert read_keys(n2) == {"later"}
+        write_keys(n2, ["again"])
+
+
+def test_members_that_run_without_their_data_do_not_prevent_a_recovery(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, shards=1) as cluster:
+        n1, n2, n3 = cluster.nodes
+        write_keys(n1, ["key"])
+        cluster.wait_settled()
+        cluster.kill_all()
+        for node in (n2, n3):
+            wipe(node)
+            node.start()
+        wait_until(lambda: all(node.log().count("node_started") == 2 for node in (n2, n3)), "both listen")
+        assert "n2 answers at" in recover(n1.directory, "--yes")
+        start(n1)
+        assert read_keys(n1) == {"key"}
+
+
+def test_a_survivor_that_missed_the_removal_of_a_shard_keeps_its_keys(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, shards=2) as cluster:
+        fill(cluster)
+        behind, spare = cluster["n3"], cluster.join("n4")
+        behind.kill()
+        cluster.change("shard", "remove", "1")
+        wait_until(lambda: status(spare)["removed_shards"], "n4 has the last map")
+        cluster.kill_all()
+        assert "shard 1: undo its removal" in recover(behind.directory, spare.directory, "--yes")
+        start(behind, spare)
+        assert read_keys(spare) == KEYS
+        cluster.change("shard", "remove", "1")
+        assert read_keys(spare) == KEYS
 
 
 def test_survivors_on_several_machines_keep_the_most_recent_log_of_each_shard(tmp_path: Path) -> None:

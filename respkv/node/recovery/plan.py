@@ -17,7 +17,10 @@ from msgspec.structs import replace
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.planner import Refused
-from respkv.node.recovery.slot_owners import SlotPlan, latest_topology, reconcile
+from respkv.cluster.ring import SHARDS_MAX
+from respkv.cluster.topology import Shard, Topology
+from respkv.node.recovery.slot_owners import Reconciled, SlotPlan, claims, latest_topology, reconcile
+from respkv.node.recovery.slot_state import slots_in
 from respkv.node.recovery.survey import Survivor
 
 
@@ -30,12 +33,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         term: a Raft term that is higher than any that the survivors have recorded.
         recreated: the shards that have no surviving replica, and start empty.
         slots: how the shards are made to agree with the slots and slot epochs in `map`.
+        passed_over: the node, shard and number of slots of each discarded replica that has slots which start empty.
     """
 
     map: ClusterMap
     term: int
     recreated: tuple[int, ...] = ()
     slots: SlotPlan = SlotPlan()
+    passed_over: tuple[tuple[str, int, int], ...] = ()
 
 
 def newest_map(survivors: Sequence[Survivor]) -> ClusterMap:
@@ -53,22 +58,21 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
     before = newest_map(survivors)
     by_node = {each.node: each for each in survivors}
     if outsiders := sorted(by_node.keys() - set(before.node_ids)):
-        raise Refused(f"node {outsiders[0]} is not a member of the cluster {', '.join(before.node_ids)}; leave it out")
+        raise Refused(
+            f"node {outsiders[0]} is not a member of the cluster {', '.join(before.node_ids)}; leave it out, or, if the"
+            " others lack its data, recover from it without them"
+        )
     survivors = [by_node[node] for node in before.node_ids if node in by_node]
     topology = latest_topology(before, (one.slots for each in survivors for one in each.contents.replicas.values()))
     topology = topology.with_nodes(node for node in topology.nodes if node.id in by_node)
     held = {shard for each in survivors for shard in each.contents.replicas}
     # A shard without slots is kept if a replica survives: the survivors' maps may lack a handover to it.
     kept = {each.id for each in topology.live_shards if each.tokens or each.id in held}
-    shards = tuple(
-        replace(each, replicas=_place(each.id, each.replicas, survivors) if each.id in kept else ())
-        for each in topology.shards
-    )
-    summaries = {
-        each.id: by_node[each.replicas[0]].contents.replicas[each.id].slots for each in shards if each.id in kept & held
-    }
-    known = [each.map.topology for each in sorted(survivors, key=lambda each: -each.map.revision)]
-    topology, slots = reconcile(replace(topology, shards=shards), summaries, known)
+    # A removed shard returns if its replica is needed: the shards that took its slots may be older, or lost.
+    kept |= {each.id for each in _assign(topology, kept | held, survivors).topology.owning_shards}
+    if len(kept) > SHARDS_MAX:
+        raise Refused(f"the survivors hold more than {SHARDS_MAX} shards; leave out the one with the oldest data")
+    topology, slots = _assign(topology, kept, survivors)
     cluster_map = ClusterMap(
         revision=before.revision + 1,
         version=max(before.version, MEMBERSHIP_VERSION),
@@ -84,7 +88,59 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
         term=max(each.contents.term for each in survivors) + 1,
         recreated=tuple(sorted(kept - held)),
         slots=slots,
+        passed_over=_passed_over(topology, slots, survivors),
     )
+
+
+def known_topologies(survivors: Sequence[Survivor]) -> list[Topology]:
+    """Returns the topologies of the survivors' maps, newest first."""
+    return [each.map.topology for each in sorted(survivors, key=lambda each: -each.map.revision)]
+
+
+def last_replicas(shard: int, survivors: Sequence[Survivor]) -> tuple[str, ...]:
+    """Returns the replicas of `shard` in the newest map in which it has any."""
+    placements = (each.shards[shard].replicas for each in known_topologies(survivors) if shard < len(each.shards))
+    return next(filter(None, placements), ())
+
+
+def _assign(topology: Topology, kept: set[int], survivors: Sequence[Survivor]) -> Reconciled:
+    """Places the shards `kept` on the survivors, removes all others, and gives every slot an owner."""
+    by_node, known = {each.node: each for each in survivors}, known_topologies(survivors)
+    shards, summaries = [replace(each, replicas=()) for each in topology.shards], {}
+    for shard in (topology.shards[number] for number in sorted(kept)):
+        before = last_replicas(shard.id, survivors) or (survivors[0].node,)
+        replicas = _place(shard.id, before, _candidates(shard, survivors, (topology, *known)))
+        shards[shard.id] = replace(shard, replicas=replicas)
+        if (replica := by_node[replicas[0]].contents.replicas.get(shard.id)) is not None:
+            summaries[shard.id] = replica.slots
+    return reconcile(replace(topology, shards=tuple(shards)), summaries, known)
+
+
+def _candidates(shard: Shard, survivors: Sequence[Survivor], known: Sequence[Topology]) -> Sequence[Survivor]:
+    """Returns the survivors that may keep `shard`. A drained replica must not replace an older one that has keys."""
+    if shard.tokens:
+        return survivors
+    holders = [
+        (each, each.contents.replicas[shard.id].slots) for each in survivors if shard.id in each.contents.replicas
+    ]
+    return [each for each, slots in holders if slots.acquiring or claims(shard.id, slots, known)] or survivors
+
+
+def _passed_over(
+    topology: Topology, slots: SlotPlan, survivors: Sequence[Survivor]
+) -> tuple[tuple[str, int, int], ...]:
+    """Returns `Plan.passed_over`. A shard keeps only one replica, and an older one may predate a handover."""
+    empty, known = (
+        {slot for ranges in slots.unclaimed.values() for slot in slots_in(ranges)},
+        known_topologies(survivors),
+    )
+    discarded = [
+        (each.node, shard, len(empty & claims(shard, replica.slots, known)))
+        for each in survivors
+        for shard, replica in each.contents.replicas.items()
+        if empty and topology.shards[shard].replicas[:1] != (each.node,)
+    ]
+    return tuple(each for each in discarded if each[2])
 
 
 def _place(shard: int, before: tuple[str, ...], survivors: Sequence[Survivor]) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from respkv.node.recovery.plan import Plan, newest_map
+from respkv.node.recovery.plan import Plan, last_replicas, newest_map
 from respkv.node.recovery.slot_state import Ranges, slots_in
 from respkv.node.recovery.survey import ReplicaSummary, Survivor
 from respkv.printable import counted
@@ -38,12 +38,14 @@ def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns one line for each thing that the plan does."""
     before = newest_map(survivors)
     lines = [f"keep node {node.id} at {node.address}" for node in plan.map.topology.nodes]
-    for shard in (each.id for each in before.topology.live_shards):
-        if not plan.map.placement[shard]:
-            lines.append(f"shard {shard}: remove it; it owns no slots and has no surviving replica")
+    for shard, replicas in enumerate(plan.map.placement):
+        if not replicas:
+            if before.placement[shard]:
+                lines.append(f"shard {shard}: remove it; it owns no slots and has no surviving replica")
             continue
-        voter, *others = plan.map.placement[shard]
+        voter, *others = replicas
         action = "recreate it empty on" if shard in plan.recreated else "keep the replica on"
+        action = action if before.placement[shard] else f"undo its removal, and {action}"
         lines.append(f"shard {shard}: {action} {voter}" + (f"; refill {', '.join(others)} from it" if others else ""))
     for old, new, count in plan.slots.moved:
         lines.append(f"assign {counted(count, 'slot')} of shard {old} to shard {new}, whose copy is kept")
@@ -58,7 +60,7 @@ def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
 
 def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns what may be lost, and the reasons not to carry out the plan."""
-    lines, has_majorities = _slot_warnings(plan), not plan.recreated
+    lines, has_majorities = _slot_warnings(plan), not plan.recreated and not any(each.is_fenced for each in survivors)
     for shard in (each.id for each in plan.map.topology.live_shards):
         if shard in plan.recreated:
             lines.append(
@@ -67,7 +69,7 @@ def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
             continue
         replicas = {each.node: each.contents.replicas[shard] for each in survivors if shard in each.contents.replicas}
         kept = replicas[plan.map.placement[shard][0]]
-        voters = kept.voters or newest_map(survivors).placement[shard]
+        voters = kept.voters or last_replicas(shard, survivors)
         intact = sum(node in replicas and replicas[node].is_intact for node in voters)
         has_majorities = has_majorities and 2 * intact > len(voters)
         missing = max(each.committed.get(shard, 0) for each in survivors) - kept.index
@@ -80,7 +82,11 @@ def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
         lines.append("slots were being moved between shards: run `respkv shard rebalance` after the recovery")
     if 0 in plan.recreated and not any(each.has_users_file for each in survivors):
         lines.append("no survivor has a copy of the ACL users: only those in the configuration remain")
-    lines += [f"the cluster was already recovered without {each.node}" for each in survivors if each.is_fenced]
+    if fenced := [each.node for each in survivors if each.is_fenced]:
+        lines.append(
+            f"the cluster was already recovered without {', '.join(fenced)}: stop the nodes of that recovery, whose"
+            " writes this one lacks"
+        )
     if has_majorities and plan.slots.mismatched:
         lines.append(
             "the survivors are a majority of every shard, so they need recovery only if their directories were copied"
@@ -103,10 +109,13 @@ def _slot_warnings(plan: Plan) -> list[str]:
                 f"shard {shard} is from before a slot handover (slot epoch {own}, not {expected}): writes made since"
                 " that handover may be lost"
             )
+    for node, shard, count in plan.passed_over:
+        lines.append(f"the older replica of shard {shard} on {node} has {counted(count, 'slot')} that will start empty")
+    holder = "no kept replica" if plan.passed_over else "no survivor"
     for shard, ranges in plan.slots.unclaimed.items():
         if shard not in plan.recreated:
             lines.append(
-                f"no survivor has a complete copy of {counted(len(slots_in(ranges)), 'slot')} of shard {shard}"
+                f"{holder} has a complete copy of {counted(len(slots_in(ranges)), 'slot')} of shard {shard}"
                 f" ({_listed(ranges)}): any keys in them are lost, however old"
             )
     return lines

@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 import pytest
 from msgspec.structs import replace
 
+from respkv.cli.recover import _refuse_lost_slots
 from respkv.cluster import migration
 from respkv.cluster.map import Change, ClusterMap, Migration
+from respkv.cluster.planner import Refused
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import Node, Topology
 from respkv.keyspace.collections import pages
@@ -268,3 +270,62 @@ def test_a_cluster_that_never_moved_slots_is_not_rewritten() -> None:
     topology = Topology.build(NODES, shards=3, replicas=1)
     reconciled = reconcile(topology, dict.fromkeys(range(3), SlotSummary()), ())
     assert (reconciled.topology, reconciled.slots.rewrites, reconciled.slots.unclaimed) == (topology, {}, {})
+
+
+# -- survivors with maps of different ages
+
+FOUR = [Node(f"n{number}", "host", number, 2, 3) for number in range(1, 5)]
+FOUNDED = ClusterMap(revision=1, version=2, founding="", topology=Topology.build(FOUR, shards=2, replicas=3))
+SECOND_SLOTS = sorted(slots_in(FOUNDED.topology.ranges(1)))
+DRAINED = replace(FOUNDED, revision=2, topology=FOUNDED.topology.with_slots_moved(SECOND_SLOTS, 1, 0))
+REMOVED = replace(FOUNDED, revision=3, topology=DRAINED.topology.with_replicas(1, ()))
+ADDED = replace(
+    FOUNDED, revision=3, topology=FOUNDED.topology.with_new_shard("n4").with_slots_moved(SECOND_SLOTS[:100], 1, 2)
+)
+
+
+def holder(node: str, cluster_map: ClusterMap, *shards: int) -> Survivor:
+    """Returns a survivor whose replicas of `shards` are as old as its map."""
+    replicas = {
+        shard: ReplicaSummary(
+            term=1,
+            index=10 * cluster_map.revision,
+            clock_ms=0,
+            voters=(),
+            is_intact=True,
+            slots=SlotSummary(epoch=cluster_map.topology.shards[shard].slot_epoch),
+        )
+        for shard in shards
+    }
+    return Survivor(node=node, cluster="old", nonce=node, map=cluster_map, contents=Contents(replicas=replicas, term=1))
+
+
+@pytest.mark.parametrize(
+    "other",
+    [holder("n2", REMOVED), holder("n2", DRAINED), holder("n2", DRAINED, 1), holder("n2", ADDED)],
+    ids=["removed", "drained", "drained replica", "added"],
+)
+def test_a_survivor_with_a_newer_map_does_not_discard_the_keys_of_an_older_one(other: Survivor) -> None:
+    survivors = [holder("n1", FOUNDED, 0, 1), other]
+    plan = make_plan(survivors)
+    plan.map.check()
+    assert plan.map.topology.slots == FOUNDED.topology.slots
+    assert [replicas[0] for replicas in plan.map.placement[:2]] == ["n1", "n1"]
+    assert (plan.slots.unclaimed, plan.passed_over) == ({}, ())
+    assert any("undo its removal" in line for line in actions(plan, survivors)) == (other.map is REMOVED)
+    _refuse_lost_slots(plan)
+
+
+def test_a_removed_shard_stays_removed_if_a_newer_replica_has_its_slots() -> None:
+    plan = make_plan([holder("n1", FOUNDED, 0, 1), holder("n2", REMOVED, 0)])
+    assert (plan.map.placement, plan.slots.unclaimed) == ((("n2", "n1"), ()), {})
+
+
+def test_slots_that_only_a_discarded_replica_has_stop_the_recovery() -> None:
+    # Shard 0 on n1 is from before it received the slots, and shard 1 on n2 from after it gave them away.
+    moved = replace(FOUNDED, revision=2, topology=FOUNDED.topology.with_slots_moved(SECOND_SLOTS[:100], 1, 0))
+    survivors = [holder("n1", FOUNDED, 0, 1), holder("n2", moved, 1)]
+    plan = make_plan(survivors)
+    assert "the older replica of shard 1 on n1 has 100 slots that will start empty" in warnings(plan, survivors)
+    with pytest.raises(Refused, match="older replica on n1"):
+        _refuse_lost_slots(plan)
