@@ -28,7 +28,6 @@ from urllib.parse import quote
 
 from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
-from respkv.net import tls
 from respkv.system import launch
 
 if TYPE_CHECKING:
@@ -107,7 +106,7 @@ class Server:
         """The TCP address and credentials, for `respkv.admin.client.Client`, the client of the command-line tools."""
         config = self._config
         address = Address.local(config.bind_addresses[0], self.port)
-        return replace(address, password=config.requirepass, tls=tls.for_tools(config))
+        return replace(address, password=config.requirepass).of_node(config)
 
     def client(self, **options: Any) -> redis.Redis:
         """Returns a redis-py client, created with `options`. Raises ImportError if redis-py is not installed."""

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from respkv.admin.client import Address, connect
-from respkv.admin.tls import TlsOptionError, describe_error, explain_rejection, move_to_environment
+from respkv.admin.tls import describe_error, explain_rejection, move_to_environment
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.redis_flags import redis_flags
@@ -44,13 +44,10 @@ def _flag_pairs(given: Sequence[str]) -> dict[str, str]:
 
 
 def problem(config: Config, host: str) -> str | None:
-    """Returns why the node cannot serve clients that connect to `host`, or None if it can."""
-    address = Address(host, config.port)
+    """Returns why the node cannot serve clients that connect to `host`, or None if it can. Raises ConfigError."""
+    address = Address(host, config.port).of_node(config)
     try:
-        address = address.of_node(config)
         connection = connect(address, TIMEOUT_S)
-    except TlsOptionError as error:
-        return str(error)
     except OSError as error:
         return f"cannot connect to {address}: {describe_error(error)}"
     hint = "" if address.tls is None else f"; {explain_rejection(address.tls_options)}"

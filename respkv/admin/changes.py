@@ -5,11 +5,11 @@ It fails over to another member when the one that it uses is down, partitioned o
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final, TypeVar
 
 import msgspec
 
+from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError
 from respkv.cluster.planner import Plan
 from respkv.cluster.status import ChangeStatus, ClusterStatus
@@ -83,20 +83,12 @@ class ChangeClient:
         self.address = members[following % len(members)]
 
     def _learn(self, status: ClusterStatus) -> None:
-        """Stores the members' addresses.
-
-        For members on the same host as the node that the user named, the host name that the user gave is used.
-        """
+        """Stores the members' addresses."""
         first = self._first
         self._first_host = self._first_host or next((each.host for each in status.nodes if each.id == status.node), "")
-        members = [first]  # it may be a proxy, or the only address that can be reached from here
-        for node in status.nodes:
-            port = node.tls_port if first.tls is not None else node.port
-            if port:
-                members.append(
-                    replace(first, host=first.host if node.host == self._first_host else node.host, port=port)
-                )
-        self._members = list(dict.fromkeys(members))
+        members = standalone_addresses(status, first, self._first_host).values()
+        # The first may be a proxy, or the only address that can be reached from here.
+        self._members = list(dict.fromkeys([first, *members]))
 
     def _call(self, kind: type[_Reply], timeout_s: float, *words: str) -> _Reply:
         try:

@@ -16,8 +16,15 @@ from urllib.parse import unquote, urlsplit
 import hiredis
 
 from respkv.address import HostPort, connect_host
-from respkv.admin.tls import TlsOptions, describe_error, explain_handshake, explain_rejection
-from respkv.config import Config
+from respkv.admin.tls import (
+    NODE_OPTIONS,
+    TlsOptionError,
+    TlsOptions,
+    describe_error,
+    explain_handshake,
+    explain_rejection,
+)
+from respkv.config import Config, ConfigError
 
 READ_BYTES: Final = 1 << 16
 _CONNECT_S: Final = 5.0
@@ -87,11 +94,15 @@ class Address:
     def with_node_tls(self, config: Config) -> Address:
         """Returns this address for a TLS connection whose options default to the environment, then to a node's files.
 
-        As between nodes, a certificate from the node's CA is accepted whatever names it lists. Raises TlsOptionError.
+        As between nodes, a certificate from the node's CA is accepted whatever names it lists. Raises ConfigError.
         """
         own = TlsOptions.of_node(config)
         options = self.tls_options.with_defaults(TlsOptions.from_environment()).with_defaults(own)
-        context = options.context()
+        try:
+            context = options.context()
+        except TlsOptionError as error:
+            is_own = getattr(options, error.option) == getattr(own, error.option)
+            raise ConfigError(NODE_OPTIONS[error.option] if is_own else error.describe_option(), str(error)) from None
         if config.tls_ciphers:
             with suppress(ssl.SSLError):  # the node itself reports an invalid list
                 context.set_ciphers(config.tls_ciphers)
@@ -102,8 +113,8 @@ class Address:
         return replace(self, tls=context, tls_options=options)
 
     def of_node(self, config: Config) -> Address:
-        """Returns this address of a local node's `port`, with TLS if that port needs it. Raises TlsOptionError."""
-        if config.tls_port != config.port:
+        """Returns this address of a local node, with TLS if the port is its `tls-port`. Raises ConfigError."""
+        if config.tls_port != self.port:
             return self
         address = self.with_node_tls(config)
         assert address.tls is not None

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Final
 
+from respkv.admin.addresses import lacks_tls_cluster_port, standalone_addresses
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cluster.status import ClusterStatus
 from respkv.cluster.status_info import from_info
@@ -33,6 +34,7 @@ class NodeStatus:
     shards: dict[int, dict[str, str]] = field(default_factory=dict)
     slow: list[Any] = field(default_factory=list)  # SLOWLOG GET entries
     cluster_nodes: list[str] = field(default_factory=list)  # the lines of CLUSTER NODES, if requested
+    lacks_tls_cluster_port: bool = False  # it was queried over TLS, which the ports in `cluster_nodes` do not accept
     commands_sent: list[str] = field(default_factory=list)  # the commands of this query
     endpoint: Address | None = None  # where it was queried
 
@@ -100,15 +102,15 @@ def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
 def _query_members(first: Address, slow: int) -> list[NodeStatus]:
     """Queries the node at `first`, and then concurrently the nodes in its CLUSTER NODES."""
     seed = query_node(first, slow, lists_nodes=True)
-    others: dict[str, Address] = {}
+    others: dict[str, list[Address]] = {}
     for line in seed.cluster_nodes:
         id_, _, flags = line.split(" ")[:3]
         if "myself" not in flags.split(","):
-            others[id_] = _address_in(line, first)
-        elif len(seed.cluster_nodes) > 1:  # show every node with its cluster view port
-            seed.address = str(_address_in(line, first))
+            others[id_] = _addresses_of(line, seed, first)
+        elif len(seed.cluster_nodes) > 1:  # show every node with the same kind of port
+            seed.address = str(_addresses_of(line, seed, first)[0])
     with ThreadPoolExecutor(_QUERIES_IN_FLIGHT) as pool:
-        found = dict(zip(others, pool.map(partial(query_node, slow=slow), others.values()), strict=True))
+        found = dict(zip(others, pool.map(partial(_query_any, slow=slow), others.values()), strict=True))
     names = _names([seed, *found.values()])
     for id_, status in found.items():
         name = names.get(id_, status.node)
@@ -147,6 +149,27 @@ def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
     return found
 
 
+def _addresses_of(line: str, seed: NodeStatus, first: Address) -> list[Address]:
+    """Returns the addresses to try for the node in a line of CLUSTER NODES: its cluster view, then its `tls-port`."""
+    listed, view = _address_in(line, first), seed.membership
+    if first.tls is None or view is None:
+        return [listed]
+    own_host = next((node.host for node in view.nodes if node.id == view.node), "")
+    secure = standalone_addresses(view, first, own_host)
+    for node in view.nodes:
+        if node.id in secure and line.startswith(redis_id(seed.info.get("cluster_id", ""), node.id)):
+            if seed.lacks_tls_cluster_port:
+                return [secure[node.id]]
+            return [listed, secure[node.id]] if node.is_alive else [listed]
+    return [listed]
+
+
+def _query_any(addresses: list[Address], slow: int) -> NodeStatus:
+    """Queries one node at the first of its addresses that responds."""
+    status = query_node(addresses[0], slow)
+    return _query_any(addresses[1:], slow) if status.error and not status.refuses and addresses[1:] else status
+
+
 def _address_in(line: str, first: Address) -> Address:
     """Parses the address in a line of CLUSTER NODES: `<id> <host>:<port>@<bus port>[,<name>] <flags> ...`."""
     host, _, port = line.split(" ")[1].partition("@")[0].rpartition(":")
@@ -170,6 +193,9 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
                 status.commands_sent.append("cluster nodes")
                 with suppress(ClientError):
                     status.cluster_nodes = client.text("CLUSTER", "NODES").splitlines()
+                if address.tls is not None and len(status.cluster_nodes) > 1:
+                    status.commands_sent.append("cluster shards")
+                    status.lacks_tls_cluster_port = lacks_tls_cluster_port(client)
             if slow:
                 status.commands_sent.append("slowlog get")
                 with suppress(ClientError):

@@ -29,6 +29,9 @@ FLAGS: Final = ("cert", "key", "cacert", "sni")
 _PARAMETERS: Final = {
     "cert": "ssl_certfile", "key": "ssl_keyfile", "key_pass": "ssl_password", "cacert": "ssl_ca_certs", "sni": "sni"
 }  # fmt: skip
+NODE_OPTIONS: Final = {
+    "cert": "tls-cert-file", "key": "tls-key-file", "key_pass": "tls-key-file-pass", "cacert": "tls-ca-cert-file"
+}  # fmt: skip
 _UNKNOWN_ISSUER: Final = frozenset((2, 7, 18, 19, 20, 21))  # OpenSSL's X509_V_ERR_* codes
 _WRONG_NAME: Final = frozenset((62, 64))
 
@@ -39,6 +42,11 @@ class TlsOptionError(ValueError):
     def __init__(self, option: str, reason: str) -> None:
         super().__init__(reason)
         self.option = option
+
+    def describe_option(self, flag_prefix: str = "--", variable_prefix: str = VARIABLE_PREFIX) -> str:
+        """Names the flag and the variable that set the option."""
+        variable = variable_prefix + self.option.upper()
+        return f"{flag_prefix}{self.option} ({variable})" if self.option in FLAGS else variable
 
 
 @dataclass(frozen=True)

@@ -107,7 +107,5 @@ def _with_tls(url: str, defaults: TlsOptions, flag_prefix: str, variable_prefix:
     try:
         options.context()
     except TlsOptionError as error:
-        variable = variable_prefix + error.option.upper()
-        name = f"{flag_prefix}{error.option} ({variable})" if error.option in FLAGS else variable
-        raise ConfigError(name, str(error)) from None
+        raise ConfigError(error.describe_option(flag_prefix, variable_prefix), str(error)) from None
     return f"{url}{'&' if '?' in url else '?'}{options.as_query()}"

@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 from respkv.admin.client import Client, ClientError, parse_info
+from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
 from respkv.cli.status import address_of
 from respkv.cluster.slots import slot_of
@@ -23,7 +24,7 @@ def run(key: str, url: str | None) -> int:
             shards = client.call("CLUSTER", "SHARDS")
             numbers = _shard_numbers(client, len(shards))
     except ClientError as error:
-        print_error(error)
+        print_error(with_login_hint(str(error)))
         return 1
     for number, shard in zip(numbers, shards, strict=True):
         found = _pairs(shard)
@@ -50,7 +51,7 @@ def _shard_numbers(client: Client, count: int) -> list[str]:
 def _leader(nodes: list[Any]) -> str:
     for node in map(_pairs, nodes):
         if node.get(b"role") == b"master":
-            return f"{printable(node.get(b'ip', b'?'))}:{node.get(b'port', 0)}"
+            return f"{printable(node.get(b'ip', b'?'))}:{node.get(b'port') or node.get(b'tls-port', 0)}"
     return "unknown"
 
 

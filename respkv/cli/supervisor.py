@@ -23,12 +23,13 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from functools import cache
+from dataclasses import dataclass, field
+from functools import cache, cached_property
 from pathlib import Path
 from types import FrameType
 from typing import Final, Protocol
 
+from respkv import health
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus, find_leaders
 from respkv.cli.output import console
@@ -39,7 +40,6 @@ from respkv.config import Cluster, Config, ConfigError, options
 from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX
 from respkv.log import FILE_MODE
-from respkv.net import tls
 from respkv.node.startup import changed_map
 from respkv.printable import counted, printable
 from respkv.system import launch
@@ -77,6 +77,7 @@ class Process:
     up: bool = False
     ever_up: bool = False
     other_server: str = ""  # describes a different server that responds at the node's address
+    passed_probe: bool = False  # it rejects INFO, and has answered `/readyz` with success
     status: NodeStatus = field(init=False)
 
     def __post_init__(self) -> None:
@@ -86,10 +87,10 @@ class Process:
     def name(self) -> str:
         return self.config.node
 
-    @property
+    @cached_property
     def address(self) -> Address:
         node = self.config.self_node
-        return Address(node.host, node.port, self.config.requirepass, tls=tls.for_tools(self.config))
+        return Address(node.host, node.port, self.config.requirepass).of_node(self.config)
 
     @property
     def log(self) -> Path:
@@ -106,10 +107,13 @@ class Process:
         except ClientError as error:
             self._disconnect()
             if not error.code or error.code in ("LOADING", "CLUSTERDOWN"):
+                self.passed_probe = False
                 return False
             # A server that rejects INFO is running, but only the pid file can tell whether it is this node.
             if not self.runs:
                 self.other_server = f"it replies only with {error.code}"
+            elif not self.passed_probe:
+                self._probe()
             return self.runs
         self.other_server = self._other_server(info)
         if self.other_server:
@@ -117,6 +121,12 @@ class Process:
             return False
         self.status = NodeStatus(str(self.address), self.name, info=info, shards=parse_shards(info))
         return True
+
+    def _probe(self) -> None:
+        """Asks for the node's readiness over HTTP, which needs no login."""
+        problem = health.problem(self.config, self.address.host)
+        self.passed_probe = problem is None
+        self.status.info["not_ready_reason"] = (problem or "").removeprefix("not ready: ")
 
     @property
     def runs(self) -> bool:
@@ -332,6 +342,8 @@ class Supervisor:
         return list(self._leaders or range(self._cluster.shards)) if view is None else [each.id for each in view.shards]
 
     def _leaderless_shards(self) -> list[int]:
+        if any(process.passed_probe for process in self._processes):  # a ready node knows a leader of every shard
+            return []
         return [shard for shard in self._shard_ids() if not self._leaders.get(shard)]
 
     def _describe_cluster(self) -> str:
@@ -427,13 +439,16 @@ def print_block(processes: list[Process], text: str) -> None:
 
 
 def _connection_hints(processes: list[Process], shards: int) -> str:
-    first = next(process for process in processes if process.up).config.self_node
+    config = next(process for process in processes if process.up).config
+    first = config.self_node
     host = "" if first.host in ("127.0.0.1", "localhost") else f" -h {first.host}"
+    tls, ssl = (" --tls", ", ssl=True") if config.tls_port == first.port else ("", "")
+    cluster_tls, cluster_ssl = (" --tls", ", ssl=True") if config.tls_cluster_port == first.cluster_port else ("", "")
     return f"""\
-  redis-cli{host} -p {first.port}          acts as one Redis server; use any node
-  redis-cli{host} -c -p {first.cluster_port}       acts as a Redis Cluster
-  redis.Redis(host="{first.host}", port={first.port}, decode_responses=True)
-  redis.RedisCluster(host="{first.host}", port={first.cluster_port}, decode_responses=True)
+  redis-cli{host} -p {first.port}{tls}          acts as one Redis server; use any node
+  redis-cli{host} -c -p {first.cluster_port}{cluster_tls}       acts as a Redis Cluster
+  redis.Redis(host="{first.host}", port={first.port}{ssl}, decode_responses=True)
+  redis.RedisCluster(host="{first.host}", port={first.cluster_port}{cluster_ssl}, decode_responses=True)
 {_sentinel_hint(processes)}
 {_shard_hint(shards)}
 {_stop_hint(processes)}"""
@@ -498,7 +513,7 @@ def _child(process: Process) -> Child:
 def is_port_in_use(address: Address) -> bool:
     """Whether a server accepts connections at `address`."""
     try:
-        Client(replace(address, password=""), timeout_s=1.0).close()
+        Client(Address(address.host, address.port), timeout_s=1.0).close()
     except ClientError:
         return False
     return True

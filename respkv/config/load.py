@@ -64,6 +64,8 @@ def load(
     values = _from_environment(os.environ if environ is None else environ, warnings)
     values = combine(values, _from_flags(flags, warnings))
     values = combine(_from_files(file, includes, values, warnings), values)
+    if values.get("port") == 0:
+        values |= _tls_only_ports("port", values)
     return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings))
 
 
@@ -123,7 +125,7 @@ def _from_redis_conf(
         if name not in CUMULATIVE and overrides.get(name, values[name]) != values[name]:
             warnings.append(ConfigWarning(sources[name], "is overridden by a flag or an environment variable"))
     if merged.get("port") == 0:
-        values |= _tls_only_ports(sources["port"], merged)
+        _tls_only_ports(sources.get("port", "port"), merged)  # reports an error with its line
     if values.get("maxmemory"):
         warnings.append(
             ConfigWarning(sources["maxmemory"], "does not count values, which are on disk; see max-data-bytes")
@@ -174,7 +176,7 @@ def _redis_value(written: str, name: str, text: str, previous: Any) -> Any:
         return (*(previous or ()), *_parse(written, lines, [text]))
     if name == "client-output-buffer-limit" and previous is not None:
         text = f"{previous} {text}"
-    return _parse(written, PORT_OR_ZERO if name == "port" else parse, text)
+    return _parse(written, parse, text)
 
 
 def _tls_only_ports(written: str, values: Mapping[str, Any]) -> dict[str, int]:
@@ -182,12 +184,18 @@ def _tls_only_ports(written: str, values: Mapping[str, Any]) -> dict[str, int]:
     port = values.get("tls-port")
     if not port:
         raise ConfigError(written, "respkv always listens on TCP; set tls-port, or a port with bind and requirepass")
-    if NODES in values:
-        raise ConfigError(written, "cannot be 0 with cluster-nodes; set tls-port and tls-cluster-port to its ports")
-    cluster_port = values.get("cluster-port") or port + CLUSTER_PORT_OFFSET
-    if values.get("tls-cluster-port", cluster_port) != cluster_port:
+    entry = next((node for node in values.get(NODES, ()) if node.id == values.get("node", Config.node)), None)
+    default = port + CLUSTER_PORT_OFFSET if entry is None else entry.cluster_port
+    cluster_port = values.get("cluster-port") or values.get("tls-cluster-port") or default
+    if (values.get("tls-cluster-port") or cluster_port) != cluster_port:
         raise ConfigError(written, f"0 requires tls-cluster-port to be unset or equal cluster-port ({cluster_port})")
-    return {"port": port, "tls-cluster-port": cluster_port}
+    if entry is not None and (entry.port, entry.cluster_port) != (port, cluster_port):
+        raise ConfigError(
+            written,
+            f"0 requires cluster.nodes to list this node's TLS ports, {port} and {cluster_port}, "
+            f"not {entry.port} and {entry.cluster_port}",
+        )
+    return {"port": port, "cluster-port": cluster_port, "tls-cluster-port": cluster_port}
 
 
 def _list_ignored(source: str, names: Iterable[str], warnings: list[ConfigWarning]) -> None:

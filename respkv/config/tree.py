@@ -21,7 +21,6 @@ from respkv.config.values import (
     INT_MAX,
     LONG_MAX,
     NODE_ID,
-    PORT,
     PORT_OR_ZERO,
     UINT_MAX,
     ULONG_MAX,
@@ -127,7 +126,13 @@ class Config:
     dir: Path = option(Path("respkv-data"), "dir", directory, "Data directory of this node.", own=True)
     node: str = option("n1", "node", NODE_ID, "This node's id, as listed in cluster.nodes.", own=True)
     bind: str = option("127.0.0.1", "bind", addresses, "Addresses to listen on, separated by spaces.", own=True)
-    port: int = option(6379, "port", PORT, "Port of the standalone view, which acts as one Redis server.", own=True)
+    port: int = option(
+        6379,
+        "port",
+        PORT_OR_ZERO,
+        "Port of the standalone view, which acts as one Redis server; 0 allows only TLS.",
+        own=True,
+    )
     cluster_port: int = option(
         0, "cluster-port", PORT_OR_ZERO, "Port of the cluster view; 0 means port + 1000.", own=True
     )

@@ -40,7 +40,11 @@ def _policy(page: str) -> str:
 
 
 def with_dashboard(
-    metrics: _App, node: Address, is_protected: Callable[[], bool], has_password: Callable[[], bool]
+    metrics: _App,
+    node: Address,
+    is_protected: Callable[[], bool],
+    has_password: Callable[[], bool],
+    addresses: Callable[[], list[Address]],
 ) -> _App:
     """Returns a WSGI application that serves the dashboard and passes every other request to `metrics`.
 
@@ -49,6 +53,7 @@ def with_dashboard(
         node: this node's client address.
         is_protected: whether protected mode restricts the node to local clients.
         has_password: whether the default user needs a password.
+        addresses: returns the addresses at which to query this node, in order of preference.
     """
     page = (files(__package__) / "page.html").read_text()
     security_headers = [
@@ -73,7 +78,7 @@ def with_dashboard(
             return respond(start, "200 OK", "text/html", page)
         if is_protected() and not is_local:
             return respond(start, "403 Forbidden", "text/plain", errors.protected_mode().text)
-        sample = sample_cluster(Watcher(_as_user(node, environ.get("HTTP_AUTHORIZATION", ""))))
+        sample = _sample([_as_user(each, environ.get("HTTP_AUTHORIZATION", "")) for each in addresses()])
         error = sample["nodes"][0]["error"]
         if error.startswith(_AUTH_ERRORS):
             login = "WWW-Authenticate", 'Basic realm="respkv"'
@@ -81,6 +86,13 @@ def with_dashboard(
         return respond(start, "200 OK", "application/json", json.dumps(sample))
 
     return app
+
+
+def _sample(addresses: list[Address]) -> dict[str, Any]:
+    """Samples the cluster through the first of this node's addresses that responds."""
+    sample = sample_cluster(Watcher(addresses[0]))
+    error = sample["nodes"][0]["error"]
+    return _sample(addresses[1:]) if error and not error.startswith(_AUTH_ERRORS) and addresses[1:] else sample
 
 
 def _names_this_machine(header: str, node: Address) -> bool:

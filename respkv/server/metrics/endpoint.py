@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from respkv.admin.client import Address
 from respkv.admin.dashboard import with_dashboard
+from respkv.config import Config, ConfigError
 from respkv.server.metrics.gauges import node_metrics
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.probes import with_probes
@@ -15,6 +17,19 @@ from respkv.server.metrics.sources import MetricSources
 
 if TYPE_CHECKING:
     from wsgiref.types import WSGIApplication
+
+
+def _own_addresses(config: Config) -> list[Address]:
+    """Returns the node's standalone ports, TLS first, so that a visitor's password reaches other nodes encrypted.
+
+    The plain port remains for a node whose certificate is not valid for client authentication.
+    """
+    plain = Address.local(config.bind_addresses[0], config.port)
+    if config.tls_port:
+        with suppress(ConfigError):  # the files have changed since the node loaded them
+            secure = Address.local(config.bind_addresses[0], config.tls_port).of_node(config)
+            return [secure] if secure == plain else [secure, plain]
+    return [plain]
 
 
 async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[], None]:
@@ -31,6 +46,7 @@ async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[]
             Address.local(config.bind_addresses[0], config.port),
             is_protected=lambda: sources.access.is_protected,
             has_password=lambda: not sources.access.without_password,
+            addresses=lambda: _own_addresses(sources.config.config),
         )
         return with_probes(dashboard, loop, sources.readiness)
 

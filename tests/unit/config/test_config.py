@@ -115,7 +115,7 @@ def test_sizes_use_the_units_of_redis(text: str, size_bytes: int) -> None:
         ({"prot": "1"}, "--prot: unknown option, did you mean --port?"),
         ({"xyzzy": "1"}, "--xyzzy: unknown option"),
         ({"port": "x"}, "--port: argument couldn't be parsed into an integer"),
-        ({"port": "0"}, "--port: argument must be between 1 and 65535 inclusive"),
+        ({"port": "0"}, "port: respkv always listens on TCP; set tls-port, or a port with bind and requirepass"),
         ({"port": "60000"}, "port: port 60000 leaves no room for peer-port (70000); set peer-port"),
         ({"port": "7001", "peer-port": "7001"}, "port: ports must differ, not 7001, 8001 and 7001"),
         ({"metrics-port": "6379"}, "metrics-port: 6379 is already the port"),

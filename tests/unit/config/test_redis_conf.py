@@ -92,8 +92,8 @@ def test_unbalanced_quotes_are_refused() -> None:
 def test_port_0_leaves_no_plaintext_client_port() -> None:
     config = loaded("port 0\ntls-port 6380\n")
     assert (config.port, config.tls_port, config.cluster_port, config.tls_cluster_port) == (6380, 6380, 7380, 7380)
-    with pytest.raises(ConfigError, match="tls-cluster-port"):
-        loaded("port 0\ntls-port 6380\ntls-cluster-port 9000\n")
+    config = loaded("port 0\ntls-port 6380\ntls-cluster-port 9000\n")
+    assert (config.cluster_port, config.tls_cluster_port) == (9000, 9000)
 
 
 def test_config_rewrite_keeps_the_format_and_overrides_includes() -> None:
