@@ -14,7 +14,7 @@ from respkv.admin.client import Address, Client, ClientError, parse_info, parse_
 from respkv.cluster.status import ClusterStatus
 from respkv.cluster.status_info import from_info
 from respkv.cluster.topology import redis_id
-from respkv.config.advice import cluster_warnings
+from respkv.config.advice import cluster_warnings, overridden_warning
 from respkv.printable import printable
 
 _QUERIES_IN_FLIGHT: Final = 16
@@ -233,7 +233,11 @@ def find_mismatches(nodes: Iterable[NodeStatus]) -> list[str]:
 def find_warnings(nodes: Iterable[NodeStatus], omit: Collection[str] = ()) -> list[str]:
     """Returns a warning for each unsafe cluster option that the INFO of any node shows, except those in `omit`."""
     found: dict[str, str] = {}
+    overridden: dict[str, list[str]] = {}
     for node in nodes:
         count, replicas = int(node.info.get("nodes", 0)), int(node.info.get("replication_factor", 0))
         found |= cluster_warnings(count, replicas, has_example_secret=node.info.get("example_secret") == "1")
+        for option in filter(None, node.info.get("overridden_credentials", "").split("+")):
+            overridden.setdefault(option, []).append(node.node)
+    found |= {option: overridden_warning(option, names) for option, names in overridden.items()}
     return [warning for option, warning in found.items() if option not in omit]

@@ -177,6 +177,17 @@ A directory of cluster version 1 needs the node's configuration: pass the file
 instead of DIR, unless it is DIR/respkv.toml or set by RESPKV_* variables.
 """
 
+RESET_USERS = """Resets users to their definition in a node's configuration, without a login.
+Use it to regain access, or to apply changed credentials.
+
+Run it once, on the directory of any running node, as that node's user or root:
+
+    respkv reset-users /var/lib/respkv
+
+The users in that node's requirepass, user and aclfile options take effect on
+all nodes. Other users and all data are kept. docs/security.md has the details.
+"""
+
 KEYSLOT = """Prints the hash slot of a key. With --url, also prints the shard that owns
 the slot and its leader.
 
@@ -413,6 +424,13 @@ def _recover(
         force=force,
     )
     return recover.run([resolve_path_argument("DIR", path) for path in paths], flags)
+
+
+@app.command(name="reset-users", help=RESET_USERS)
+def _reset_users(directory: Annotated[str, Parameter(name="DIR", help="The directory of a running node.")], /) -> int:
+    from respkv.cli import reset_users
+
+    return reset_users.run(resolve_path_argument("DIR", directory))
 
 
 @app.command(name="keyslot", help=KEYSLOT)

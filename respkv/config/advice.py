@@ -2,6 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Final
+
+_REMEDIES: Final = {
+    "requirepass": "apply it with `respkv reset-users DIR`, or remove it; a default user in `user` or `aclfile` wins",
+    "user": "apply it with `respkv reset-users DIR`, or update it from ACL LIST",
+    "aclfile": "apply it with ACL LOAD, or update it with ACL SAVE",
+}
+
+
+def overridden_warning(option: str, nodes: Sequence[str]) -> str:
+    """Returns the warning that the credentials in `option` are not those in force on `nodes`."""
+    remedy = _REMEDIES.get(option, "see the log")
+    return f"the credentials in `{option}` on {', '.join(nodes)} are not those in force: {remedy}"
+
 
 def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> dict[str, str]:
     """Returns warnings by option name for a cluster of `nodes` nodes that keeps `replicas` replicas of each shard."""

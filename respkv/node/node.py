@@ -36,9 +36,11 @@ from respkv.net import tls
 from respkv.node import engines, journal_sync, manifest, redis_files, standalone, startup
 from respkv.node.claims import State
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, TICK_S, DataDirectory, Environment, NodeCore
+from respkv.node.credentials_log import CredentialsLog
 from respkv.node.heap import free_closed_engines
 from respkv.node.listeners import ClientListeners
 from respkv.node.recovery.start import prepare_directory
+from respkv.node.reset_users import ResetRequests
 from respkv.node.secret_reload import SecretReloader
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.segment import JournalCorrupt
@@ -127,6 +129,7 @@ class Node:
         _tune_garbage_collector()
         self._keep_running(self._tick())
         self._keep_running(self._maintain())
+        self._keep_running(self._watch_users())
         self._keep_running(free_closed_engines(core.replicas.values(), self._worker))
         await server.shared_users.wait_for_peers(len(core.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
         await self._listeners.open()
@@ -271,6 +274,15 @@ class Node:
             await asyncio.sleep(MAINTENANCE_S)
             self.core.maintain()
             secrets.poll()
+
+    async def _watch_users(self) -> None:
+        server = self.core.server
+        credentials = CredentialsLog(server.access, self.config)
+        resets = ResetRequests(self.config.dir, server.access, server.shared_users)
+        while True:
+            credentials.poll()
+            resets.poll()
+            await asyncio.sleep(MAINTENANCE_S)
 
     async def _sync_periodically(self) -> None:
         while True:

@@ -42,6 +42,7 @@ from respkv.raft import journal_files, journal_resizer
 from respkv.raft import replication as sending_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
+from respkv.server.auth.users import SharedUsers
 from respkv.server.dispatch import blocking as blocking_module
 from respkv.server.dispatch import cross_shard as cross_shard_module
 from respkv.server.membership.record import MapRecord
@@ -424,6 +425,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (maintenance_module, "asyncio", _Asyncio(world)),
         (blocking_module, "asyncio", _Asyncio(world)),
         (cross_shard_module, "asyncio", _Asyncio(world)),
+        (SharedUsers, "_start_persisting", lambda self: None),  # needs an event loop; no scenario changes users
         (pages_module, "PAGE_ITEMS_MAX", world.scenario.page_items),
         (pages_module, "_JOINED_ITEMS", min(pages_module._JOINED_ITEMS, world.scenario.page_items // 2)),
         (memory_module, "os", SimOs()),

@@ -22,6 +22,7 @@ from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
 from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.segment import JournalCorrupt
+from respkv.server.auth.users_file import has_stored_users
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.store import read_configuration
 from respkv.storage.errors import Damaged
@@ -110,7 +111,7 @@ def survey(directory: Path, config: Config) -> Survivor:
         incarnation=known.incarnation,
         met={key.partition("/")[2]: incarnation for key, incarnation in known.met.items()},
         committed=committed,
-        has_users_file=(directory / "users").exists(),
+        has_users_file=has_stored_users(directory / "users"),
         is_fenced=stored is not None and stored.fenced,
     )
 

@@ -3,7 +3,7 @@
 Users come from the configuration (`requirepass`, `user`, `aclfile`) until an ACL command changes one. From then on they
 come from the *user record*: a versioned list of all ACL users that Raft replicates (`respkv.server.auth.users`), which
 each node adopts as soon as it receives it. The record includes `default` only after an ACL command has changed that
-user; until then each node's own `requirepass` defines it.
+user; until then each node's own configuration defines it.
 
 A node that does not yet know whether a record exists (`known`) authenticates no clients.
 """
@@ -28,6 +28,7 @@ from respkv.config import Config
 from respkv.config.live import Live
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
+from respkv.server.auth.configured import ConfiguredUsers
 from respkv.server.clients.connection import Connection
 
 log = structlog.get_logger()
@@ -60,7 +61,8 @@ class Access:
         self._clients = clients
         self._password = config.config.requirepass
         self._local_default = default_user(self._password)
-        self.users = self._from_config(config.config)
+        self.configured = ConfiguredUsers(config)
+        self.users = Users({DEFAULT: self._local_default, **self.configured.users})
         config.watch(self._configure)
 
     # -- users from the configuration
@@ -68,35 +70,67 @@ class Access:
     @property
     def every_channel(self) -> bool:
         """Whether new users may use all channels until a rule says otherwise."""
-        return self._live.config.acl_pubsub_default == "allchannels"
-
-    def _from_config(self, config: Config) -> Users:
-        if config.aclfile is not None:
-            if config.user:
-                raise UsersError("users may be defined in the configuration or in an ACL file, but not both")
-            return self.read_file(config.aclfile)
-        text = "".join(f"user {line}\n" for line in config.user).encode("utf-8", "surrogateescape")
-        return Users.from_text(text, "line", self._local_default, every_channel=self.every_channel)
+        return self.configured.every_channel
 
     def read_file(self, path: Path) -> Users:
-        """Parses an ACL file. Raises UsersError if it is unreadable or invalid."""
-        try:
-            text = path.read_bytes()
-        except OSError as error:
-            raise UsersError(f"Error loading ACLs, opening file '{path}': {error.strerror}") from None
-        return Users.from_text(text, str(path), self._local_default, every_channel=self.every_channel)
+        """Returns the users that ACL LOAD installs. Raises UsersError if the file is unreadable or invalid."""
+        return Users({DEFAULT: self._local_default, **self.configured.read_file(path)})
+
+    @property
+    def is_default_replicated(self) -> bool:
+        """Whether only a change of the user record can change `default`."""
+        return self.record.version > 0 and self.users[DEFAULT] is not self._local_default
+
+    @property
+    def requirepass(self) -> str:
+        """The value of `requirepass` if it is a password of `default`, otherwise ""."""
+        return self._password if set(self._local_default.passwords) <= set(self.users[DEFAULT].passwords) else ""
+
+    def users_to_reset(self) -> Users:
+        """Returns the users that `respkv reset-users` installs. Raises UsersError.
+
+        A password from `requirepass` is replicated, because other nodes may have an older one or none.
+        """
+        config = self._live.config
+        users = self.configured.users if config.aclfile is None else self.configured.read_file(config.aclfile)
+        if self._password:
+            return Users({DEFAULT: default_user(self._password), **users})
+        if users:
+            return users
+        if not _is_local(config):
+            raise UsersError(
+                "this node's configuration defines no users, and `default` would have no password: set requirepass or "
+                "user, restart this node, and try again"
+            )
+        return Users({DEFAULT: self._local_default})
+
+    def overridden(self) -> dict[str, list[bytes]]:
+        """Returns the options whose users are not those in force, each with the names of these users."""
+        return self.configured.overridden(self.users) if self.known else {}
 
     def _configure(self, config: Config) -> None:
-        """Applies a changed `requirepass` to the `default` user of this node."""
+        """Applies a changed `requirepass` to the `default` user, if nothing else defines that user."""
         if config.requirepass == self._password:
             return
-        self._password = config.requirepass
-        default, own = self.users[DEFAULT], self._local_default
-        self._local_default = default_user(config.requirepass)
-        is_own = default is own
-        self._apply_users(
-            self.users.with_user(self._local_default if is_own else default.with_password(config.requirepass))
-        )
+        is_own = self.users[DEFAULT] is self._local_default
+        self._password, self._local_default = config.requirepass, default_user(config.requirepass)
+        if is_own:
+            self._apply_users(self.users.with_user(self._local_default))
+
+    def set_local_password(self, password: str) -> None:
+        """Sets the password of a `default` user that comes from `user` or `aclfile`, and is not replicated."""
+        if (default := self.users[DEFAULT]) is not self._local_default:
+            self._apply_users(self.users.with_user(default.with_password(password)))
+
+    def _fallback_default(self) -> User:
+        """Returns the `default` user for a record that omits it.
+
+        Without `requirepass`, a configured `default` that restricts clients is preferred to an open one.
+        """
+        user = self.configured.users.get(DEFAULT)
+        if user is None or self._password or (user.enabled and user.open and user.everything):
+            return self._local_default
+        return user
 
     # -- the replicated user record
 
@@ -109,7 +143,7 @@ class Access:
         if record <= self.record:
             return False
         known = self.users.without_user(self._local_default).values()
-        users = Users.from_record(record.content, self._local_default, known)
+        users = Users.from_record(record.content, self._fallback_default(), known)
         self.record = record
         log.info("users_changed", version=record.version, users=len(users))
         self._apply_users(users)
@@ -187,7 +221,7 @@ class Access:
     def warning(self) -> str | None:
         """Returns a warning for the operator if the node listens on a non-loopback address without a password."""
         config = self._live.config
-        if not self.open or all(is_loopback(address.removeprefix("-")) for address in config.bind_addresses):
+        if not self.open or _is_local(config):
             return None
         if config.protected_mode:
             return "without a password only local clients are served: set requirepass, or protected-mode no"
@@ -264,6 +298,10 @@ _SCRIPT_REASONS: Final = {
     KEY: "can't access at least one of the keys mentioned in the command arguments",
     CHANNEL: "can't publish to the channel mentioned in the command",
 }
+
+
+def _is_local(config: Config) -> bool:
+    return all(is_loopback(address.removeprefix("-")) for address in config.bind_addresses)
 
 
 def _denial_error(denial: Denial, spec: Spec) -> RespError:

@@ -6,6 +6,9 @@ propose it as a compare-and-swap; on a conflict they retry from the winning vers
 among themselves, and as durable as any write. With `appendfsync everysec` or `no`, shard 0 can lose a version that a
 node still has. The next change then replaces shard 0's record with a version higher than both.
 
+No reply rests on the local copy alone, which may be outdated: a command that changes nothing here is proposed too, and
+one that fails here is repeated if shard 0 has a newer version.
+
 Nodes exchange `UsersRecord` and `UsersAck` messages. Both confirm the version that the sender *enforces*, which means
 that it uses those users to authenticate and authorize its clients.
 
@@ -13,10 +16,10 @@ A change is acknowledged when this node enforces it and all connected peers have
 node enforces it as soon as it connects to any node that does, or when its own replica of shard 0 applies the change. A
 starting node waits briefly for its peers' versions before it accepts clients.
 
-At startup, a node with a replica of shard 0 reads the record from it. Other nodes keep a copy in the file `users`
-(`version u64 | content | crc32 of the preceding bytes`), and confirm a version only after writing it there. A node with
-neither authenticates no clients until a peer has sent it the record. After the first membership change every node keeps
-the file, because its replica of shard 0 may be incomplete or may be removed.
+At startup, a node with a replica of shard 0 reads the record from it. Other nodes keep a copy in the file `users`, and
+confirm a change only after writing it there. They also write the file when they learn that no record exists. A node
+with neither authenticates no clients until a peer has sent it the record. After the first membership change every node
+keeps the file, because its replica of shard 0 may be incomplete or may be removed.
 """
 
 from __future__ import annotations
@@ -33,17 +36,16 @@ import structlog
 from respkv import errors
 from respkv.acl.users import Users, UsersError
 from respkv.commands.core.table import Growth
-from respkv.fileio.checksum import crc32
-from respkv.fileio.disk import Disk, replace_file
-from respkv.keyspace.system import NONE, USERS, SystemRecord, pack, unpack
+from respkv.fileio.disk import Disk
+from respkv.keyspace.system import NONE, USERS, SystemRecord
 from respkv.net.schema import Count, Message, parse_message
 from respkv.raft.log import VoterStatus
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
+from respkv.server.auth.users_file import read_record, write_record
 from respkv.server.clients.batches import InternalBatch
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.operations import system_op
-from respkv.storage.record import CRC_RESIDUE
 from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
@@ -56,13 +58,11 @@ USERS_RECORD: Final = 40
 USERS_ACK: Final = 41
 
 SHARD: Final = 0
-_CRC_BYTES: Final = 4
-_HEADER_BYTES: Final = 8
 
 Edit = Callable[[Users], tuple[Users, Reply]]
 """An ACL command as a function: takes the current users, and returns the new users and the command's reply.
 
-It returns the same `Users` object if nothing changes, and may raise RespError.
+It may raise RespError, and may be called several times.
 """
 
 
@@ -106,16 +106,16 @@ class SharedUsers:
         self._peer_versions: dict[str, int] = {}  # peer -> the version that it has confirmed
         self._progress = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._persisted = NONE  # the record in the local file
+        self._persisted: SystemRecord | None = None  # the record in the local file
         self._persisting = False
         self._write_failed = False  # whether the last write of the file failed
         self._needs_file = replica is None
+        access.known = False
 
     # -- start and stop
 
     def start(self) -> None:
         """Loads the locally stored record. If the node may be missing one, authentication waits for a peer's record."""
-        self._access.known = False
         if self._needs_file:
             self._read_file()
         self.use_replica(self._replica)
@@ -140,7 +140,11 @@ class SharedUsers:
         While this is false, the record is not announced to peers, and the node's only copy on disk may be the one in
         its replica of shard 0.
         """
-        return not self._needs_file or self._persisted == self._access.record
+        return not self._needs_file or (self._persisted or NONE) == self._access.record
+
+    @property
+    def _must_write_file(self) -> bool:
+        return not self.is_durable or (self._needs_file and self._persisted is None and self._access.known)
 
     async def wait_for_peers(self, others: int, longest_s: float) -> None:
         """Waits up to `longest_s` until the number of peers that have reported their version reaches `others`.
@@ -176,6 +180,7 @@ class SharedUsers:
         if not self._access.known:
             self._access.mark_known()
             self._announce_to_all()
+            self._start_persisting()
 
     def stop(self) -> None:
         for task in self._tasks:
@@ -207,10 +212,12 @@ class SharedUsers:
     async def _try_change(self, edit: Edit) -> Reply:
         access, lost = self._access, None
         while True:
-            users = access.users
-            changed, reply = edit(users)
-            if changed is users:
-                return reply
+            try:
+                changed, reply = edit(access.users)
+            except RespError:
+                if await self._catch_up():
+                    continue
+                raise
             restriction = self._handle.restriction
             if restriction is not None and restriction.least <= Growth.FEW_BYTES:  # the record is small
                 raise RespError(restriction.error.text)
@@ -227,6 +234,16 @@ class SharedUsers:
             found = SystemRecord(*outcome)  # another change won, or shard 0 has lost the version known here
             self._on_record(found)
             lost = found.version if found.version < access.record.version else None
+
+    async def _catch_up(self) -> bool:
+        """Reads the record from shard 0, and returns whether the local copy was outdated. Raises RespError."""
+        before = self._access.record
+        found = await self._propose(system_op(USERS, 0, NONE))  # version 0 replaces nothing
+        if isinstance(found, RespError):
+            raise found
+        assert isinstance(found, list)
+        self._on_record(SystemRecord(*found))
+        return self._access.record != before
 
     async def _propose(self, args: list[bytes]) -> Reply:
         """Proposes one compare-and-swap of the record, and returns the shard's reply."""
@@ -252,7 +269,7 @@ class SharedUsers:
         self._start_persisting()
 
     def _start_persisting(self) -> None:
-        if not self.is_durable and not self._persisting:
+        if self._must_write_file and not self._persisting:
             self._persisting = True
             self._spawn(self._persist())
 
@@ -305,9 +322,9 @@ class SharedUsers:
     async def _persist(self) -> None:
         """Writes the local file until it holds the latest record, then announces that version to all peers."""
         try:
-            while not self.is_durable:
+            while self._must_write_file:
                 record = self._access.record
-                await self._worker.run(functools.partial(self._write_file, record))
+                await self._worker.run(functools.partial(write_record, self._file, record, self._disk))
                 self._persisted, self._write_failed = record, False
         except OSError:
             if not self._write_failed:  # `tick` retries several times per second
@@ -328,19 +345,7 @@ class SharedUsers:
     # -- the local file
 
     def _read_file(self) -> None:
-        try:
-            data = self._file.read_bytes()
-        except OSError:
-            return
-        intact = len(data) >= _HEADER_BYTES + _CRC_BYTES and crc32(data) == CRC_RESIDUE
-        if not intact:
-            log.error("users_file_damaged", file=str(self._file))
-            return
-        record = unpack(data[:-_CRC_BYTES])
-        if self._adopt(record):
+        record = read_record(self._file)
+        if record is not None and (record == NONE or self._adopt(record)):
             self._persisted = record
             self._access.mark_known()
-
-    def _write_file(self, record: SystemRecord) -> None:
-        data = pack(record)
-        replace_file(self._file, data + crc32(data).to_bytes(_CRC_BYTES, "little"), disk=self._disk)

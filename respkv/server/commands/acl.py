@@ -233,7 +233,7 @@ def acl_deluser(call: Call, shared_users: SharedUsers) -> Later:
 
     def edit(users: Users) -> tuple[Users, Reply]:
         remaining = users.without(names)
-        return (remaining, len(users) - len(remaining)) if len(remaining) < len(users) else (users, 0)
+        return remaining, len(users) - len(remaining)
 
     shared_users.change(edit, call.later_exclusive())
     return LATER
@@ -296,6 +296,7 @@ def acl_save(call: Call, live: Live, access: Access) -> Reply:
         raise errors.generic(
             "There was an error trying to save the ACLs. Please check the server logs for more information"
         ) from None
+    access.configured.refresh()
     return OK
 
 

@@ -2,7 +2,7 @@
 
 A change lasts until the node stops, unless CONFIG REWRITE saves it. Redis parameters that respkv does not implement are
 shown by CONFIG GET, and accepted by CONFIG SET unless the value promises behavior that respkv lacks; see
-`respkv.config.redis`.
+`respkv.config.redis`. Once the `default` user is replicated, setting `requirepass` changes its password on all nodes.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import dataclasses
 import structlog
 
 from respkv import errors
+from respkv.acl.user import DEFAULT
+from respkv.acl.users import Users
 from respkv.commands.core.glob import matcher
 from respkv.commands.core.table import command
 from respkv.config import ConfigError
@@ -19,9 +21,11 @@ from respkv.config.live import Live
 from respkv.config.redis import HIDDEN
 from respkv.fileio.disk import replace_file
 from respkv.reply import OK, Reply, RespError
+from respkv.server.auth.access import Access
+from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.commands.shared_port import require_own_port
-from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.metrics.sources import MetricSources
 
 log = structlog.get_logger()
@@ -42,8 +46,9 @@ container("CONFIG", group="server", since="2.0.0", summary="Read and change the 
     syntax="(parameter: parameter)...",
     history=("7.0.0 Takes several patterns",),
 )
-def config_get(call: Call, live: Live) -> Reply:
+def config_get(call: Call, live: Live, access: Access) -> Reply:
     known = live.parameters()
+    known["requirepass"] = dataclasses.replace(known["requirepass"], value=access.requirepass)
     if call.session.cluster_view:
         known["cluster-enabled"] = dataclasses.replace(known["cluster-enabled"], value="yes")
     found: dict[bytes, bytes] = {}
@@ -72,7 +77,7 @@ def config_get(call: Call, live: Live) -> Reply:
     syntax="(parameter_value: parameter value)...",
     history=("7.0.0 Takes several parameters",),
 )
-def config_set(call: Call, live: Live) -> Reply:
+def config_set(call: Call, live: Live, access: Access, shared_users: SharedUsers) -> Reply | Later:
     require_own_port(call.session, live.config, "CONFIG SET")
     args = call.args
     if len(args) % 2:
@@ -89,11 +94,29 @@ def config_set(call: Call, live: Live) -> Reply:
         if not known[name].accepts(_text(value)):
             raise _failed(option, "can't set immutable config")
         pairs[name] = _text(value)
+    password_before = access.requirepass
     try:
         live.set(pairs)
     except ConfigError as error:
         raise _failed(error.option.encode(), error.reason) from None
-    return OK
+    password = pairs.get("requirepass")
+    # Setting the empty value that CONFIG GET shows must not remove a password that was set with ACL.
+    if password is None or not (password or password_before):
+        return OK
+    return _set_default_password(call, access, shared_users, password)
+
+
+def _set_default_password(call: Call, access: Access, shared_users: SharedUsers, password: str) -> Reply | Later:
+    """Applies `requirepass` where `default` is defined. The next ACL change would undo a change to a local copy."""
+    if not access.is_default_replicated:
+        access.set_local_password(password)
+        return OK
+
+    def edit(users: Users) -> tuple[Users, Reply]:
+        return users.with_user(users[DEFAULT].with_password(password)), OK
+
+    shared_users.change(edit, call.later_exclusive())
+    return LATER
 
 
 def _failed(option: bytes, reason: str) -> RespError:

@@ -101,6 +101,7 @@ def respkv(sources: MetricSources) -> Fields:
         "writes_refused": int(any(replica.handle.restriction is not None for replica in sources.replicas)),
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "example_secret": int(is_example_secret(config.cluster.secret)),
+        "overridden_credentials": "+".join(sources.access.overridden()),
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
         **cross_shard_fields(sources.cross_shard, sources.stats.commands),

@@ -20,6 +20,8 @@ from respkv.net.schema import BadMessage
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
+from respkv.server.auth.users_file import has_stored_users, write_record
+from respkv.server.commands.acl import acl_deluser
 from respkv.shard.pipeline.admission import Restriction
 from tests.support.stalls import LONG_S
 
@@ -42,7 +44,7 @@ class Shard:
             self.record = SystemRecord(self.record.version + 1, self.competing.pop(0))
         _, _, known, version, content = args
         reply: Reply = [*self.record]
-        if int(known) == self.record.version:
+        if int(known) == self.record.version < int(version):
             self.record = SystemRecord(int(version), content)
             reply = self.record.version
         asyncio.get_running_loop().call_soon(caller.put, token, reply)
@@ -62,10 +64,10 @@ class OneWorker:
 class Node:
     """A node without a replica of shard 0."""
 
-    def __init__(self, directory: Path, shard: Shard, peers: tuple[str, ...] = ()) -> None:
+    def __init__(self, directory: Path, shard: Shard, peers: tuple[str, ...] = (), **options: Any) -> None:
         self.sent: list[tuple[str, Any]] = []
         self.links = SimpleNamespace(links=dict.fromkeys(peers), send=self._send)
-        self.access = Access(Live(Config()), {})
+        self.access = Access(Live(Config(**options)), {})
         self.worker = OneWorker()
         self.file = directory / "users"
         arguments: Any = (self.access, shard, None, self.links, self.file, self.worker, Disk())
@@ -146,6 +148,62 @@ def test_users_can_be_changed_as_long_as_keys_can_be_deleted(tmp_path: Path, lea
         is_refused = least is Growth.FEW_BYTES
         assert answers == [error if is_refused else OK]
         assert shard.record.version == (0 if is_refused else 1)  # a refused change is never proposed
+
+    asyncio.run(scenario())
+
+
+def test_deleting_a_user_that_only_shard_0_knows_deletes_it(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        shard, answers = Shard(), []
+        shard.record = SystemRecord(1, BOB)
+        node = Node(tmp_path, shard)
+        call: Any = SimpleNamespace(args=[b"ACL", b"DELUSER", b"bob"], later_exclusive=lambda: answers.append)
+        for _ in range(2):
+            acl_deluser(call, node.shared_users)
+            await run_loop(40)
+        assert (answers, shard.record.content) == ([1, 0], b"")
+
+    asyncio.run(scenario())
+
+
+def test_a_rule_is_rejected_only_if_it_fails_on_the_current_users(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        shard, answers = Shard(), []
+        shard.record = SystemRecord(1, b"user bob off >leaked\n")
+        node = Node(tmp_path, shard)
+        for _ in range(2):
+            node.shared_users.change(lambda users: (users.with_rules(b"bob", [b"<leaked"], False), OK), answers.append)
+            await run_loop(40)
+        assert (answers[0], shard.record) == (OK, (2, BOB))
+        assert "does not exist" in str(answers[1])
+
+    asyncio.run(scenario())
+
+
+def test_a_node_remembers_that_no_record_exists(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        node = Node(tmp_path, Shard(), ("n2",))
+        node.shared_users.tick()
+        await run_loop()
+        assert not Node(tmp_path, Shard()).access.known
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 0, b""])
+        await run_loop()
+        assert Node(tmp_path, Shard()).access.open
+        assert not has_stored_users(node.file)
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 1, b"user default off\n"])
+        await run_loop()
+        assert not Node(tmp_path, Shard()).access.open
+        assert has_stored_users(node.file)
+
+    asyncio.run(scenario())
+
+
+def test_a_record_without_default_does_not_open_a_default_that_the_configuration_closes(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        node = Node(tmp_path, Shard(), ("n2",), user=("default off",))
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 1, BOB])
+        assert node.access.known
+        assert not node.access.open
 
     asyncio.run(scenario())
 
@@ -261,7 +319,7 @@ def test_a_failed_write_of_the_copy_is_retried_on_every_tick_and_logged_once(tmp
 def test_an_unparsable_copy_admits_no_client(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard())
-        node.shared_users._write_file(SystemRecord(5, b"nonsense\n"))
+        write_record(node.file, SystemRecord(5, b"nonsense\n"), Disk())
         restarted = Node(tmp_path, Shard())
         assert not restarted.access.known
         assert restarted.access.record.version == 0
