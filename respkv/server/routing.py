@@ -16,7 +16,6 @@ from respkv import errors
 from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Shard, Topology
 from respkv.commands.core.fanout import FanOut, Part
-from respkv.commands.core.table import Spec
 from respkv.keyspace.system import check_keys
 from respkv.reply import RespError
 from respkv.server.session.session import Session
@@ -102,31 +101,21 @@ class SlotRouter:
         handles = {self.handle_of_slot[slot] for slot in slots}
         return handles.pop() if len(handles) == 1 else None
 
-    def owning_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool = True) -> ShardHandle:
+    def owning_shard(
+        self, session: Session, keys: Sequence[bytes], *, any_slot: bool = True, is_read: bool = False
+    ) -> ShardHandle:
         """Validates `keys` and returns the one shard that owns them all.
 
         Raises CROSSSLOT if the keys are on several shards or `common_shard` refuses them, and MOVED if a client of the
-        cluster view must use another node. `any_slot` is as for `common_shard`.
+        cluster view must use another node. `any_slot` is as for `common_shard`, and `is_read` as for `check_owner`.
         """
         check_keys(keys)
         handle = self.common_shard(session, keys, any_slot=any_slot)
         if handle is None:
             raise errors.cross_slot()
         if session.cluster_view:
-            self.check_owner(session, slot_of(keys[0]))
+            self.check_owner(session, slot_of(keys[0]), is_read=is_read)
         return handle
-
-    def keyless_targets(self, session: Session, spec: Spec) -> list[ShardHandle]:
-        """Returns the shards that a command without keys, such as DBSIZE, applies to.
-
-        These are all shards in the standalone view, and the shards that this node is the `owner` of in the cluster
-        view. If it owns none, scripting commands still apply to all shards, because every node knows the scripts.
-        """
-        handles = self.owning_handles
-        if not session.cluster_view:
-            return handles
-        owned = [handle for handle in handles if self.owner(self.topology.shards[handle.shard]) == self.node]
-        return owned or (handles if spec.group == "scripting" else [])
 
     def split(self, strategy: FanOut, args: list[bytes], targets: Sequence[ShardHandle]) -> list[Part]:
         """Splits a command such as MGET or DBSIZE into one command for each shard in `targets` that it involves."""
@@ -173,8 +162,56 @@ class SlotRouter:
             return False
         return node in group.learners or node not in group.configuration.voters
 
-    def check_owner(self, session: Session, slot: int) -> None:
-        """Raises MOVED if clients of the cluster view should use another node for `slot`."""
-        owner = self.owner(self.topology.shards[self.shard_of_slot[slot]])
-        if owner != self.node:
+    def is_copying(self, shard_id: int) -> bool:
+        """Returns whether this node should have a replica of a shard, but does not have its data yet."""
+        shard = self.topology.shards[shard_id]
+        return self.node in shard.replicas and self.is_loading(shard, self.node)
+
+    def check_owner(self, session: Session, slot: int, *, is_read: bool = False) -> None:
+        """Raises MOVED if a client of the cluster view should use another node for `slot`.
+
+        After READONLY, a replica serves a command that `is_read`.
+        """
+        shard = self.topology.shards[self.shard_of_slot[slot]]
+        owner = self.owner(shard)
+        if owner == self.node:
+            return
+        may_read = is_read and session.readonly and not self.is_copying(shard.id)
+        if not (may_read and (self.node in shard.replicas or shard.id in self.listed_shards())):
             raise self._moved(slot, owner, session)
+
+    # -- masters and replicas of the cluster view
+
+    def masters(self) -> dict[str, list[Shard]]:
+        """Maps the ID of each node that is the `owner` of slots to the shards that hold them."""
+        found: dict[str, list[Shard]] = {}
+        for shard in self.topology.owning_shards:
+            found.setdefault(self.owner(shard), []).append(shard)
+        return found
+
+    def master_of(self, node: str) -> str | None:
+        """Returns the node that `node` is listed as a replica of, or None if it is a master.
+
+        A node that owns no slots is a replica of the owner of its first shard. Without any shard, it is a master
+        without slots.
+        """
+        if node in self.masters():
+            return None
+        return next((self.owner(shard) for shard in self.topology.shards_of(node) if shard.tokens), None)
+
+    def replicas_of(self, master: str) -> list[str]:
+        """Returns the nodes that are listed as replicas of `master`."""
+        return [node.id for node in self.topology.nodes if self.master_of(node.id) == master]
+
+    def listed_shards(self) -> list[int]:
+        """Returns the shards for which the cluster view lists this node.
+
+        A master is listed for those that it owns. CLUSTER SLOTS lists a replica for the shards that it holds, and
+        CLUSTER NODES for those of its master.
+        """
+        master = self.master_of(self.node)
+        return [
+            shard.id
+            for shard in self.topology.owning_shards
+            if self.owner(shard) == (master or self.node) or (master is not None and self.node in shard.replicas)
+        ]

@@ -32,6 +32,7 @@ from respkv.server.commands.backup import BackupSnapshots
 from respkv.server.commands.client_lines import client_line
 from respkv.server.dispatch.batched import BatchedRoute
 from respkv.server.dispatch.blocking import route_restore
+from respkv.server.dispatch.cluster_view import ClusterView
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.general import GeneralRoute
@@ -128,6 +129,7 @@ class Server:
         self.router = SlotRouter(
             topology, node, self.handles, peers.links, self.endpoints.moved, self._has_transactions
         )
+        self.cluster_view = ClusterView(self.router)
         self.cross_shard = CrossShard(node, self.handles, self.router.ownership, peers.send, self.router.is_reachable)
         self.acks = Acks(node, self.handles, peers.send)
         self.evictor = Evictor(node, self.handles, self.replicas, self._broadcast, self.timekeeper.latency.note)
@@ -199,6 +201,7 @@ class Server:
             Changes: self.changes,
             Channels: self.channels,
             ClientRegistry: self.clients,
+            ClusterView: self.cluster_view,
             CrossShardRoute: self.cross_shard_route,
             Cuts: self.cross_shard.cuts,
             DebugFlags: self.debug_flags,
@@ -271,6 +274,7 @@ class Server:
         self.cross_shard_route = CrossShardRoute(self.router, self.cross_shard, self.gate, self._is_version_2)
         general = GeneralRoute(
             cross_shard=self.cross_shard_route,
+            view=self.cluster_view,
             config=self.config,
             router=self.router,
             gate=self.gate,
@@ -356,11 +360,10 @@ class Server:
 
     def _on_slots_moved(self, slots: frozenset[int]) -> None:
         """Updates the clients that wait for keys or shard channels of slots that now belong to another shard."""
-        router = self.router
+        router, listed = self.router, self.router.listed_shards()
 
         def has_left(channel: bytes) -> bool:
-            shard = router.topology.shards[router.shard_of(channel)]
-            return slot_of(channel) in slots and router.owner(shard) != self.node
+            return slot_of(channel) in slots and router.shard_of(channel) not in listed
 
         self.gate.reroute_blocked(slots)  # in case this node has missed the gate
         self.channels.drop_shard_channels(has_left)
@@ -388,7 +391,7 @@ class Server:
 
     def connect(self, cluster_view: bool) -> Connection:
         """Returns the asyncio protocol for a new client. `cluster_view` is true on the Redis Cluster listener."""
-        return Connection(
+        connection = Connection(
             executor=self.runner,
             writer=self.writer,
             registry=self.clients,
@@ -396,6 +399,9 @@ class Server:
             limits=self.limits,
             cluster_view=cluster_view,
         )
+        if cluster_view:
+            self.cluster_view.connected(connection.session)
+        return connection
 
     def busy_clients(self) -> list[int]:
         """Returns the IDs of the clients that are waiting for a reply."""
@@ -475,6 +481,7 @@ class Server:
         self.peer_messages.tick()
         self.cross_shard.tick()
         self.migrations.tick()
+        self.cluster_view.observe()
         self.feed.tick()
         self.pause.tick()
         self.sentinel.tick()

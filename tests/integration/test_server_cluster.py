@@ -16,7 +16,7 @@ from respkv.admin.client import parse_info
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import redis_id
 from tests.support.cluster import wait_until
-from tests.support.running import HOST, Wire, respkv, respkv_cluster
+from tests.support.running import HOST, Wire, respkv, respkv_cluster, stable_cluster
 
 CLUSTER_PORT = 1000  # offset of the cluster port from the standalone port
 
@@ -185,6 +185,22 @@ def test_failover_transfers_leadership_to_the_target(tmp_path: Path) -> None:
         assert wires[0](f"FAILOVER TO {HOST} {ports[2]} TIMEOUT 1000") == b"OK"
         wait_until(lambda: log.read_text().count("leader_elected") > elections)
         assert [wire("GET k") for wire in wires] == [b"v"] * 3
+
+
+def test_connected_clients_see_all_keys_after_their_master_has_become_a_replica(tmp_path: Path) -> None:
+    constants = {"respkv.shard.replica.placement.BACKOFF_S": 1000.0}
+    with stable_cluster(tmp_path, shards=1, constants=constants) as cluster:
+        former = cluster.leader(0)
+        with RedisCluster(HOST, former.cluster_port) as client, Wire(former.cluster_port) as wire:
+            client.mset_nonatomic({f"k{number}": 1 for number in range(50)})
+            assert wire("SET k0 2") == b"OK"
+            former.call("FAILOVER")
+            wait_until(lambda: wire("ROLE")[0] == b"slave")
+            assert len(set(client.scan_iter())) == len(client.keys()) == client.dbsize() == 50
+            assert wire("WAIT 2 0") == 2
+            assert error(wire("FLUSHALL")).startswith("READONLY ")
+        with Wire(former.cluster_port) as wire:
+            assert error(wire("WAIT 2 0")) == "ERR WAIT cannot be used with replica instances."
 
 
 def test_bumpepoch_and_saveconfig_are_no_ops(wire: Wire) -> None:

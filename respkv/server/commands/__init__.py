@@ -27,6 +27,7 @@ from respkv.server.commands import (  # noqa: F401 - importing them registers th
     latency,
     memory,
     pubsub,
+    role,
     tracking,
     transactions,
     wait,

@@ -1,4 +1,4 @@
-"""TIME, ROLE, FAILOVER and SHUTDOWN; SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE.
+"""TIME, FAILOVER and SHUTDOWN; SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE.
 
 With `appendfsync always` there is nothing to save: every acknowledged write is on disk on a majority of replicas.
 Otherwise SAVE syncs this node's journal (the write-ahead log that holds its Raft logs) before it replies, and BGSAVE
@@ -44,21 +44,6 @@ def time_(call: Call) -> Reply:
     """Returns this node's clock. Expiry uses the clock of the shard's leader, which may differ."""
     seconds, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
     return [b"%d" % seconds, b"%d" % microseconds]
-
-
-@command(
-    "ROLE",
-    kind="server",
-    arity=1,
-    flags="fast loading stale noscript",
-    group="server",
-    since="2.8.12",
-    categories="admin dangerous",
-    summary="Return `master`, as every node serves all keys",
-)
-def role(call: Call, replicas: LocalReplicas) -> Reply:
-    """Always reports a master without replicas. INFO raft shows the node's role in each shard."""
-    return [b"master", sum(replica.group.applied for replica in replicas), []]
 
 
 @command(

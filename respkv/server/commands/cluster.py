@@ -25,6 +25,7 @@ from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, Simple, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.cluster_view import ClusterView
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 
@@ -35,14 +36,6 @@ container("CLUSTER", group="cluster", since="3.0.0", summary="Describe the clust
 
 
 # --- topology ---
-
-
-def _led_by(router: SlotRouter) -> dict[str, list[Shard]]:
-    """Maps the id of each node that is shown as a master to the shards whose slots it serves."""
-    found: dict[str, list[Shard]] = {}
-    for shard in router.topology.owning_shards:
-        found.setdefault(router.owner(shard), []).append(shard)
-    return found
 
 
 def _ranges(router: SlotRouter, shards: list[Shard]) -> list[tuple[int, int]]:
@@ -69,8 +62,9 @@ def _ranges(router: SlotRouter, shards: list[Shard]) -> list[tuple[int, int]]:
     history=("4.0.0 Returns the IDs of nodes", "7.0.0 Returns additional addresses of nodes"),
     deprecated="7.0.0 `CLUSTER SHARDS`",
 )
-def cluster_slots(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
-    led = _led_by(router)
+def cluster_slots(call: Call, router: SlotRouter, endpoints: Endpoints, view: ClusterView) -> Reply:
+    view.map_sent(call.session)
+    led = router.masters()
     rows: list[list[Any]] = []
     for leader, shards in led.items():
         for shard in shards:
@@ -97,8 +91,9 @@ def _slot_node(call: Call, router: SlotRouter, endpoints: Endpoints, name: str) 
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
+def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints, view: ClusterView) -> Reply:
     """Returns one entry per shard that owns slots, in order. A node appears in the entry of each of its replicas."""
+    view.map_sent(call.session)
     return [
         {
             b"slots": [slot for pair in router.topology.ranges(shard.id) for slot in pair],
@@ -160,8 +155,9 @@ def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_nodes(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
-    led = _led_by(router)
+def cluster_nodes(call: Call, router: SlotRouter, endpoints: Endpoints, view: ClusterView) -> Reply:
+    view.map_sent(call.session)
+    led = router.masters()
     return Verbatim(
         "".join(_node_line(call, router, endpoints, node, led) + "\n" for node in router.topology.nodes).encode()
     )
@@ -174,7 +170,7 @@ def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node,
     """
     topology, endpoint = router.topology, endpoints.of(node.id, call.session)
     reachable = router.is_reachable(node.id)
-    master = None if node.id in led else _master_of(router, node.id)
+    master = router.master_of(node.id)
     flags = ["myself"] if node.id == router.node else []
     flags.append("slave" if master else "master")
     if not reachable:
@@ -191,12 +187,6 @@ def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node,
     ]
     ranges = _ranges(router, led.get(node.id, []))
     return " ".join(fields + [str(first) if first == last else f"{first}-{last}" for first, last in ranges])
-
-
-def _master_of(router: SlotRouter, name: str) -> str | None:
-    """Returns the master to show for node `name`, which leads no shard: the leader of its first shard."""
-    owners = (router.owner(shard) for shard in router.topology.shards_of(name) if shard.tokens)
-    return next((owner for owner in owners if owner != name), None)
 
 
 @command(
@@ -225,10 +215,10 @@ def _master_of(router: SlotRouter, name: str) -> str | None:
 def cluster_replicas(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
     """Returns the CLUSTER NODES lines of the nodes that are shown as replicas of the given node."""
     name = _known_node(call, router)
-    led = _led_by(router)
+    led = router.masters()
     if name not in led:
         raise errors.generic("The specified node is not a master")
-    others = [node for node in router.topology.nodes if node.id not in led and _master_of(router, node.id) == name]
+    others = map(router.topology.node, router.replicas_of(name))
     return [_node_line(call, router, endpoints, node, led).encode() for node in others]
 
 
@@ -268,7 +258,7 @@ def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
 )
 def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
     topology = router.topology
-    led, counts = _led_by(router), peers.counts
+    led, counts = router.masters(), peers.counts
     with_leader = [shard for shard in topology.owning_shards if router.reachable_leader(shard) is not None]
     served = sum(last - first + 1 for first, last in _ranges(router, with_leader))
     fields = {
@@ -321,8 +311,7 @@ def cluster_myid(call: Call, router: SlotRouter) -> Reply:
 )
 def cluster_myshardid(call: Call, router: SlotRouter) -> Reply:
     """Returns the id of the node shown as this node's master, or its own id if it is a master."""
-    master = router.node if router.node in _led_by(router) else _master_of(router, router.node)
-    return router.topology.redis_id(master or router.node).encode()
+    return router.topology.redis_id(router.master_of(router.node) or router.node).encode()
 
 
 @command(

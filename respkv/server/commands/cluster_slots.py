@@ -74,9 +74,13 @@ def cluster_getkeysinslot(call: Call, router: SlotRouter) -> Reply:
 def _local_keys(call: Call, router: SlotRouter, slot: int) -> Keys | None:
     """Returns the keys of the client's selected database in the shard that owns `slot`.
 
-    They are read from this node's replica of the shard. Returns None if it has none.
+    They are read from this node's replica of the shard. If it has none, a client of the cluster view is redirected,
+    and for any other None is returned.
     """
-    machine = router.handle_of_slot[slot].machine
+    handle = router.handle_of_slot[slot]
+    machine = handle.machine
+    if call.session.cluster_view and (machine is None or router.is_copying(handle.shard)):
+        router.check_owner(call.session, slot)
     return None if machine is None else _keys(call, machine)
 
 

@@ -13,9 +13,11 @@ from respkv.config.live import Live
 from respkv.reply import OK, PONG, Encoded, Reply, RespError, Simple
 from respkv.resp.encoder import encode
 from respkv.server.auth.access import Access
+from respkv.server.commands.role import master_of_this_node
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.scope import parse_database
 from respkv.server.events.outbox import Outbox
+from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.version import REDIS_VERSION
 
@@ -65,7 +67,7 @@ def echo(call: Call) -> Reply:
     syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
     history=("6.2.0 May be called without arguments, which changes nothing",),
 )
-def hello(call: Call, access: Access, outbox: Outbox) -> Reply:
+def hello(call: Call, access: Access, outbox: Outbox, router: SlotRouter) -> Reply:
     args, session = call.args, call.session
     protocol = parse_protocol(args[1]) if len(args) > 1 else session.protocol
     at = 2
@@ -85,17 +87,17 @@ def hello(call: Call, access: Access, outbox: Outbox) -> Reply:
     messages = b"" if call.in_transaction else outbox.take(call.connection)
     session.protocol = protocol
     call.connection.update_slow_path()
-    return Encoded(messages + encode(_greeting(session), protocol))
+    return Encoded(messages + encode(_greeting(session, router), protocol))
 
 
-def _greeting(session: Session) -> Reply:
+def _greeting(session: Session, router: SlotRouter) -> Reply:
     return {
         b"server": b"redis",  # clients check for this value
         b"version": REDIS_VERSION.encode(),
         b"proto": session.protocol,
         b"id": session.id,
         b"mode": b"cluster" if session.cluster_view else b"standalone",
-        b"role": b"master",
+        b"role": b"master" if master_of_this_node(session, router) is None else b"replica",
         b"modules": [],
     }
 

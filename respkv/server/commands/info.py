@@ -14,7 +14,9 @@ from typing import Any
 
 from respkv.commands.core.table import command
 from respkv.reply import Reply, Verbatim
+from respkv.server.commands.role import role_fields
 from respkv.server.dispatch.call import Call
+from respkv.server.host.endpoints import Endpoints
 from respkv.server.metrics import info as sections
 from respkv.server.metrics import info_respkv as sections_respkv
 from respkv.server.metrics.sources import MetricSources
@@ -60,13 +62,14 @@ _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
     syntax="[section...]",
     history=("7.0.0 Takes several sections",),
 )
-def info(call: Call, sources: MetricSources) -> Reply:
+def info(call: Call, sources: MetricSources, endpoints: Endpoints) -> Reply:
     requested = _requested_sections([arg.decode(errors="replace").lower() for arg in call.args[1:]])
     parts = []
     for name, section in _sections(cluster_view=call.session.cluster_view).items():
         if name in requested:
             lines = ["# " + ("CPU" if name == "cpu" else name.capitalize())]
-            lines += [f"{field}:{value}" for field, value in section(sources).items()]
+            role = role_fields(call.session, sources.router, endpoints) if name == "replication" else {}
+            lines += [f"{field}:{value}" for field, value in (role | section(sources)).items()]
             parts.append("\r\n".join(lines) + "\r\n")
     return Verbatim("\r\n".join(parts).encode(errors="surrogateescape"))
 

@@ -1,8 +1,8 @@
 """The pub/sub commands, which work across all nodes (`respkv.server.events.pubsub`).
 
 As in Redis, subscription confirmations are sent even with CLIENT REPLY OFF, and after any messages already pending for
-the client. In the cluster view (the Redis Cluster port), a shard channel belongs to the node that leads the shard of
-the channel's hash slot.
+the client. In the cluster view (the Redis Cluster port), a shard channel belongs to the master of its hash slot and
+to that master's replicas.
 """
 
 from __future__ import annotations
@@ -148,13 +148,14 @@ def unsubscribe(call: Call, channels: Channels, outbox: Outbox) -> Reply | Later
 
 
 def _check_slot(call: Call, router: SlotRouter, names: Sequence[bytes]) -> None:
-    """Raises CROSSSLOT or MOVED in the cluster view, unless the shard channels are in one slot that this node leads."""
+    """Raises CROSSSLOT or MOVED in the cluster view, unless the shard channels are in one slot of this node."""
     if not call.session.cluster_view:
         return
     slots = {slot_of(name) for name in names}
     if len(slots) > 1:
         raise errors.cross_slot()
-    router.check_owner(call.session, slots.pop())
+    if not router.handle_of(names[0]).leads and router.shard_of(names[0]) not in router.listed_shards():
+        router.check_owner(call.session, slots.pop(), is_read=True)
 
 
 # --- publishing ---

@@ -17,6 +17,7 @@ from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.cluster_view import ClusterView
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.execution import Execution, MultiStepCall
 from respkv.server.dispatch.handlers import Handlers
@@ -77,6 +78,7 @@ def exec_(
     live: Live,
     router: SlotRouter,
     cross_shard: CrossShardRoute,
+    view: ClusterView,
     access: Access,
     hooks: Hooks,
     monitors: Monitors,
@@ -94,6 +96,8 @@ def exec_(
         queue.requests,
         watched.values(),
         cross_shard=cross_shard,
+        view=view,
+        hooks=hooks,
         access=access,
         config=live.config,
     )
@@ -165,7 +169,7 @@ def watch(call: Call, router: SlotRouter) -> Reply | Later:
 def _by_shard(call: Call, router: SlotRouter, keys: Sequence[bytes]) -> dict[ShardHandle, list[bytes]]:
     """Groups `keys` by shard. For a Redis Cluster client, may raise CROSSSLOT or MOVED."""
     if call.session.cluster_view and keys:
-        return {router.owning_shard(call.session, keys): list(keys)}
+        return {router.owning_shard(call.session, keys, is_read=True): list(keys)}
     found: dict[ShardHandle, list[bytes]] = {}
     for key in keys:
         found.setdefault(router.owning_shard(call.session, [key]), []).append(key)

@@ -2,9 +2,9 @@
 
 An acknowledged write is already on a majority of its shard's replicas, so with three replicas `WAIT 1` returns
 immediately and `WAIT 2` waits for the last follower. The shards that a connection has written to are not tracked. The
-result is the minimum over all shards (for a Redis Cluster client, those that this node leads) and also covers other
-clients' writes, so it is never too high. A replica has a write when it is in its Raft log as durably as `appendfsync`
-requires.
+result is the minimum over all shards (for a Redis Cluster client, those that this node leads or has led for it) and
+also covers other clients' writes, so it is never too high. A replica has a write when it is in its Raft log as durably
+as `appendfsync` requires.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.dispatch.cluster_view import ClusterView
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.host.acks import Acks
 from respkv.server.routing import SlotRouter
+from respkv.shard.handle import ShardHandle
 
 _FOREVER = float("inf")
 
@@ -42,8 +44,8 @@ _FOREVER = float("inf")
     summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )
-def wait(call: Call, router: SlotRouter, clients: ClientRegistry, acks: Acks) -> Later:
-    return _start(call, router, clients, acks, integer(call.args[1]), call.args[2], lambda count: count)
+def wait(call: Call, router: SlotRouter, view: ClusterView, clients: ClientRegistry, acks: Acks) -> Later:
+    return _start(call, router, view, clients, acks, integer(call.args[1]), call.args[2], lambda count: count)
 
 
 @command(
@@ -59,7 +61,9 @@ def wait(call: Call, router: SlotRouter, clients: ClientRegistry, acks: Acks) ->
     summary="Wait until leaders and replicas have this connection's writes on disk",
     syntax="numlocal:integer numreplicas:integer timeout:integer",
 )
-def waitaof(call: Call, live: Live, router: SlotRouter, clients: ClientRegistry, acks: Acks) -> Later:
+def waitaof(
+    call: Call, live: Live, router: SlotRouter, view: ClusterView, clients: ClientRegistry, acks: Acks
+) -> Later:
     """Waits as WAIT does. It requires `appendfsync always`, so that a replica acknowledges only what is on disk."""
     integer_between(call.args[1], 0, 1)
     required = at_least(0, call.args[2], "value is out of range, must be positive")
@@ -67,12 +71,13 @@ def waitaof(call: Call, live: Live, router: SlotRouter, clients: ClientRegistry,
         raise errors.generic(
             "WAITAOF cannot be used unless appendfsync is 'always': otherwise replicas do not report what is on disk"
         )
-    return _start(call, router, clients, acks, required, call.args[3], lambda count: [1, count])
+    return _start(call, router, view, clients, acks, required, call.args[3], lambda count: [1, count])
 
 
 def _start(
     call: Call,
     router: SlotRouter,
+    view: ClusterView,
     clients: ClientRegistry,
     acks: Acks,
     required: int,
@@ -87,7 +92,8 @@ def _start(
     if timeout_ms < 0:
         raise errors.generic("timeout is negative")
     deadline = Clock.now() + timeout_ms / 1000 if timeout_ms else _FOREVER
-    waiting = _Waiting(call, Clock.now() if call.in_transaction else deadline, router, clients, acks)
+    handles = _written_shards(call, router, view)
+    waiting = _Waiting(call, Clock.now() if call.in_transaction else deadline, handles, router, clients, acks)
     answer = call.later()
 
     async def wait_and_reply() -> None:
@@ -98,16 +104,35 @@ def _start(
     return LATER
 
 
+def _written_shards(call: Call, router: SlotRouter, view: ClusterView) -> list[ShardHandle]:
+    """Returns the shards that the connection may have written to. Raises RespError if there are none."""
+    if not call.session.cluster_view:
+        return router.owning_handles
+    shards = [shard.id for shard in router.masters().get(router.node, ())]
+    shards += view.former_shards(call.session.opened_generation)
+    if not shards:
+        raise errors.generic(f"{call.spec.name.upper()} cannot be used with replica instances.")
+    return [router.handles[shard] for shard in shards]
+
+
 class _Waiting:
     """One client's WAIT or WAITAOF, which ends at `deadline` (monotonic seconds) at the latest."""
 
-    def __init__(self, call: Call, deadline: float, router: SlotRouter, clients: ClientRegistry, acks: Acks) -> None:
+    def __init__(
+        self,
+        call: Call,
+        deadline: float,
+        handles: list[ShardHandle],
+        router: SlotRouter,
+        clients: ClientRegistry,
+        acks: Acks,
+    ) -> None:
         self._call = call
         self._router = router
         self._clients = clients
         self._acks = acks
         self._deadline = deadline
-        self._handles = [each for each in router.owning_handles if each.leads or not call.session.cluster_view]
+        self._handles = handles
         self._barrier: InternalBatch | None = None  # ordered after the client's writes in flight
         self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
         call.session.blocked.append(self._unblock)

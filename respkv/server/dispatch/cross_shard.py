@@ -268,7 +268,7 @@ class _Submission:
 
     def _caller(self, handle: ShardHandle, operation: list[bytes], on_reply: Done) -> SingleCaller:
         """Returns the receiver of the reply to `operation`, and adds the commands to the shard's statistics."""
-        handle.command_counts[0] += len(self._commands)
+        handle.command_counts[self._connection.session.cluster_view] += len(self._commands)
         caller = SingleCaller(self._connection, on_reply, self._done)
         caller.size = sum(map(len, operation))
         return caller

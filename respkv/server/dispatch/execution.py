@@ -226,15 +226,13 @@ class Execution(MultiStepCall):
         plan, replies = self._plan, self._replies
         for position, shard, index in plan.keyed:
             replies[position] = self._result(shard, index)
-        for position, parts, indexes in plan.fanned_out:
-            request = plan.requests[position]
-            assert request.spec.fan_out is not None
+        for position, strategy, parts, indexes in plan.fanned_out:
             results = [self._result(shard, index) for (shard, _), index in zip(parts, indexes, strict=True)]
-            replies[position] = request.spec.fan_out.merge(request.args, parts, results, slot_of)
+            replies[position] = strategy.merge(plan.requests[position].args, parts, results, slot_of)
         for position, error in plan.rejected:
             replies[position] = error
         by_command = self._timekeeper.stats.by_command
-        for position, _, _ in chain(plan.keyed, plan.fanned_out):
+        for position in chain((each[0] for each in plan.keyed), (each[0] for each in plan.fanned_out)):
             request, reply = plan.requests[position], replies[position]
             by_command[request.spec].calls += 1
             if isinstance(reply, RespError):

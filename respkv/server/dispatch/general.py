@@ -6,8 +6,9 @@ executed.
 
 The standalone view (`port`) acts as a single Redis server: it routes by key, and passes whatever may use several shards
 to the *cross-shard route*, which executes it atomically. The cluster view (`cluster-port`) answers MOVED and CROSSSLOT
-as a Redis Cluster node does, and its keyspace-wide commands cover the shards that this node leads. After READONLY, a
-client of the cluster view also reads from this node's follower replicas, which may be stale.
+as a Redis Cluster node does, and its keyspace-wide commands cover this node's shards. After READONLY, a client of the
+cluster view also reads from this node's follower replicas, which may be stale. The reads that those cannot serve, such
+as blocking ones and transactions, are forwarded to the leader.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import structlog
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
+from respkv.commands.core.fanout import FanOut, Part
 from respkv.commands.core.table import COMMANDS, Spec, find, resolve, spec_keys
 from respkv.commands.waiting import Wait, wait_of
 from respkv.config.live import Live
@@ -40,6 +42,8 @@ from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.slow_path import IN_TRANSACTION, OTHER_DATABASE
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait, Submit
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
+from respkv.server.dispatch.cluster_scripts import ClusterScripts
+from respkv.server.dispatch.cluster_view import ClusterView
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.cross_shard_wait import CrossShardWait
 from respkv.server.dispatch.fanout import FanOutCall
@@ -70,6 +74,8 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_ON, REPLY_SKIP
 from respkv.server.session.transaction import Transaction
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import finish
+from respkv.shard.protocol.runs import TENTATIVE
 
 log = structlog.get_logger()
 
@@ -95,6 +101,7 @@ class GeneralRoute:
         router: SlotRouter,
         gate: Gate,
         cross_shard: CrossShardRoute,
+        view: ClusterView,
         access: Access,
         hooks: Hooks,
         timekeeper: Timekeeper,
@@ -106,6 +113,8 @@ class GeneralRoute:
         self._router = router
         self._gate = gate
         self._cross_shard = cross_shard
+        self._view = view
+        self._scripts = ClusterScripts(view, cross_shard)
         self._access = access
         self._hooks = hooks
         self._timekeeper = timekeeper
@@ -159,9 +168,12 @@ class GeneralRoute:
         if transaction is None:
             if call.spec.kind != "data":
                 return call.spec.name == "backup|cut"
-            return self._cross_shard.takes_command(session, call)
-        is_exec = call.spec.name == "exec"
-        return is_exec and self._cross_shard.takes_transaction(session, transaction.requests, session.watched.values())
+            return (self._scripts if session.cluster_view else self._cross_shard).takes_command(session, call)
+        if call.spec.name != "exec":
+            return False
+        if session.cluster_view:
+            return self._scripts.takes_transaction(session, transaction.requests)
+        return self._cross_shard.takes_transaction(session, transaction.requests, session.watched.values())
 
     def _execute(self, batch: PipelineBatch, call: Call | RespError, args: list[bytes]) -> None:
         """Runs and times a call, or reports the error of resolving it. `args` is the command as the client sent it."""
@@ -249,7 +261,7 @@ class GeneralRoute:
 
         Raises RespError if its keys may not be used together, or if admission control refuses it (OOM, MISCONF).
         """
-        session = connection.session
+        session, request = connection.session, Request(spec, args)
         if "no_multi" in spec.flags:
             raise errors.not_in_multi()
         if spec.kind == "data":
@@ -259,12 +271,16 @@ class GeneralRoute:
                 check_keys(keys)
                 self._cross_shard.check_admission(spec, args)
             elif keys:
-                check_admission(self._router.owning_shard(session, keys, any_slot=spec.fan_out is not None), spec, args)
+                is_read = session.readonly and self._hooks.is_read(request)
+                handle = self._router.owning_shard(session, keys, any_slot=spec.fan_out is not None, is_read=is_read)
+                check_admission(handle, spec, args)
+            elif request.is_keyless_fan_out:
+                self._view.check(session, request)
         elif spec.name == "select":
             with suppress(RespError):  # SELECT reports the error when it runs
                 transaction.database = parse_database(self._config.config, session, "select", args[1])
         try:
-            transaction.add(Request(spec, args))
+            transaction.add(request)
         finally:
             if transaction.bytes + connection.parser.pending_bytes > self._config.config.client_query_buffer_bytes:
                 log.warning("client_query_buffer_limit", client=session.id, bytes=transaction.bytes)
@@ -310,7 +326,7 @@ class GeneralRoute:
             check_keys(keys)
             self._cross_shard.check_admission(spec, args)
             return partial(CrossShardWait, call, wait, self._cross_shard)
-        handle = self._router.owning_shard(session, keys, any_slot=False)
+        handle = self._router.owning_shard(session, keys, any_slot=False, is_read=spec.is_readonly)
         check_admission(handle, spec)
         return partial(ShardWait, call.connection, handle, for_shard(session, args))
 
@@ -329,22 +345,52 @@ class GeneralRoute:
         elif keys:
             common = router.common_shard(session, keys, any_slot=spec.fan_out is not None)
             if common is None:
-                return self._fan_out(call, router.owning_handles)
+                assert spec.fan_out is not None
+                return self._fan_out(call, spec.fan_out, router.split(spec.fan_out, args, router.owning_handles))
             handle = common
-        elif spec.fan_out is None:  # the key count is wrong, and any shard can report that
-            return self._run_on(call, router.handles[0])
+        elif spec.fan_out is None:  # a script, a command such as FUNCTION LIST, or a wrong key count
+            handle = router.handles[self._view.default_shard(session)]
         else:
-            return self._fan_out(call, router.keyless_targets(session, spec))
-        if session.cluster_view:
-            allows_stale = session.readonly and spec.is_readonly and not is_restricted_script(session, spec)
-            if allows_stale and _serves_stale_reads(handle):
-                assert handle.machine is not None
-                try:
-                    return handle.machine.read(for_shard(session, args), stale=True)
-                except ReadNeedsLog:  # a hash field has expired, and only the leader can remove it
-                    return self._run_on(call, handle)
-            router.check_owner(session, slot_of(keys[0]))
-        return self._run_on(call, handle)
+            self._view.check(session, call)
+            return self._fan_out(call, *self._view.split(session, call))
+        return self._run_in_cluster_view(call, handle, keys) if session.cluster_view else self._run_on(call, handle)
+
+    def _run_in_cluster_view(self, call: Call, handle: ShardHandle, keys: Sequence[bytes]) -> Reply | Later:
+        """Redirects a command of a Redis Cluster client, or executes it, starting on the shard of `handle`."""
+        spec, session = call.spec, call.session
+        is_read = session.readonly and self._hooks.is_read(call)
+        is_stale = bool(keys) and session.readonly and spec.is_readonly and _serves_stale_reads(handle)
+        if keys and not is_stale:
+            self._router.check_owner(session, slot_of(keys[0]), is_read=is_read)
+        flags = 0
+        if spec.group == "scripting" and self._scripts.may_span(session, call):
+            if self._scripts.takes_command(session, call):
+                return self._cross_shard.execute(call)
+            flags = TENTATIVE
+        if is_stale and not is_restricted_script(session, spec):
+            assert handle.machine is not None
+            with suppress(ReadNeedsLog):  # a hash field has expired, and only the leader can remove it
+                reply = handle.machine.read(for_shard(session, call.args, flags=flags), stale=True)
+                return self._scripts.checked(call, reply) if flags else reply
+        return self._try_on(call, handle) if flags else self._run_on(call, handle)
+
+    def _try_on(self, call: Call, handle: ShardHandle) -> Later:
+        """Submits a script to one shard, which rolls it back if it needs another."""
+        spec, session = call.spec, call.session
+        args = for_shard(session, call.args, flags=TENTATIVE)
+        needs_log = spec.is_write or is_restricted_script(session, spec)
+        if needs_log:
+            check_admission(handle, spec, args)
+        self._timekeeper.is_remote = not handle.leads
+        handle.command_counts[session.cluster_view] += 1
+        caller = self._scripts.caller_for(call)
+        caller.pending += 1  # prevents completion within the submission
+        if needs_log or has_writes_in_flight(call.connection, call.batch, handle):
+            handle.write(caller, 0, args)
+        else:
+            handle.read(caller, 0, args)
+        finish(caller)
+        return LATER
 
     def _run_on(self, call: Call, handle: ShardHandle) -> Reply | Later:
         """Executes a command on one shard: through the Raft log, as a local read, or as a read at the leader."""
@@ -369,12 +415,10 @@ class GeneralRoute:
             return reply
         return LATER
 
-    def _fan_out(self, call: Call, handles: Sequence[ShardHandle]) -> Reply | Later:
-        """Splits a command among the given shards and submits the parts."""
-        connection, spec, strategy = call.connection, call.spec, call.spec.fan_out
-        assert strategy is not None
-        parts = self._router.split(strategy, call.args, handles)
-        if not parts:
+    def _fan_out(self, call: Call, strategy: FanOut, parts: list[Part]) -> Reply | Later:
+        """Submits the parts of a command that `strategy` has split among shards."""
+        connection, spec = call.connection, call.spec
+        if not parts:  # the client knows that this node has no slots
             return strategy.merge(call.args, parts, [], slot_of)
         targets = [self._router.handles[shard] for shard, _ in parts]
         if spec.is_write:

@@ -54,6 +54,11 @@ class Hooks:
         pause.hold(connection)
         return True
 
+    def is_read(self, request: Request) -> bool:
+        """Returns whether a data command cannot write: it is read-only, or runs a script with the `no-writes` flag."""
+        spec = request.spec
+        return spec.is_readonly or (spec.group == "scripting" and bool(self._declares_no_writes(request.args)))
+
     def _declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
         """Returns whether the command runs a script with the `no-writes` flag, or None if the script is unknown."""
         scripts = self._scripts()

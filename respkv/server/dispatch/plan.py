@@ -4,11 +4,11 @@ If all keys, including watched ones, are on one shard, that shard executes the c
 Otherwise they take the *cross-shard route* together: shard 0 coordinates a two-phase commit. Server commands, such as
 PING or CLIENT, run on this node at the end.
 
-There is no cross-shard route for Redis Cluster clients, or in a cluster that still uses version 1 of the peer protocol
-and disk formats, so all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL,
-FLUSHDB) is then split into one *part* per shard. The shard with the keys goes first, and executes its parts atomically
-with the other commands. Unless it aborts the transaction, each other shard then executes its own parts as one
-operation. A transaction with only server commands may watch keys on several shards.
+Redis Cluster clients take the cross-shard route only for scripts, and a cluster that still uses version 1 of the peer
+protocol and disk formats has none, so all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN,
+RANDOMKEY, FLUSHALL, FLUSHDB) is then split into one *part* per shard. The shard with the keys goes first, and executes
+its parts atomically with the other commands. Unless it aborts the transaction, each other shard then executes its own
+parts as one operation. A transaction with only server commands may watch keys on several shards.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from contextlib import suppress
 from itertools import chain
 
 from respkv import errors
-from respkv.commands.core.fanout import Part
+from respkv.commands.core.fanout import FanOut, Part
 from respkv.commands.core.table import Spec, spec_keys
 from respkv.commands.keys.sort import SORTS
 from respkv.config import Config
@@ -26,7 +26,10 @@ from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
+from respkv.server.dispatch.cluster_scripts import ClusterScripts
+from respkv.server.dispatch.cluster_view import ClusterView
 from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import check_admission
 from respkv.server.events.flushes import FLUSHES, flush_logger
@@ -61,7 +64,7 @@ class Plan:
         work: the commands and watched keys of each shard, by shard ID.
         first: the shards that execute first. If one of them aborts, nothing else is executed.
         keyed: (position, shard, index in the shard's result) for each command with keys.
-        fanned_out: (position, parts, each part's index in its shard's result) for each keyspace-wide command.
+        fanned_out: (position, strategy, parts, each part's index in its shard's result) for each keyspace-wide command.
         local: the positions of the server commands.
         rejected: (position, error) for each command that fails a check at EXEC, such as the client's ACL rules.
         databases: the selected database after each command.
@@ -75,27 +78,35 @@ class Plan:
         watched: Collection[Watched],
         *,
         cross_shard: CrossShardRoute,
+        view: ClusterView,
+        hooks: Hooks,
         access: Access,
         config: Config,
     ) -> None:
         self._session = session = connection.session
         self._router = router = cross_shard.router
         self.cross_shard = cross_shard
+        self._view = view
         self._config = config
         self.requests = requests
         self.work: dict[int, ShardWork] = {}
         self.keyed: list[tuple[int, int, int]] = []
-        self.fanned_out: list[tuple[int, list[Part], list[int]]] = []
+        self.fanned_out: list[tuple[int, FanOut, list[Part], list[int]]] = []
         self.local: list[int] = []
         self.rejected: list[tuple[int, Reply]] = []
         self.databases: list[int] = []
         self.flushes: list[tuple[int, Callable[[Reply], None]]] = []
         keys = [spec_keys(each.spec, each.args) if each.spec.kind == "data" else () for each in requests]
         self.is_cross_shard = cross_shard.takes_transaction(session, requests, watched)
+        if not self.is_cross_shard:
+            is_read = session.readonly and all(hooks.is_read(each) for each in requests if each.spec.kind == "data")
+            self._find_shards(watched, keys, is_read=is_read)
+        if session.cluster_view:
+            self._check_keyless()
+            self.is_cross_shard = ClusterScripts(view, cross_shard).takes_transaction(session, requests)
         if self.is_cross_shard:
+            self.work.clear()
             self._work_of(COORDINATOR_SHARD).watched += watched
-        else:
-            self._find_shards(watched, keys)
         self.first = list(self.work)
         self._shard_of_slot = router.shard_of_slot
         database = session.database
@@ -113,18 +124,28 @@ class Plan:
             self.databases.append(database)
         self._check_admission()
 
-    def _find_shards(self, watched: Collection[Watched], keys: Sequence[Sequence[bytes]]) -> None:
+    def _find_shards(self, watched: Collection[Watched], keys: Sequence[Sequence[bytes]], *, is_read: bool) -> None:
         """Adds the shards of the watched keys and of the commands' `keys` to `work`.
 
         Raises CROSSSLOT if the keys may not be used together, and MOVED if a Redis Cluster client must use another
-        node.
+        node. `is_read` means that the transaction cannot write, so that a replica may serve it.
         """
         for each in watched:
             self._work_of(self._router.shard_of(client_key(each.key)[1])).watched.append(each)
         if any(keys):
-            self._work_of(self._router.owning_shard(self._session, list(chain.from_iterable(keys))).shard)
+            named = list(chain.from_iterable(keys))
+            self._work_of(self._router.owning_shard(self._session, named, is_read=is_read).shard)
         if len(self.work) > 1 and any(request.spec.kind == "data" for request in self.requests):
             raise errors.cross_slot()
+
+    def _check_keyless(self) -> None:
+        """Raises EXECABORT if this node's role has changed since a keyspace-wide command was queued."""
+        try:
+            for request in self.requests:
+                if request.is_keyless_fan_out:
+                    self._view.check(self._session, request)
+        except RespError as error:
+            raise errors.exec_abort_because(error) from None
 
     @property
     def others(self) -> list[int]:
@@ -143,7 +164,7 @@ class Plan:
         return work
 
     def _assign(self, position: int, request: Request, has_keys: bool, database: int) -> None:
-        spec, args, router = request.spec, request.args, self._router
+        spec, args = request.spec, request.args
         if spec.kind == "server":
             self.local.append(position)
             return
@@ -151,21 +172,20 @@ class Plan:
             check_databases(self._config, self._session, request)
         if spec.name in FLUSHES:
             self.flushes.append((position, flush_logger(self._session, spec.name, database)))
-        # Without keys or a fan-out strategy, the key count is wrong, and any shard can report that.
         if has_keys or spec.fan_out is None or self.is_cross_shard:
-            shard = next(iter(self.work), 0)
+            shard = next(iter(self.work)) if self.work else self._view.default_shard(self._session)
             self.keyed.append((position, shard, self._work_of(shard).add(spec, sent_by(database, b"", args))))
             return
-        parts = router.split(spec.fan_out, args, router.keyless_targets(self._session, spec))
+        strategy, parts = self._view.split(self._session, request)
         indexes = [self._work_of(shard).add(spec, sent_by(database, b"", words)) for shard, words in parts]
-        self.fanned_out.append((position, parts, indexes))
+        self.fanned_out.append((position, strategy, parts, indexes))
 
     def _check_admission(self) -> None:
         """Raises EXECABORT if a shard refuses one of its commands, for example because memory or disk space is low."""
         if all(handle.restriction is None for handle in self._router.owning_handles):
             return
         assigned = [(position, shard) for position, shard, _ in self.keyed]
-        assigned += [(position, shard) for position, parts, _ in self.fanned_out for shard, _ in parts]
+        assigned += [(position, shard) for position, _, parts, _ in self.fanned_out for shard, _ in parts]
         try:
             for position, shard in assigned:
                 request = self.requests[position]

@@ -91,6 +91,9 @@ class ScriptBridge:
     def has_one_database(self) -> bool:
         return self._config.config.cluster_databases == 1
 
+    def has_one_master(self) -> bool:
+        return len(self._router.masters()) == 1
+
     def load_on_other_shards(self, body: bytes) -> None:
         for handle in self._router.owning_handles:
             if handle.shard != self._shard and handle.restriction is None:

@@ -288,10 +288,8 @@ def _stale_percent(sources: MetricSources) -> float:
 
 
 def replication(sources: MetricSources) -> Fields:
-    """Returns the replication section. Raft replicates the shards, so every node reports a master without replicas."""
+    """Returns the replication section, without its first fields, which depend on the client's view."""
     return {
-        "role": "master",
-        "connected_slaves": 0,
         "master_failover_state": "no-failover",
         "master_replid": sources.process.run_id,
         "master_replid2": "0" * 40,

@@ -17,3 +17,8 @@ class Request(msgspec.Struct, eq=False):
 
     spec: Spec
     args: list[bytes]
+
+    @property
+    def is_keyless_fan_out(self) -> bool:
+        """Whether the command has no keys and applies to several shards, as DBSIZE and SCRIPT LOAD do."""
+        return self.spec.fan_out is not None and not self.spec.key_specs

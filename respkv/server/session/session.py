@@ -52,6 +52,9 @@ class Session:
         self.subscriptions: Subscriptions | None = None
         self.tracker: TrackingState | None = None
         self.monitors = False
+        # What the client knows of the slot map (`respkv.server.dispatch.cluster_view`).
+        self.opened_generation = self.map_generation = self.refused_generation = 0
+        self.known_masters: frozenset[str] | None = None
         # One callback per command that CLIENT UNBLOCK can end, oldest first. True ends the command with an error.
         self.blocked: list[Callable[[bool], None]] = []
         self.reset(user=user, authenticated=authenticated)

@@ -52,6 +52,9 @@ class ScriptServer(Protocol):
     def has_one_database(self) -> bool:
         """Whether Redis Cluster clients may use only database 0."""
 
+    def has_one_master(self) -> bool:
+        """Whether one node is the master of all slots for Redis Cluster clients."""
+
     def load_on_other_shards(self, body: bytes) -> None:
         """Loads a script on all other shards."""
 
@@ -90,6 +93,9 @@ class NoServer:
     def has_one_database(self) -> bool:
         return True
 
+    def has_one_master(self) -> bool:
+        return True
+
     def load_on_other_shards(self, body: bytes) -> None:
         """Does nothing, because there are no other shards."""
 
@@ -113,6 +119,7 @@ _BUILT_IN: Final[dict[str, Callable[[list[bytes]], Reply]]] = {
     "ping": lambda args: args[1] if len(args) > 1 else PONG,
 }
 """The server commands that can be answered without a server."""
+_WHOLE_KEYSPACE: Final = frozenset(("dbsize", "flushall", "flushdb"))
 _PUBLISHING: Final = frozenset(("publish", "spublish"))
 
 
@@ -219,6 +226,7 @@ class Script(msgspec.Struct, eq=False):
                 self._require_own_shard(spec, keys)
             if self.host.clustered:
                 self._require_one_slot(keys)
+                self._require_own_keyspace(spec)
         except RespError as restriction:
             server.failed(spec or COMMANDS.get(name), restriction, ran=False)
             return restriction.with_traceback(None)
@@ -262,6 +270,12 @@ class Script(msgspec.Struct, eq=False):
             self.slots |= slots
             if len(self.slots) > 1:
                 raise errors.generic("Script attempted to access keys that do not hash to the same slot")
+
+    def _require_own_keyspace(self, spec: Spec) -> None:
+        """Raises RespError if the command would count or delete the keys of other masters than the client's."""
+        if spec.name in _WHOLE_KEYSPACE and self.host.other_shards is not None and not self.server.has_one_master():
+            name = spec.name.upper()
+            raise errors.generic(f"{name} is not allowed from a script that may use several shards; send it directly")
 
     def _permitted(self, words: list[bytes]) -> Spec:
         """Resolves a command. Raises RespError if the script may not call it."""

@@ -1,0 +1,81 @@
+"""ROLE, and the role that HELLO and INFO replication report.
+
+In the standalone view, every node is a master without replicas, because it serves all keys. In the cluster view, a node
+has the role and the replicas that CLUSTER NODES shows. INFO raft shows its Raft role in each shard.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from respkv.commands.core.table import command
+from respkv.reply import Reply
+from respkv.server.dispatch.call import Call
+from respkv.server.host.endpoints import Endpoints
+from respkv.server.routing import SlotRouter
+from respkv.server.session.session import Session
+
+
+def master_of_this_node(session: Session, router: SlotRouter) -> str | None:
+    """Returns the node whose replica this node is to a client, or None if it is a master."""
+    return router.master_of(router.node) if session.cluster_view else None
+
+
+def _replicas(session: Session, router: SlotRouter) -> list[str]:
+    """Returns the connected nodes that are this node's replicas to a client."""
+    return list(filter(router.is_reachable, router.replicas_of(router.node))) if session.cluster_view else []
+
+
+def _offset(router: SlotRouter, node: str) -> int:
+    """Returns the replication offset of this node or of one of its replicas: the sum of its log indexes."""
+    groups = [handle.group for handle in router.handles if handle.group is not None]
+    return sum(max(0, group.applied - group.lag().get(node, 0)) for group in groups)
+
+
+@command(
+    "ROLE",
+    kind="server",
+    arity=1,
+    flags="fast loading stale noscript",
+    group="server",
+    since="2.8.12",
+    categories="admin dangerous",
+    summary="Return this node's role: `master`, or in the cluster view the role that CLUSTER NODES shows",
+)
+def role(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
+    session, offset = call.session, _offset(router, router.node)
+    master = master_of_this_node(session, router)
+    if master is not None:
+        endpoint = endpoints.of(master, session)
+        state = b"connected" if router.is_reachable(master) else b"connect"
+        return [b"slave", endpoint.ip.encode(), endpoint.port, state, offset]
+    replicas = {name: endpoints.of(name, session) for name in _replicas(session, router)}
+    rows = [[each.ip.encode(), b"%d" % each.port, b"%d" % _offset(router, name)] for name, each in replicas.items()]
+    return [b"master", offset, rows]
+
+
+def role_fields(session: Session, router: SlotRouter, endpoints: Endpoints) -> dict[str, Any]:
+    """Returns the fields of INFO replication that depend on the role."""
+    master = master_of_this_node(session, router)
+    if master is None:
+        replicas = _replicas(session, router)
+        fields = {"role": "master", "connected_slaves": len(replicas)}
+        for number, name in enumerate(replicas):
+            each, offset = endpoints.of(name, session), _offset(router, name)
+            fields[f"slave{number}"] = f"ip={each.ip},port={each.port},state=online,offset={offset},lag=0"
+        return fields
+    endpoint, offset, is_up = endpoints.of(master, session), _offset(router, router.node), router.is_reachable(master)
+    return {
+        "role": "slave",
+        "master_host": endpoint.ip,
+        "master_port": endpoint.port,
+        "master_link_status": "up" if is_up else "down",
+        "master_last_io_seconds_ago": 0 if is_up else -1,
+        "master_sync_in_progress": int(any(map(router.is_copying, router.listed_shards()))),
+        "slave_read_repl_offset": offset,
+        "slave_repl_offset": offset,
+        "slave_priority": 100,
+        "slave_read_only": 1,
+        "replica_announced": 1,
+        "connected_slaves": 0,
+    }

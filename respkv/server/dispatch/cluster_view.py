@@ -1,0 +1,215 @@
+"""Decides which shards a command without keys, such as SCAN or FLUSHALL, applies to in the cluster view.
+
+A client sends such a command to each master in its *slot map*, the reply to CLUSTER SLOTS or the like. The command
+names no slot, so nothing redirects a client whose map is outdated, and leaders move far more often than Redis masters
+do. A connection's *former shards* are those that this node has ceased to be the master of since the connection was
+opened or last asked for the map. Its client may still expect them here.
+
+- A command that may apply to a shard twice, such as SCAN or FLUSHALL, also covers the former shards.
+- A command that may not, such as DBSIZE, is refused once with CLUSTERDOWN, on which clients reload their map.
+- Either is refused once on a connection that was given a map whose masters no longer suffice.
+- A replica answers reads for the shards that it is listed for, and refuses writes with READONLY.
+
+A node cannot tell that a map is outdated if all of the client's connections are newer than the change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+from zlib import crc32
+
+from respkv import errors
+from respkv.cluster.slots import slot_of
+from respkv.commands.core.args import scan_cursor
+from respkv.commands.core.fanout import SCAN, FanOut, Part, SlotOf
+from respkv.commands.core.table import Spec
+from respkv.reply import Reply, RespError
+from respkv.server.routing import SlotRouter
+from respkv.server.session.request import Request
+from respkv.server.session.session import Session
+
+_ONCE_PER_SHARD: Final = frozenset(("dbsize", "keys", "function|load", "function|delete", "function|restore"))
+# A script may execute on any shard, because shard 0 coordinates those that use several.
+_ON_ALL_SHARDS: Final = frozenset(("script|load", "script|flush", "script|kill", "function|kill"))
+_POSITIONS: Final = 1 << 42  # `respkv.keyspace.cursor` uses the lower bits of a cursor
+_TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaScript number
+
+
+class ClusterView:
+    """Remembers which shards this node has been the master of, and routes keyless commands accordingly.
+
+    A *generation* is a number that grows whenever this node ceases to be the master of some slots.
+
+    Attributes:
+        has_several_shards: this node was listed for more than one shard when `observe` was last called.
+    """
+
+    def __init__(self, router: SlotRouter) -> None:
+        self.has_several_shards = False
+        self._router = router
+        self._shard_of_slot = router.shard_of_slot
+        self._generation = 0
+        self._mastered: set[int] = set()
+        self._lost_in: dict[int, int] = {}  # by shard: the last generation in which this node lost some of its slots
+
+    # -- slot maps
+
+    def observe(self) -> None:
+        """Records changes of leaders and slot owners. Call it periodically."""
+        router = self._router
+        if self._shard_of_slot is not router.shard_of_slot:
+            self._observe_moved_slots()
+        for shard in router.topology.owning_shards:
+            leader = router.reachable_leader(shard)
+            if leader == router.node:
+                self._mastered.add(shard.id)
+            elif leader is not None and shard.id in self._mastered:
+                self._mastered.remove(shard.id)
+                self._lose(shard.id)
+        self.has_several_shards = len(router.listed_shards()) > 1
+
+    def _observe_moved_slots(self) -> None:
+        before, self._shard_of_slot = self._shard_of_slot, self._router.shard_of_slot
+        for source, target in sorted(set(zip(before, self._shard_of_slot, strict=True))):
+            if source != target and source in self._mastered:
+                self._lose(target)
+            elif source in self._lost_in:
+                self._lost_in[target] = max(self._lost_in[source], self._lost_in.get(target, 0))
+
+    def _lose(self, shard: int) -> None:
+        self._generation += 1
+        self._lost_in[shard] = self._generation
+
+    def connected(self, session: Session) -> None:
+        """Records a new connection, whose client is assumed to have the current slot map."""
+        self.observe()
+        session.opened_generation = session.map_generation = session.refused_generation = self._generation
+
+    def map_sent(self, session: Session) -> None:
+        """Records that a client is being sent the current slot map."""
+        self.observe()
+        masters = self._router.masters()
+        session.map_generation = session.refused_generation = self._generation
+        session.known_masters = frozenset(masters)
+        self._mastered.update(shard.id for shard in masters.get(self._router.node, ()))  # even during an election
+
+    def former_shards(self, generation: int) -> list[int]:
+        """Returns the shards with slots that this node has lost after `generation`, and has not regained."""
+        self.observe()
+        router = self._router
+        return [
+            shard.id
+            for shard in router.topology.owning_shards
+            if self._lost_in.get(shard.id, 0) > generation and router.owner(shard) != router.node
+        ]
+
+    def expected_shards(self, session: Session) -> list[int]:
+        """Returns the shards that a client may expect on this node: the listed ones and its former shards."""
+        return sorted({*self._router.listed_shards(), *self.former_shards(session.map_generation)})
+
+    def default_shard(self, session: Session) -> int:
+        """Returns the shard for a command that has no keys and is not split, such as FUNCTION LIST or some scripts."""
+        return min(self._router.listed_shards(), default=0) if session.cluster_view else 0
+
+    # -- commands that are split among shards
+
+    def check(self, session: Session, request: Request) -> None:
+        """Raises READONLY or CLUSTERDOWN if this node cannot do what a client means by a keyless command."""
+        router, spec = self._router, request.spec
+        if not session.cluster_view or spec.name in _ON_ALL_SHARDS or spec.name == "swapdb":  # SWAPDB always fails
+            return
+        if "write" in spec.flags and router.master_of(router.node) is not None:
+            raise RespError("READONLY You can't write against a read only replica.")
+        is_under_way = spec.fan_out is SCAN and request.args[1] != b"0"  # a new map would come too late
+        if len(router.owning_handles) > 1 and not is_under_way and self._is_outdated(session, spec):
+            session.refused_generation, session.known_masters = self._generation, None
+            raise _masters_changed()
+        knows_no_slots = session.known_masters is not None and router.node not in session.known_masters
+        if not (knows_no_slots or spec.group == "scripting" or self._shards_for(session, spec)):
+            raise errors.cluster_down("this node serves no slots; reload the slot map and use the masters in it")
+
+    def _is_outdated(self, session: Session, spec: Spec) -> bool:
+        """Whether the client may have a map with which the command would miss a shard, or apply to one twice."""
+        known, is_once = session.known_masters, spec.name in _ONCE_PER_SHARD
+        has_lost = bool(self.former_shards(session.refused_generation))
+        if known is None or self._router.node not in known:
+            return is_once and has_lost
+        masters = self._router.masters().keys()
+        return (has_lost or masters != known) if is_once else not masters <= known
+
+    def _shards_for(self, session: Session, spec: Spec) -> list[int]:
+        if spec.name in _ONCE_PER_SHARD and len(self._router.owning_handles) > 1:
+            return self._router.listed_shards()
+        return self.expected_shards(session)
+
+    def split(self, session: Session, request: Request) -> tuple[FanOut, list[Part]]:
+        """Splits a keyless command that has passed `check`. Returns the strategy that merges the parts, and the parts.
+
+        In the standalone view, the command applies to all shards. Raises RespError.
+        """
+        router, spec, args, strategy = self._router, request.spec, request.args, request.spec.fan_out
+        assert strategy is not None
+        shards = list(router.ownership.owning)
+        if session.cluster_view and spec.name not in _ON_ALL_SHARDS:
+            own = self._shards_for(session, spec)
+            if strategy is SCAN:
+                return self._split_scan(args, own)
+            if own or spec.group != "scripting":  # a node without slots manages the scripts of all shards
+                shards = own
+            if spec.name in _ONCE_PER_SHARD and spec.is_readonly and len(router.owning_handles) > 1:
+                strategy = _Adjusted(strategy, lambda reply: self._if_still_listed(own, reply))
+        return strategy, strategy.split(args, slot_of, router.topology.slots, shards)
+
+    def _if_still_listed(self, shards: list[int], reply: Reply) -> Reply:
+        """Discards the reply of a read that has waited for an election which another node won, and will answer too."""
+        return reply if shards == self._router.listed_shards() else _masters_changed()
+
+    def _split_scan(self, args: list[bytes], shards: list[int]) -> tuple[FanOut, list[Part]]:
+        """Splits SCAN. The cursor's upper bits are a tag that identifies the slots with which the iteration began.
+
+        If they have changed, the iteration continues on all shards: the new master may have passed this position
+        already, or may be unknown to the client.
+        """
+        tag = self._tag_of(shards)
+        sent_tag, position = divmod(scan_cursor(args[1]), _POSITIONS)
+        if 0 < sent_tag < _TAGS:
+            args = [args[0], b"%d" % position, *args[2:]]
+        if position and sent_tag != tag:
+            shards, tag = list(self._router.ownership.owning), 0
+
+        def with_tag(reply: Reply) -> Reply:
+            assert isinstance(reply, list) and isinstance(reply[0], bytes)  # noqa: PT018
+            return reply if reply[0] == b"0" else [b"%d" % (tag * _POSITIONS + int(reply[0])), reply[1]]
+
+        return _Adjusted(SCAN, with_tag), SCAN.split(args, slot_of, self._router.topology.slots, shards)
+
+    def _tag_of(self, shards: list[int]) -> int:
+        """Returns a hash of the slots of `shards`, or 0 if they are all slots."""
+        topology = self._router.topology
+        if len(shards) == len(topology.owning_shards):
+            return 0
+        epochs = [(shard, topology.shards[shard].slot_epoch) for shard in shards]
+        return 1 + crc32(repr(epochs).encode()) % (_TAGS - 1)
+
+
+class _Adjusted(FanOut):
+    """Merges replies as `strategy` does, and passes the result through `adjust` unless it is an error."""
+
+    def __init__(self, strategy: FanOut, adjust: Callable[[Reply], Reply]) -> None:
+        self.iterates_keyspace = strategy.iterates_keyspace
+        self._strategy = strategy
+        self._adjust = adjust
+
+    def split(
+        self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
+    ) -> list[Part]:
+        return self._strategy.split(args, slot_of, shard_of_slot, shards)
+
+    def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf) -> Reply:
+        reply = self._strategy.merge(args, parts, replies, slot_of)
+        return reply if isinstance(reply, RespError) else self._adjust(reply)
+
+
+def _masters_changed() -> RespError:
+    return errors.cluster_down("the masters have changed; reload the slot map and send the command to each of them")
