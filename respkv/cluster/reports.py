@@ -65,6 +65,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         refilling: the shards that its map places on it, but in which it is not a Raft voter yet.
         incarnation: the random id of its journal.
         no_room: why it accepts no more data, as a clause such as "its disk is nearly full"; empty if it does.
+        shortages: the resources that `no_room` is about: "disk", "memory" or "files". Earlier releases omit them.
+        is_disk_critical: less than half of its `disk-headroom-bytes` is free.
         handover_problem: why it has postponed the running migration's handover as shard 0's leader, if it has.
     """
 
@@ -80,6 +82,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     refilling: tuple[int, ...] = ()
     incarnation: str = ""
     no_room: str = ""
+    shortages: tuple[str, ...] = ()
+    is_disk_critical: bool = False
     handover_problem: str = ""
 
 
@@ -99,7 +103,7 @@ class ClusterView:
         return node in self.versions
 
     def has_room(self, node: str) -> bool:
-        """Returns false if `node` has reported that its disk or memory is full."""
+        """Returns false if `node` has reported that it is short of disk space, memory or file descriptors."""
         return node not in self.reports or not self.reports[node].no_room
 
     @cached_property

@@ -51,6 +51,7 @@ from respkv.server.events import flushes, peer_messages
 from respkv.server.host import acks, endpoints
 from respkv.server.host.process import NodeControl
 from respkv.server.limits import eviction
+from respkv.server.limits.degradation import Degradation
 from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.membership import reports
 from respkv.server.membership.changes import Changes
@@ -293,6 +294,9 @@ class NodeCore:
             environment.worker,
             environment.disk,
         )
+        self._degradation = Degradation(
+            self.config.node, self.replicas, self._headroom, server.evictor, environment.now
+        )
         changes = Changes(
             self.config,
             self.maps,
@@ -303,7 +307,7 @@ class NodeCore:
             cluster_id=lambda: self.vetting.manifest.cluster,
             new_id=manifest.new_id,
             incarnation=identity.incarnation,
-            no_room=self._why_no_room,
+            add_shortages=self._degradation.extend_report,
             sync_journal=self.journal_sync.request,
             now=environment.now,
             unix_ms=self.time_of_day.now_ms,
@@ -319,11 +323,6 @@ class NodeCore:
         )
         server.attach(shared_users, changes, verifier)
         return server
-
-    def _why_no_room(self) -> str:
-        if self._headroom.is_low:
-            return "less than disk-headroom-bytes are free"
-        return "it has reached maxmemory or max-data-bytes" if self.server.evictor.is_full else ""
 
     def _register_handlers(self) -> HandlerRegistry:
         server, handlers = self.server, HandlerRegistry(self.handles)
@@ -431,6 +430,7 @@ class NodeCore:
             self.server.tick()
             self.server.shared_users.tick()
             self.server.changes.tick()
+            self._degradation.tick(self.server.changes.view())
             self.server.readiness.tick()
             for handle in self.handles:
                 handle.tick()

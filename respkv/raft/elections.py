@@ -45,6 +45,7 @@ class Elections:
         last_leader_contact: when this replica last heard from a leader.
         prevotes: during a PreVote, the proposed term and the replicas that have granted it.
         accepts_leadership: false once this node is shutting down and must not become the leader.
+        campaigns_last: this replica campaigns only after the election timeouts of the others have expired.
         stopping_peers: the other replicas that are shutting down. Each is forgotten when its connection closes.
         transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
     """
@@ -55,6 +56,7 @@ class Elections:
         self.last_leader_contact = NEVER if is_only_voter else Clock.now()
         self.prevotes: tuple[int, set[str]] | None = None
         self.accepts_leadership = True
+        self.campaigns_last = False
         self.stopping_peers: set[str] = set()
         self.transferred_term = -1
         self._shard = shard
@@ -118,7 +120,8 @@ class Elections:
 
     def tick(self, now: float) -> None:
         core = self._core
-        if core.election_deadline > now or self._is_timeout_extended or not self._may_campaign:
+        delay_s = 2 * core.timing.election_min if self.campaigns_last else 0.0
+        if core.election_deadline + delay_s > now or self._is_timeout_extended or not self._may_campaign:
             return
         if not core.other_voters:
             self._campaign()

@@ -92,6 +92,7 @@ class Group:
         core: the PySyncObj instance, which holds the term, the role and the indexes. For use within `respkv.raft`.
         leader: whether this replica is the leader.
         learners: the nodes that have reported that they may not vote yet, because they are new or have lost data.
+        degraded: the nodes that should lead only if no other can, because they are short of a resource.
         lease_until: on a leader, the time until which reads may be served locally.
         confirmed: the latest time at which a majority is known to have followed this leader.
         configuration, configuration_index: the configuration in effect and its log index (0 for the initial members).
@@ -158,6 +159,7 @@ class Group:
             role_changed=self._on_role_change,
         )
         self.learners = core.learners
+        self.degraded: frozenset[str] = frozenset()
         self.replicator = Replicator(shard, core, send)
         self.follower = Follower(shard, core, send, self.on_entries)
         self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)
@@ -255,6 +257,11 @@ class Group:
         """On a leader, returns whether the replica on node `name` could take over once it has the whole log."""
         is_available = self.core.is_connected(name) and name not in self.elections.stopping_peers
         return name in self.core.other_voters and is_available and name not in self.learners
+
+    def successor(self) -> str | None:
+        """On a leader, returns the most up-to-date node that could take over. Degraded nodes rank last."""
+        candidates = filter(self.may_lead, self.core.other_voters)
+        return min(candidates, key=lambda name: (name in self.degraded, -self.core.matched(name)), default=None)
 
     # -- operations
 
@@ -359,9 +366,8 @@ class Group:
     def start_over(self) -> None:
         """Empties the log after the state machine lost its data. The replica votes again only once it has caught up."""
         if self.leader:
-            candidates = [name for name in self.core.nodes if self.may_lead(name)]
-            if candidates:
-                self.elections.name_transferee(max(candidates, key=self.core.matched))
+            if (successor := self.successor()) is not None:
+                self.elections.name_transferee(successor)
             self.core.resign()
         self.core.end_campaign()
         self.log.lose()

@@ -32,6 +32,7 @@ class Member(NamedTuple):
             status is `VOTER` if it may vote, `LEARNER` while it is refilled, and `STRANGER` or `NEW` if it is wiped or
             new.
         lag: the number of entries that it has not acknowledged.
+        is_degraded: the node should lead only if no other can.
     """
 
     is_connected: bool = False
@@ -40,6 +41,7 @@ class Member(NamedTuple):
     status: VoterStatus | None = None
     incarnation: str = ""
     lag: int = 0
+    is_degraded: bool = False
 
     @property
     def is_healthy(self) -> bool:
@@ -201,7 +203,8 @@ def _leave(situation: Situation) -> Step:
     removal = _remove_one_of([situation.leader], situation)
     if isinstance(removal, Wait):
         return removal
-    return TransferTo(next(name for name in situation.target if situation.members[name].is_healthy))
+    candidates = [name for name in situation.target if situation.members[name].is_healthy]
+    return TransferTo(min(candidates, key=lambda name: situation.members[name].is_degraded))
 
 
 def _remove_one_of(names: list[str], situation: Situation) -> Step:

@@ -34,7 +34,7 @@ from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Resource, Restriction, strictest
+from respkv.shard.pipeline.admission import Admission, Origin, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
@@ -130,6 +130,7 @@ class ShardHandle:
         self.leader_role: LeaderRole | None = None
         self.wake = self._wake_without_replica = wake
         self.hooks = hooks = ServerHooks()
+        self.admission = Admission()
         self.restriction: Restriction | None = None  # the strictest of `restrictions`
         # Like `restriction`, but without BUSY, because scripts executed with the busy one may still write.
         self.resource_restriction: Restriction | None = None
@@ -236,6 +237,9 @@ class ShardHandle:
         self.track_usage(None)
         for resource in ("disk", "files", "shard"):
             self.refuse(resource, None)
+        self.refuse("disk", None, "majority")
+        self.refuse("memory", None, "majority")
+        self.waive(False)
         self.inflight.refuse_stale(-1)
         self.inflight.lose_log("this node's replica was removed")
         self.blocked.register_again()
@@ -316,12 +320,23 @@ class ShardHandle:
         """The size of all writes that have no outcome yet, for back-pressure."""
         return self.batcher.size + self.inflight.pending_bytes
 
-    def refuse(self, resource: Resource, restriction: Restriction | None) -> None:
+    def refuse(self, resource: Resource, restriction: Restriction | None, origin: Origin = "node") -> None:
         """Sets which commands are rejected because of `resource`, such as a full disk; None lifts the restriction.
 
         If several resources have a restriction, the strictest one applies.
         """
-        self.restrictions[resource] = restriction
+        if self.admission.record(resource, origin, restriction):
+            self._update_restrictions(resource)
+
+    def waive(self, is_waived: bool) -> None:
+        """Sets whether commands are admitted although this node is short of a resource."""
+        if is_waived != self.admission.is_waived:
+            self.admission.is_waived = is_waived
+            self._update_restrictions(*self.restrictions)
+
+    def _update_restrictions(self, *resources: Resource) -> None:
+        for resource in resources:
+            self.restrictions[resource] = self.admission.in_force(resource)
         self.restriction = strictest(self.restrictions.values())
         self.resource_restriction = strictest(
             (self.restrictions["disk"], self.restrictions.get("files"), self.restrictions["memory"])

@@ -22,6 +22,7 @@ from pathlib import Path
 from respkv.fileio.disk import Disk
 
 FOREVER = float("inf")
+AMPLE_BYTES = 1 << 50
 Image = dict[str, bytes]  # the content of each file, by relative path
 
 
@@ -112,6 +113,7 @@ class SimDisk(Disk):
         self._rng = rng
         self._page_bytes = page_bytes
         self._number = 0
+        self.reported_free_bytes = AMPLE_BYTES
         self._fds: dict[int, _File] = {}
         self._names: dict[str, _File] = {}
         self._durable_names: dict[str, _File] = {}
@@ -119,8 +121,8 @@ class SimDisk(Disk):
         root.mkdir(parents=True, exist_ok=True)
 
     def free_bytes(self, directory: Path) -> int:
-        """Returns a huge value: this disk is full only when a fault is injected."""
-        return 1 << 50
+        """Returns `reported_free_bytes`. Writes do not lower it, and fail only when a fault is injected."""
+        return self.reported_free_bytes
 
     # -- faults
 

@@ -10,6 +10,7 @@ from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
 from tests.sim.aimed_faults import aim_at_migration, aim_at_round, miss_the_gate
 from tests.sim.data_loss import DATA_LOSS
+from tests.sim.degraded import degrade, free_disk
 from tests.sim.node import SimNode
 from tests.sim.operator_mistakes import MISTAKES, restore_own_directory
 from tests.sim.world import World
@@ -217,6 +218,16 @@ def _disk_error(world: World, rng: random.Random) -> None:
         node.disk.fails[rng.choice(("sync", "sync", "write", "rename", "create"))] = rng.randint(1, 20)
 
 
+def _low_disk(world: World, rng: random.Random) -> None:
+    node = _some_node(world, rng)
+    if node is not None:
+        degrade(node, rng.choice((0.9, 0.9, 0.4, 0.1)))
+
+
+def _disk_freed(world: World, rng: random.Random) -> None:
+    free_disk(rng.choice(list(world.nodes.values())))
+
+
 def _corrupt_record(world: World, rng: random.Random) -> None:
     """Corrupts a live record on disk."""
     node = world.bad_disk
@@ -257,6 +268,8 @@ _FAULTS: dict[str, Fault] = {
     "wall clock": _wall_clock,
     "slow disk": _slow_disk,
     "disk error": _disk_error,
+    "low disk": _low_disk,
+    "disk freed": _disk_freed,
     "corruption": _corrupt_record,
     "round step": aim_at_round,
     "migration step": aim_at_migration,

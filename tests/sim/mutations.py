@@ -61,6 +61,7 @@ from respkv.storage.cache import ReadCache
 from tests.sim import (  # noqa: F401 - they register bugs
     cluster_mutations,
     cross_shard_mutations,
+    degraded_mutations,
     forwarding_mutations,
     gate_mutations,
     membership_mutations,

@@ -47,11 +47,15 @@ SHARD_REQUESTS = {"add shard": 5.0, "remove shard": 4.0, "rebalance": 2.0, "canc
 # Faults that destroy one node's data (`tests.sim.data_loss`), in the scenarios that change members.
 DATA_LOSS = {"disk loss": 6.0, "machine loss": 2.0}
 
+# Faults that make a node short of disk space (`tests.sim.degraded`), as shares of the weight of all other faults.
+DEGRADATION = {"low disk": 0.15, "disk freed": 0.1}
+
 CHANGES_FROM = 100_000_000  # the first seed that changes members
 CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
 MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
 LARGE_CLUSTER_FROM = 390_000_000  # the first of those seeds with `LARGE_CLUSTER_NODES` nodes
 LARGE_CLUSTER_NODES = 30
+DEGRADED_FROM = 400_000_000  # the first seed with degraded nodes
 SLOTS = 64  # a small keyspace makes scans of all slots cheap
 
 LARGE_VALUES: dict[str, Any] = {
@@ -117,6 +121,7 @@ class Scenario:
     watch_delay_s: float = 0.0  # the maximum delay between WATCH and EXEC
     inherits: bool = False  # the journals start with uncommitted entries of version 0.1.0
     mistakes: bool = False  # an operator mixes up the nodes' directories
+    degrades: bool = False  # nodes run short of disk space
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
     request_s: float = 1.0  # the maximum time between two requests
@@ -195,6 +200,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:
         scenario = replace(scenario, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
         scenario = _with_changes(_with_mistakes(_with_more_kinds(scenario, seed), seed), seed)
         scenario = _with_migrations(_with_cross_shard_workload(scenario, seed), seed)
+        scenario = _with_degraded_nodes(scenario, seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -328,6 +334,14 @@ def _with_migrations(scenario: Scenario, seed: int) -> Scenario:
     if rng.random() < 0.5:
         return replace(scenario, staging_s=0.5, kinds=(*scenario.kinds, *HIDDEN_KEY_KINDS))
     return scenario
+
+
+def _with_degraded_nodes(scenario: Scenario, seed: int) -> Scenario:
+    """Adds low disk space to the 100 million seeds from `DEGRADED_FROM` on, and to 7 in 23 higher ones."""
+    if seed < DEGRADED_FROM or (seed >= DEGRADED_FROM + CHANGES_FROM and seed % 23 >= 7):
+        return scenario
+    faults = {name: share * sum(scenario.faults.values()) for name, share in DEGRADATION.items()}
+    return replace(scenario, degrades=True, faults=scenario.faults | faults, leader_stays=False)
 
 
 def _with_large_cluster(scenario: Scenario) -> Scenario:

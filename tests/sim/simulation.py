@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from respkv.cluster.map import NEWEST_VERSION
-from tests.sim import directed, disk, list_check, model, operator_mistakes, seams, watch_check
+from tests.sim import degraded, directed, disk, list_check, model, operator_mistakes, seams, watch_check
 from tests.sim.aimed_faults import AimedFaults
 from tests.sim.changes import Operator
 from tests.sim.clients import Client
@@ -109,6 +109,8 @@ def _run(world: World) -> None:
     else:
         _inject_faults(world, operator)
     _end_faults(world)
+    if scenario.degrades:
+        degraded.check_availability(world)
     operator.finish()
     _serve_all(world)
     last_reads = _read_all(world)

@@ -16,7 +16,14 @@ import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim.mutations import MUTATIONS
-from tests.sim.scenario import CHANGES_FROM, CROSS_SHARD_FROM, LARGE_CLUSTER_FROM, MIGRATIONS_FROM, choose
+from tests.sim.scenario import (
+    CHANGES_FROM,
+    CROSS_SHARD_FROM,
+    DEGRADED_FROM,
+    LARGE_CLUSTER_FROM,
+    MIGRATIONS_FROM,
+    choose,
+)
 from tests.sim.seams import Worker
 
 SEEDS = range(60, 80)  # fixed, so that the suite is repeatable; `make sim` explores new ones
@@ -24,6 +31,7 @@ CHANGE_SEEDS = 12
 CROSS_SHARD_SEEDS = range(CROSS_SHARD_FROM + 47, CROSS_SHARD_FROM + 57)
 MIGRATION_SEEDS = range(MIGRATIONS_FROM + 5, MIGRATIONS_FROM + 12)
 LARGE_CLUSTER_SEED = LARGE_CLUSTER_FROM + 1
+DEGRADED_SEEDS = range(DEGRADED_FROM, DEGRADED_FROM + 4)
 MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
@@ -75,6 +83,14 @@ def test_a_shard_is_added_to_a_large_cluster() -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     assert choose(LARGE_CLUSTER_SEED).nodes == 30
     for event in ("completed: shard add", "fault after", "misses the gate"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_shards_stay_writable_with_a_degraded_node() -> None:
+    result = simulate("seeds", str(DEGRADED_SEEDS.start), str(DEGRADED_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("node_degraded", "leadership_given_up", "writable despite a degraded node"):
         assert event in last_line(result)
 
 

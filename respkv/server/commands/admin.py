@@ -90,10 +90,17 @@ def failover(call: Call, router: SlotRouter, replicas: LocalReplicas, peers: Pee
         chosen = addresses.get(target)
         if chosen is None:
             raise errors.generic("FAILOVER target HOST and PORT is not a replica.")
+    _transfer_leadership(replicas, chosen)
+    return OK
+
+
+def _transfer_leadership(replicas: LocalReplicas, chosen: str | None) -> None:
+    for replica in replicas:
+        if degraded := replica.transfers.degraded_successor(chosen):
+            raise errors.generic(f"FAILOVER target {degraded} is degraded; `respkv status` shows the cause.")
     for replica in replicas:
         if replica.group.leader:
             replica.transfers.start(chosen)
-    return OK
 
 
 @command(

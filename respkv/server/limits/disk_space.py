@@ -10,6 +10,8 @@ A delete writes a few bytes, and frees space only when its data files are merged
 low, the shards reclaim it one at a time: a merge copies live data before it frees anything, so there may not be space
 for two. Merges leave the last quarter free for the journal (the Raft logs) and for the removal of expired and evicted
 keys, which is never refused.
+
+`respkv.server.limits.degradation` waives these restrictions for a shard that a healthy node can lead.
 """
 
 from __future__ import annotations
@@ -58,6 +60,7 @@ class DiskSpaceMonitor:
 
     Attributes:
         is_low: less than `disk-headroom-bytes` were free at the last poll.
+        is_critical: less than half of that was free.
     """
 
     def __init__(self, live: Live, disk: Disk, handles: Sequence[ShardHandle]) -> None:
@@ -65,7 +68,7 @@ class DiskSpaceMonitor:
         self._disk = disk
         self._handles = handles
         self._usage_known = True
-        self.is_low = False
+        self.is_low = self.is_critical = False
         self._reclaimed = 0  # reclaim requests so far; selects the next engine round-robin
 
     def poll(self) -> None:
@@ -86,6 +89,7 @@ class DiskSpaceMonitor:
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
         restriction = restriction_for(free, config.disk_headroom_bytes)
+        self.is_critical = restriction is not None and restriction.least < Growth.ADDS
         if self.is_low is not (restriction is not None):
             self.is_low = restriction is not None
             log.warning("disk_nearly_full" if restriction else "disk_has_room_again", free_bytes=free)

@@ -13,6 +13,7 @@ Above a limit, each leader chooses *victims* (keys to evict) in its own shards, 
 the excess and of the growth expected before the next poll, and replicates their removal. With `noeviction`, or if the
 policy finds no victim in the shards led here, commands flagged `denyoom` get `-OOM`; reads and deletes continue. A
 leader announces that its shard is full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
+`respkv.server.limits.degradation` covers replicas whose limits or usage differ.
 """
 
 from __future__ import annotations
@@ -147,6 +148,7 @@ class Evictor:
         self._log_factor, self._decay_minutes = 10, 1
         self._evicting: set[int] = set()  # shards with an eviction in flight
         self._full = False
+        self._announcing: set[int] = set()  # the shards that this node has announced as full
         self._announced_full: dict[int, float] = {}  # shard -> when its leader last announced that it is full
         self._next_announcement_at = 0.0
         self._over_since: float | None = None
@@ -236,11 +238,24 @@ class Evictor:
         began_at = time.perf_counter()
         led = [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
         # A shard that is receiving or giving away slots may have no victims, while the other shards' leaders evict.
-        found = not led or (len(led) < len(self._replicas) and all(map(_is_migrating, led)))
+        found = len(led) < len(self._replicas) and all(map(_is_migrating, led)) if led else self._leaders_can_evict()
         for replica in led:
             found = self._evict(replica) or found
         self._record_latency("eviction-cycle", time.perf_counter() - began_at)
         return found
+
+    def _leaders_can_evict(self) -> bool:
+        """On a node that leads no shard, returns whether its replicas hold keys that the policy evicts.
+
+        A full node needs them in every shard. Otherwise it would regain the shard that has none, and be full again.
+        """
+        has_victims = (
+            _is_migrating(replica)
+            or replica.cleanup.is_removing
+            or bool(victims(replica.machine.db, self._policy, 1, 1, self._rng))
+            for replica in self._replicas
+        )
+        return not self._replicas or (all(has_victims) if self._full else any(has_victims))
 
     def _evict(self, replica: Replica) -> bool:
         """Proposes the eviction of the shard's share of the excess. Returns False if there is no victim."""
@@ -269,18 +284,26 @@ class Evictor:
     # -- admission control
 
     def _set_full(self, full: bool) -> None:
-        now = Clock.now()
-        led = [replica.shard.id for replica in self._replicas if replica.group.leader]
-        if full != self._full or (full and now >= self._next_announcement_at):
-            self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
-            for shard in led:
-                self._broadcast(ShardFull(shard, full).wire())
         self._full = full
         own = {replica.shard.id for replica in self._replicas} if full else set()
         restriction = _DATA_FULL if self._data.is_exceeded and not self._memory.is_exceeded else _FULL
         for handle in self._handles:
-            refuse = handle.shard in own or handle.shard in self._announced_full
-            handle.refuse("memory", restriction if refuse else None)
+            handle.refuse("memory", restriction if handle.shard in own else None)
+            handle.refuse("memory", restriction if handle.shard in self._announced_full else None, "leader")
+        self._announce()
+
+    def _announce(self) -> None:
+        """Tells the other nodes which of the shards led here are full, and which have stopped being so."""
+        now = Clock.now()
+        full = {each.shard for each in self._handles if each.admission.in_force("memory", ("node", "majority"))}
+        led = {shard for shard in full if self._handles[shard].leads}
+        for shard in sorted(self._announcing - full):
+            self._broadcast(ShardFull(shard, False).wire())
+        if led and (led != self._announcing or now >= self._next_announcement_at):
+            self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
+            for shard in sorted(led):
+                self._broadcast(ShardFull(shard, True).wire())
+        self._announcing = led
 
     def _expire_announcements(self) -> None:
         """Expires `ShardFull` announcements that were not repeated: the leader is gone, or the shard is not full."""

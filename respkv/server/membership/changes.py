@@ -91,7 +91,7 @@ class Changes:
         cluster_id: returns the cluster id stored in the node's data directory, or "".
         new_id: returns a random cluster id.
         incarnation: the random id of the node's journal.
-        no_room: returns why the node accepts no more data, or "".
+        add_shortages: adds the resources that the node is short of to its report.
 
     Attributes:
         extend_report: adds the state of the running slot migration to this node's report.
@@ -110,7 +110,7 @@ class Changes:
         cluster_id: Callable[[], str],
         new_id: Callable[[], str],
         incarnation: str,
-        no_room: Callable[[], str],
+        add_shortages: Callable[[Report], Report],
         sync_journal: Callable[[], None],
         now: Callable[[], float],
         unix_ms: Callable[[], int],
@@ -123,7 +123,7 @@ class Changes:
         self._replicas = replicas
         self._new_id = new_id
         self._incarnation = incarnation
-        self._no_room = no_room
+        self._add_shortages = add_shortages
         self._now = now
         self._record = MapRecord(maps, handles, journal, cluster_id, sync_journal)
         self._reports = Reports(config.node, peers, unix_ms, maps.mark)
@@ -304,7 +304,7 @@ class Changes:
             self._maps.offer(durable)
         replica = self._replicas().get(0)
         self._record.poll(replica)
-        self._reports.publish(self.extend_report(self._own_report()))
+        self._reports.publish(self.extend_report(self._add_shortages(self._own_report())))
         view = self._reports.view()
         is_coordinator = replica is not None and replica.group.readable
         if is_coordinator:
@@ -326,7 +326,6 @@ class Changes:
             epoch=maps.current.topology.epoch,
             synced_revision=self._record.synced_revision,
             incarnation=self._incarnation,
-            no_room=self._no_room(),
             shards=self._led_shards(),
             refilling=tuple(
                 shard.id

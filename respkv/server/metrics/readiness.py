@@ -18,7 +18,7 @@ A node that starts without its data becomes ready only when its replicas vote ag
 stop the next node too early and lose the majority. Replicas that are added or repaired later do not affect readiness,
 because the node keeps serving by forwarding commands to the leader.
 
-A node that refuses writes because its disk or memory is full is still ready: it serves reads and deletes.
+A degraded node is still ready: it forwards writes to a healthy leader, or else serves reads and deletes.
 """
 
 from __future__ import annotations
@@ -169,6 +169,11 @@ class Readiness:
         if not self._has_been_ready:
             self._has_been_ready = self.problem() is None
 
+    @property
+    def defers_to_healthy_node(self) -> bool:
+        """Whether this node is degraded and leaves its roles to a healthy one."""
+        return any(handle.admission.is_waived for handle in self._handles)
+
     def problem(self) -> str | None:
         """Returns why the node is not ready, or None if it is."""
         if self.phase is not None:
@@ -177,10 +182,18 @@ class Readiness:
         contacts = [contact for contact in self._contacts.values() if contact.shard.tokens]
         for contact in contacts:
             if reason := contact.problem(now):
-                return reason
+                return reason + self._awaited_nodes()
         if not self._access.known:
-            return "starting: waiting for the cluster's ACL users"
+            return "starting: waiting for the cluster's ACL users" + self._awaited_nodes()
         for contact in () if self._has_been_ready else contacts:
             if contact.shard.id in self._own_shards and contact.is_refilling:
                 return f"starting: the replica of shard {contact.shard.id} is being refilled"
         return None
+
+    def _awaited_nodes(self) -> str:
+        """Names the replicas that are not connected, but only while nobody can log in and find them in INFO."""
+        if self._access.known:
+            return ""
+        replicas = {name for contact in self._contacts.values() for name in contact.shard.replicas}
+        missing = sorted(name for name in replicas if name != self._node and name not in self._links)
+        return f"; start or reconnect {', '.join(missing)}" if missing else ""

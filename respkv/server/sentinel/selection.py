@@ -33,7 +33,7 @@ class Candidate(NamedTuple):
     """An available node. Candidates compare field by field, and the smallest is the master.
 
     Attributes:
-        is_leaving: the node is being removed from the cluster.
+        is_leaving: the node is being removed from the cluster, or is degraded while another is healthy.
         since_ms: when the node became available, in Unix milliseconds.
         tls_port: its `tls-port`; 0 if clients use its ordinary `port`.
     """

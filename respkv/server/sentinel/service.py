@@ -121,6 +121,7 @@ class Sentinel:
     def _update_status(self, *, is_ready: bool) -> None:
         members, change = {node.id for node in self._router.topology.nodes}, self._maps.current.change
         is_leaving = change is not None and self._router.node in change.leaving
+        is_leaving = is_leaving or self._readiness.defers_to_healthy_node
         self._selection.update(members, wall_ms(), is_ready=is_ready, is_leaving=is_leaving)
         status, peers = self._selection.status, self._peers
         for peer in peers.links:

@@ -279,9 +279,8 @@ class Coordinator:
     def _transfer_leadership(self, unreachable: int) -> None:
         group = self._home.group
         assert group is not None
-        lag = {name: lag for name, lag in group.lag().items() if group.may_lead(name)}
-        if lag and group.transferring is None:
+        target = group.successor()
+        if target is not None and group.transferring is None:
             self._may_transfer_at = self._ticks + TRANSFER_BACKOFF_TICKS
-            target = min(lag, key=lag.__getitem__)
             log.info("coordinator_cannot_reach_shard", shard=unreachable, leadership_to=target)
             group.transfer(target)

@@ -11,7 +11,7 @@ A batch is a group of client commands that is replicated as a unit. It consists 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, get_args
 
 from respkv.commands.core.table import Growth
 from respkv.reply import RespError
@@ -20,12 +20,42 @@ from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import Ops, Run
 from respkv.shard.state.restriction import Restriction
 
-__all__ = ["Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
+__all__ = ["Admission", "Origin", "Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
 
 Resource = Literal["disk", "files", "memory", "shard"]
 """What can cause writes to be refused. "files" means that the data files use too many file descriptors, and "shard"
 that a long script keeps the shard busy (BUSY).
 """
+
+Origin = Literal["node", "leader", "majority"]
+"""Who lacks a resource: this node, the shard's leader, or so many voters that no majority has it."""
+
+
+class Admission:
+    """The restrictions that one node has recorded for one shard.
+
+    Attributes:
+        is_waived: this node's own shortages reject nothing (`respkv.server.limits.degradation`).
+    """
+
+    def __init__(self) -> None:
+        self.is_waived = False
+        self._recorded: dict[tuple[Resource, Origin], Restriction | None] = {}
+
+    def record(self, resource: Resource, origin: Origin, restriction: Restriction | None) -> bool:
+        """Sets or, with None, lifts a restriction. Returns whether that changed it."""
+        is_changed = self._recorded.get((resource, origin)) != restriction
+        self._recorded[resource, origin] = restriction
+        return is_changed
+
+    def is_short_of(self, resource: Resource) -> bool:
+        """Whether this node itself lacks `resource`, even if the restriction is waived."""
+        return self._recorded.get((resource, "node")) is not None
+
+    def in_force(self, resource: Resource, origins: Iterable[Origin] = get_args(Origin)) -> Restriction | None:
+        """Returns the strictest restriction for `resource` that comes from one of `origins` and is not waived."""
+        waived = "node" if self.is_waived and resource != "shard" else None
+        return strictest(self._recorded.get((resource, origin)) for origin in origins if origin != waived)
 
 
 def strictest(restrictions: Iterable[Restriction | None]) -> Restriction | None:

@@ -1,7 +1,8 @@
-"""Starts the leadership transfers of one replica: for leader placement, on corruption and before a shutdown.
+"""Starts the leadership transfers of one replica: for placement, on a degraded or corrupt node, and before a shutdown.
 
 Leader placement (`Placement`) chooses the node that should lead: the shard's first replica, or the node through which
-most commands arrive. `respkv.raft.elections` carries out a transfer.
+most commands arrive. `respkv.raft.elections` carries out a transfer. A degraded node
+(`respkv.server.limits.degradation`) receives leadership only from a leader that must go and has no other successor.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from respkv.shard.replica.placement import Placement
 log = structlog.get_logger()
 
 RETRY_S: Final = 1.0
+DEGRADED_RETRY_S: Final = 3.0  # a failed transfer pauses writes for one election timeout
 PLACEMENT_LAG_ENTRIES: Final = 1000  # a follower that lags by this much is not made leader for placement
 
 
@@ -45,7 +47,7 @@ class LeaderTransfers:
 
     def on_elected(self) -> None:
         """Restarts leader placement after this replica has become the leader."""
-        self._elected_at = self._now()
+        self._elected_at = self._retry_at = self._now()
         self._handle.take_command_counts()
         self.placement.begin(self._node, self._group.elections.transferred_by, self._elected_at)
 
@@ -65,23 +67,39 @@ class LeaderTransfers:
         target = placement.target
         if now - self._elected_at < min_tenure_s or placement.is_backing_off(now):
             return
-        if self._may_lead(target) and self._has_caught_up(target):
+        if self._is_fit(target):
             event = "leadership_returned" if target == self._shard.replicas[0] else "leadership_follows_clients"
             log.info(event, shard=self._shard.id, to=target)
             placement.note_transfer(now)
             group.transfer(target)
 
+    def leave_degraded_node(self, cause: str) -> None:
+        """If this replica leads, transfers leadership to the first replica that is fit for it, once there is one."""
+        group, now = self._group, self._now()
+        if not group.leader or group.transferring is not None or self._role.is_suspended or now < self._retry_at:
+            return
+        target = next((name for name in self._shard.replicas if self._is_fit(name) and group.is_responsive(name)), None)
+        if target is not None:
+            self._retry_at = now + DEGRADED_RETRY_S
+            log.warning("leadership_given_up", shard=self._shard.id, to=target, reason=cause)
+            group.transfer(target)
+
+    def degraded_successor(self, to: str | None = None) -> str | None:
+        """Returns the node to which `start(to)` would transfer leadership if that node is degraded, otherwise None."""
+        target = self._successor(to)
+        return target if target in self._group.degraded else None
+
     def start(self, to: str | None = None) -> bool:
-        """Transfers leadership to node `to`, or else to the most up-to-date follower. Returns whether it started.
+        """Transfers leadership to node `to`, or else to the group's `successor`. Returns whether it started.
 
         A slow command that is still executing is aborted first, so that the node that sent the command learns of the
         abort before the new leader takes over, and can retry the command there.
         """
-        lag = {name: lag for name, lag in self._group.lag().items() if self._may_lead(name) and to in (None, name)}
-        if lag:
+        target = self._successor(to)
+        if target is not None:
             self._role.abandon_run()
-            self._group.transfer(min(lag, key=lag.__getitem__))
-        return bool(lag)
+            self._group.transfer(target)
+        return target is not None
 
     def start_or_retry(self) -> None:
         """Works like `start`, unless a transfer is in progress or this was tried within the last `RETRY_S`."""
@@ -95,6 +113,15 @@ class LeaderTransfers:
         if self._group.elections.accepts_leadership:
             self._group.elections.decline_leadership()
         self.start()
+
+    def _successor(self, to: str | None) -> str | None:
+        if not self._group.leader:
+            return None
+        return self._group.successor() if to is None else to if self._may_lead(to) else None
+
+    def _is_fit(self, name: str) -> bool:
+        """Whether node `name` can take over without delay, and would keep the leadership."""
+        return self._may_lead(name) and name not in self._group.degraded and self._has_caught_up(name)
 
     def _has_caught_up(self, name: str) -> bool:
         """A follower can need a snapshot although it lags by few entries, if those are large."""

@@ -239,6 +239,7 @@ class Membership:
             status=None if report is None else report.status,
             incarnation="" if report is None else report.incarnation,
             lag=group.log.last_index - group.matched(name),
+            is_degraded=name in group.degraded,
         )
 
     # -- joining

@@ -306,6 +306,7 @@ class StubGroup:
 
     def __init__(self) -> None:
         self.learners: set[str] = set()
+        self.degraded: set[str] = set()
         self.needs_snapshot: set[str] = set()
         self.connected = {"n2", "n3"}
         self.behind = {"n2": 0, "n3": 0}
@@ -314,6 +315,9 @@ class StubGroup:
 
     def may_lead(self, name: str) -> bool:
         return name in self.connected and name not in self.learners
+
+    def successor(self) -> str | None:
+        return min(filter(self.may_lead, self.behind), key=self.behind.__getitem__, default=None)
 
     def lag(self) -> dict[str, int]:
         return self.behind
@@ -325,6 +329,7 @@ class StubGroup:
         (lambda replica, group: None, ["n2"]),
         (lambda replica, group: group.connected.remove("n2"), []),
         (lambda replica, group: group.learners.add("n2"), []),
+        (lambda replica, group: group.degraded.add("n2"), []),
         (lambda replica, group: group.behind.update(n2=1000), []),
         (lambda replica, group: group.needs_snapshot.add("n2"), []),
         (lambda replica, group: setattr(group, "transferring", "n3"), []),
@@ -338,6 +343,7 @@ class StubGroup:
         "none",
         "no link",
         "learner",
+        "degraded",
         "lag",
         "needs a snapshot",
         "transfer",

@@ -1,0 +1,148 @@
+"""Keeps a shard writable while some of its nodes are degraded, and protects the majority that it needs.
+
+A node is *degraded* while it is short of disk space, memory or file descriptors, and for `RECOVERY_S` afterwards. Other
+nodes are *healthy*. Nodes learn each other's shortages from their reports. Each rule applies per shard:
+
+| voters                                  | effect                                                                   |
+| --------------------------------------- | ------------------------------------------------------------------------ |
+| one is healthy and connected            | a degraded node does not lead, and *waives* its own restrictions         |
+| none is                                 | the leader stays, and each node's restrictions apply                     |
+| no majority has memory or a disk to use | the leader refuses writes, even if it is healthy                         |
+
+A follower stores every committed write, so it would gain nothing by refusing those of its own clients. Its disk
+therefore keeps filling, and the node stops if that becomes full. The last rule lets this happen only to a minority.
+
+Replicas with equal limits reach them at almost the same time. A shortage therefore has only its local effect for the
+first `CONFIRM_S`, in which the reports of the other nodes arrive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+from msgspec.structs import replace
+
+from respkv import errors
+from respkv.cluster.reports import ClusterView, Report
+from respkv.commands.core.table import Growth
+from respkv.raft.group import Group
+from respkv.server.limits.disk_space import DiskSpaceMonitor
+from respkv.server.limits.eviction import Evictor
+from respkv.shard.pipeline.admission import Resource, Restriction
+from respkv.shard.replica.replica import Replica
+
+log = structlog.get_logger()
+
+CONFIRM_S: Final = 1.0
+RECOVERY_S: Final = 3.0  # keeps leadership from following usage that hovers around a limit
+
+CAUSES: Final[dict[Resource, str]] = {
+    "disk": "less than disk-headroom-bytes are free",
+    "memory": "it has reached maxmemory or max-data-bytes",
+    "files": "its data files use nearly all file descriptors",
+}
+"""The resources that a node can be short of, each with the clause that describes the shortage to an operator."""
+
+
+@dataclass
+class _Episode:
+    """A period in which a node is degraded, with the times of its first and its latest shortage."""
+
+    began_at: float
+    seen_at: float
+
+
+class Degradation:
+    """Tracks which nodes are degraded, and applies the module's rules to this node's `replicas`."""
+
+    def __init__(
+        self,
+        node: str,
+        replicas: Mapping[int, Replica],
+        disk: DiskSpaceMonitor,
+        evictor: Evictor,
+        now: Callable[[], float],
+    ) -> None:
+        self._node = node
+        self._replicas = replicas
+        self._disk = disk
+        self._evictor = evictor
+        self._now = now
+        self._episodes: dict[str, _Episode] = {}
+
+    def extend_report(self, report: Report) -> Report:
+        """Adds this node's current shortages to its report."""
+        is_short = {
+            "disk": self._disk.is_low,
+            "memory": self._evictor.is_full,
+            "files": any(each.handle.admission.is_short_of("files") for each in self._replicas.values()),
+        }
+        shortages = tuple(resource for resource in CAUSES if is_short[resource])
+        cause = " and ".join(CAUSES[resource] for resource in shortages)
+        return replace(report, no_room=cause, shortages=shortages, is_disk_critical=self._disk.is_critical)
+
+    def tick(self, view: ClusterView) -> None:
+        """Applies the rules to the latest reports. Call it about ten times per second."""
+        now = self._now()
+        self._track(view, now)
+        degraded = frozenset(self._episodes)
+        confirmed = {node for node, episode in self._episodes.items() if now - episode.began_at >= CONFIRM_S}
+        short = {node: report for node, report in view.reports.items() if report.no_room and node in confirmed}
+        for replica in self._replicas.values():
+            group, handle = replica.group, replica.handle
+            group.degraded = degraded
+            has_substitute = self._node in degraded and _has_healthy_voter(group, view)
+            group.elections.campaigns_last = has_substitute
+            is_waived = has_substitute and self._node in confirmed
+            handle.waive(is_waived)
+            if is_waived and self._node in short:
+                replica.transfers.leave_degraded_node(short[self._node].no_room)
+            # A degraded leader's own restrictions protect the majority, and end without waiting for any report.
+            protects = bool(short) and group.leader and (is_waived or self._node not in degraded)
+            handle.refuse("disk", _disk_restriction(group, view, short) if protects else None, "majority")
+            handle.refuse("memory", _memory_restriction(group, short) if protects else None, "majority")
+
+    def _track(self, view: ClusterView, now: float) -> None:
+        for node, report in view.reports.items():
+            if report.no_room:
+                if node not in self._episodes:
+                    log.warning("node_degraded", node=node, reason=report.no_room)
+                self._episodes.setdefault(node, _Episode(now, now)).seen_at = now
+        for node, episode in list(self._episodes.items()):
+            if now - episode.seen_at >= RECOVERY_S:
+                del self._episodes[node]
+                if node in view.reports:
+                    log.info("node_recovered", node=node)
+
+
+def _has_healthy_voter(group: Group, view: ClusterView) -> bool:
+    """Returns whether another voter is connected, and reports that it is healthy and not being refilled."""
+    healthy = (view.reports.get(node) for node in group.other_voters if node not in group.degraded)
+    return any(report is not None and group.shard not in report.refilling for report in healthy)
+
+
+def _disk_restriction(group: Group, view: ClusterView, short: Mapping[str, Report]) -> Restriction | None:
+    """Returns a restriction if the shard can commit only with a voter whose disk is about to fill up."""
+    voters = group.configuration.voters
+    critical = [node for node in voters if node in short and short[node].is_disk_critical]
+    usable = sum(view.is_alive(node) and node not in critical for node in voters)
+    if not critical or 2 * usable > len(voters):
+        return None
+    reason = (
+        f"less than half of disk-headroom-bytes is free on {', '.join(critical)}, which shard {group.shard} needs for"
+        " its majority, delete keys or free disk space"
+    )
+    return Restriction(errors.misconf(reason), Growth.REWRITES)
+
+
+def _memory_restriction(group: Group, short: Mapping[str, Report]) -> Restriction | None:
+    """Returns a restriction if half or more of the voters are at their limit.
+
+    Unlike a full disk, that does not stop a node, so the shard may rely on it while another voter is down.
+    """
+    voters = group.configuration.voters
+    full = sum(node in short and "memory" in short[node].shortages for node in voters)
+    return Restriction(errors.oom(), Growth.ADDS) if 2 * full >= len(voters) else None

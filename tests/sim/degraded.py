@@ -1,0 +1,78 @@
+"""Degraded nodes (`respkv.server.limits.degradation`): the fault, and the check that it does not stop a shard."""
+
+from __future__ import annotations
+
+import itertools
+
+from respkv.config import Config
+from tests.sim.clients import Client
+from tests.sim.disk import AMPLE_BYTES
+from tests.sim.invariants import Broken
+from tests.sim.model import Failure
+from tests.sim.node import SimNode
+from tests.sim.scenario import SLOTS
+from tests.sim.seams import few_slots
+from tests.sim.world import World
+
+SETTLE_S = 30.0
+REPLY_S = 10.0
+VOTERS_MIN = 3  # a smaller shard needs the degraded node for its majority
+
+
+def degrade(node: SimNode, share: float = 0.9) -> None:
+    """Leaves `share` of the headroom free on the node's disk."""
+    node.disk.reported_free_bytes = int(share * Config.disk_headroom_bytes)
+
+
+def free_disk(node: SimNode) -> None:
+    node.disk.reported_free_bytes = AMPLE_BYTES
+
+
+def is_written(world: World, through: SimNode, shard: int = 0) -> bool:
+    """Sets a new key of `shard` through a node, and returns whether that was acknowledged."""
+    client = Client(world, len(world.clients))
+    client.stopped = True
+    world.clients.append(client)
+    if not client.connect(through):
+        return False
+    keys = (b"probe%d.%d" % (client.number, number) for number in itertools.count())
+    client.send(
+        [[b"SET", next(key for key in keys if world.cluster_map.topology.slots[few_slots(key)] == shard), b"v"]]
+    )
+    (operation,) = client.waiting
+    world.run_until(lambda: not client.waiting, REPLY_S, "a write is answered")
+    return operation.outcome == "applied" and not isinstance(operation.reply, Failure)
+
+
+def check_availability(world: World) -> None:
+    """Checks that, with one degraded node and no other fault, healthy nodes lead and writes succeed through all nodes.
+
+    Afterwards no node is degraded.
+    """
+    victim = min(world.nodes.values(), key=lambda node: node.disk.reported_free_bytes)
+    for node in world.nodes.values():
+        free_disk(node)
+    degrade(victim, 0.1)
+    world.run(0.5)
+    for shard, name in itertools.product(world.shards, world.names):
+        end = world.now + SETTLE_S
+        while not _is_served(world, shard, name, victim):
+            if world.now >= end:
+                raise Broken(f"only {victim.name} is degraded, but it leads shard {shard} or writes via {name} fail")
+            world.run(0.5)
+    free_disk(victim)
+
+
+def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
+    """Whether a healthy node leads `shard` and a write through node `name` succeeds, or neither can be expected."""
+    topology, leader = world.cluster_map.topology, world.leader_of(shard)
+    if shard not in {topology.slots[slot] for slot in range(SLOTS)} or name not in world.nodes:
+        return True
+    if leader is None:
+        return False
+    if len(leader.group.configuration.voters) < VOTERS_MIN:
+        return True
+    if leader.node == victim.name or not is_written(world, world.nodes[name], shard):
+        return False
+    world.event_log.counts["writable despite a degraded node"] += 1
+    return True
