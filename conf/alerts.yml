@@ -35,12 +35,20 @@ groups:
           summary: The replicas of shard {{ $labels.shard }} hold different data.
           runbook_url: docs/operations.md#replicas-differ
 
+      - alert: RespkvWritesRejected
+        expr: max by (job, namespace, shard) (respkv_shard_rejects_writes and respkv_shard_is_leader == 1) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Shard {{ $labels.shard }} rejects writes, because its nodes lack disk space, memory or descriptors.
+          runbook_url: docs/limits.md#degraded-nodes
+
       - alert: RespkvDiskFull
         expr: respkv_disk_free_bytes < respkv_disk_headroom_bytes
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} rejects writes because its disk is nearly full."
+          summary: The disk of {{ $labels.instance }} is nearly full ({{ $value | humanize1024 }}B free).
           runbook_url: docs/operations.md#full-disk
 
       - alert: RespkvUnreachable
@@ -58,6 +66,14 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} will be full within six hours.
           runbook_url: docs/operations.md#full-disk
+
+      - alert: RespkvNodeDegraded
+        expr: respkv_degraded{resource!="disk"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is degraded, because it has reached its limit on {{ $labels.resource }}."
+          runbook_url: docs/limits.md#degraded-nodes
 
       - alert: RespkvNodeDown
         expr: min by (job, namespace, member) (respkv_member_up) == 0

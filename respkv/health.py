@@ -17,15 +17,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from respkv.admin.client import Address, connect
-from respkv.admin.tls import describe_error, explain_rejection, move_to_environment
+from respkv.admin.client import Address
+from respkv.admin.probe import readiness_problem
+from respkv.admin.tls import move_to_environment
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.redis_flags import redis_flags
 from respkv.system import platform
 
 TIMEOUT_S: Final = 3.0
-_RESPONSE_BYTES_MAX: Final = 4096
 
 
 def configuration(command: Sequence[str]) -> Config:
@@ -45,24 +45,7 @@ def _flag_pairs(given: Sequence[str]) -> dict[str, str]:
 
 def problem(config: Config, host: str) -> str | None:
     """Returns why the node cannot serve clients that connect to `host`, or None if it can. Raises ConfigError."""
-    address = Address(host, config.port).of_node(config)
-    try:
-        connection = connect(address, TIMEOUT_S)
-    except OSError as error:
-        return f"cannot connect to {address}: {describe_error(error)}"
-    hint = "" if address.tls is None else f"; {explain_rejection(address.tls_options)}"
-    try:
-        with connection, connection.makefile("rb") as response:
-            connection.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
-            status = response.readline(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
-            if not status.startswith("HTTP/"):  # the connection was refused with a RESP error
-                return status.removeprefix("-") or f"the server closed the connection{hint}"
-            if status.split()[1:2] == ["200"]:
-                return None
-            body = response.read(_RESPONSE_BYTES_MAX).partition(b"\r\n\r\n")[2]
-            return f"not ready: {body.decode(errors='replace').strip() or status}"
-    except OSError as error:
-        return f"no answer from {address}: {describe_error(error)}{'' if isinstance(error, TimeoutError) else hint}"
+    return readiness_problem(Address(host, config.port).of_node(config), TIMEOUT_S)
 
 
 def own_host() -> str:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from respkv.admin.addresses import lacks_tls_cluster_port, standalone_addresses
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
+from respkv.admin.probe import readiness_problem
 from respkv.cluster.status import ClusterStatus
 from respkv.cluster.status_info import from_info
 from respkv.cluster.topology import redis_id
@@ -18,6 +19,7 @@ from respkv.config.advice import cluster_warnings, overridden_warning
 from respkv.printable import printable
 
 _QUERIES_IN_FLIGHT: Final = 16
+_PROBE_TIMEOUT_S: Final = 2.0
 CLIENT_NAME: Final = "respkv-overview"
 """The client name of this module's connections. `respkv top` and the dashboard hide their slow log entries."""
 
@@ -30,6 +32,7 @@ class NodeStatus:
     node: str
     error: str = ""
     refuses: bool = False  # `error` is an error reply rather than a connection failure
+    is_loading: bool = False  # nobody can log in yet; `error` says what the node waits for
     info: dict[str, str] = field(default_factory=dict)
     shards: dict[int, dict[str, str]] = field(default_factory=dict)
     slow: list[Any] = field(default_factory=list)  # SLOWLOG GET entries
@@ -59,6 +62,19 @@ class NodeStatus:
     def not_ready(self) -> str:
         """Why the node responds but cannot serve clients; empty if it is ready or its release does not report that."""
         return printable(self.info.get("not_ready_reason", ""))
+
+    @property
+    def degraded(self) -> str:
+        """Which resources the node is short of, as a clause; empty if none."""
+        if "degraded_reason" not in self.info and self.info.get("writes_refused") == "1":  # an earlier release
+            return "it rejects writes for lack of disk space, memory or file descriptors, or during a long script"
+        return printable(self.info.get("degraded_reason", ""))
+
+    @property
+    def disk_free_bytes(self) -> int | None:
+        """The free space on its data directory's disk; None if it does not report that."""
+        value = self.info.get("disk_free_bytes")
+        return int(value) if value else None
 
 
 class Watcher:
@@ -202,6 +218,11 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
                     entries = client.call("SLOWLOG", "GET", str(slow))
                     status.slow = entries if isinstance(entries, list) else []
     except ClientError as error:
+        if error.code == "LOADING" and (problem := readiness_problem(address, _PROBE_TIMEOUT_S)):
+            text = (
+                f"{str(error).partition(';')[0]}, and is {problem}" if problem.startswith("not ready") else str(error)
+            )
+            return NodeStatus(str(address), str(address), text, refuses=True, is_loading=True, endpoint=address)
         return NodeStatus(str(address), str(address), str(error), bool(error.code), endpoint=address)
     return status
 

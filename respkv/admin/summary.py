@@ -21,6 +21,13 @@ from respkv.cluster.map import FIRST_VERSION
 from respkv.cluster.status import ChangeStatus, ClusterStatus, ShardStatus
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
+_REMEDIES: Final = {
+    "disk": "free or add disk space",
+    "memory": "delete keys or raise the limit",
+    "files": "raise `ulimit -n`",
+}
+
+NodeState = Literal["up", "degraded", "not ready", "refuses", "down"]
 
 
 class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,16 +35,18 @@ class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     `client_address` is the `host:port` at which it acts as a standalone Redis server. If there are several nodes,
     `address` is the one for Redis Cluster clients. The state `refuses` means that it replied with an error, such as
-    NOAUTH.
+    NOAUTH. `degraded` says which resources it is short of.
     """
 
     node: str
     address: str
     client_address: str | None
     zone: str | None
-    state: Literal["up", "not ready", "refuses", "down"]
+    state: NodeState
     error: str | None
     not_ready: str | None
+    degraded: str | None
+    disk_free_bytes: int | None
 
 
 class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,8 +131,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The whole cluster.
 
     Attributes:
-        healthy: every node in `nodes` is up and connected to the cluster, every shard has a leader, and no replicas
-            are known to differ.
+        healthy: every node in `nodes` is up, not degraded and connected to the cluster, every shard has a leader, and
+            no replicas are known to differ.
         cluster: None if no respkv node responded.
         down_since: the members that neither responded nor are connected to one that did, each with the earliest Unix
             time since which a responding node has had no connection to it.
@@ -157,7 +166,8 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     isolated = _isolation_warnings(nodes, views)
     links = isolated + _address_warnings(nodes, views)
     outages = _majority_warnings(shards, down_since) + _prepared_warnings(shards)
-    warnings = mismatches + outages + links + settings + idle + zones
+    shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
+    warnings = mismatches + outages + shortages + links + settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not mismatches and not isolated,
@@ -208,10 +218,18 @@ def _node(node: NodeStatus, newest: ClusterStatus | None) -> NodeSummary:
         address=node.address,
         client_address=client_address,
         zone=None if member is None else member.zone,
-        state="refuses" if node.refuses else "down" if node.error else "not ready" if node.not_ready else "up",
+        state=_state(node),
         error=node.error or None,
         not_ready=node.not_ready or None,
+        degraded=node.degraded or None,
+        disk_free_bytes=node.disk_free_bytes,
     )
+
+
+def _state(node: NodeStatus) -> NodeState:
+    if node.error:
+        return "refuses" if node.refuses else "down"
+    return "not ready" if node.not_ready else "degraded" if node.degraded else "up"
 
 
 def _with_port(node: NodeStatus, port: int) -> str:
@@ -304,6 +322,25 @@ def _prepared_warnings(shards: Sequence[ShardSummary]) -> list[str]:
         for shard in shards
         if shard.prepared_ms is not None and shard.prepared_ms >= PREPARED_WARNING_MS
     ]
+
+
+def _rejection_warnings(nodes: Sequence[NodeStatus], leaders: dict[int, str | None]) -> list[str]:
+    rejecting = [
+        shard
+        for node in nodes
+        for shard, values in node.shards.items()
+        if leaders.get(shard) == node.node and values.get("rejects")
+    ]
+    return [f"writes to {_shards(sorted(rejecting))} are rejected, because of degraded nodes"] if rejecting else []
+
+
+def _degraded_warning(node: NodeStatus) -> str:
+    shortages, cause = node.info.get("degraded", "").split("+"), node.degraded
+    if "disk" in shortages and node.disk_free_bytes is not None:
+        headroom_bytes = int(node.info["disk_headroom_bytes"])
+        cause += f" ({node.disk_free_bytes >> 20} MiB free, {headroom_bytes >> 20} MiB required)"
+    remedy = "; ".join(_REMEDIES[each] for each in shortages if each in _REMEDIES) or "see its log"
+    return f"{node.node} is degraded, because {cause}: {remedy}"
 
 
 def _links_to(name: str, views: Sequence[ClusterStatus]) -> dict[str, bool]:

@@ -35,7 +35,7 @@ def run(url: str, *, as_json: bool) -> int:
     summary = summarize(nodes)
     if as_json:
         print(json.dumps(as_data(nodes, summary), indent=2))
-    elif all(node.error for node in nodes):
+    elif all(node.error and not node.is_loading for node in nodes):
         print_error(with_login_hint(nodes[0].reason))
     else:
         _show(nodes, summary)
@@ -59,6 +59,10 @@ def describe_downtime(since: float) -> str:
     return f"down since {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(since))}"
 
 
+def describe_free_space(free_bytes: int | None) -> str:
+    return "" if free_bytes is None else human_bytes(free_bytes)
+
+
 def _show(nodes: list[NodeStatus], summary: Summary) -> None:
     out, cluster, change = console(), summary.cluster, summary.change
     out.print(_nodes_table(nodes, summary.nodes))
@@ -67,7 +71,8 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
             print(printable(f"{node.node}: {problem}"))
     for name, since in summary.down_since.items():
         print(printable(f"{name}: {describe_downtime(since)}"))
-    out.print(_shards_table(summary))
+    if summary.shards:
+        out.print(_shards_table(summary))
     if cluster is not None:
         print(describe_cluster(cluster.version, is_upgrade_due=cluster.upgrade_due))
     if change is not None:
@@ -81,7 +86,8 @@ def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> T
 
     address = "cluster view" if len(nodes) > 1 else "address"  # the addresses come from CLUSTER NODES
     names = (Column("node", no_wrap=True), Column(address, no_wrap=True))
-    table = Table(*names, "state", "leads", "replicas", "keys", "size", "clients", title="Nodes", title_justify="left")
+    columns = ("state", "leads", "replicas", "keys", "size", "free", "clients")
+    table = Table(*names, *columns, title="Nodes", title_justify="left")
     shows_zones = has_zones(each.zone for each in summaries)
     if shows_zones:
         table.add_column("zone")
@@ -92,7 +98,8 @@ def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> T
         roles = [values.get("role") for values in node.shards.values()]
         keys = sum(int(values.get("keys", 0)) for values in node.shards.values())
         size = sum(int(values.get("bytes", 0)) for values in node.shards.values())
-        counts = (roles.count("leader"), len(roles), keys, human_bytes(size), node.info.get("connected_clients", ""))
+        sizes = human_bytes(size), describe_free_space(summary.disk_free_bytes)
+        counts = (roles.count("leader"), len(roles), keys, *sizes, node.info.get("connected_clients", ""))
         state = cell(summary.state, "green" if summary.state == "up" else "red")
         cells = [cell("" if node.error else count) for count in counts]
         zone = [cell(summary.zone or "")] if shows_zones else []

@@ -19,7 +19,14 @@ from respkv.admin.sample import CROSS_SHARD_COUNTERS, sample_cluster
 from respkv.cli import output
 from respkv.cli.keyboard import Keyboard
 from respkv.cli.output import cell
-from respkv.cli.status import address_of, describe_cluster, describe_downtime, has_zones, human_bytes
+from respkv.cli.status import (
+    address_of,
+    describe_cluster,
+    describe_downtime,
+    describe_free_space,
+    has_zones,
+    human_bytes,
+)
 from respkv.config import ConfigError
 
 _COMMANDS: Final = 12
@@ -133,7 +140,7 @@ def _notices(now: dict[str, Any]) -> list[Text]:
 
 def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
     shows_zones = has_zones(node["zone"] for node in now["nodes"])
-    columns = ("commands/s", "CPU", "memory", "clients", "blocked")
+    columns = ("commands/s", "CPU", "memory", "disk free", "clients", "blocked")
     table = _table("Nodes", "node", "address", *(["zone"] if shows_zones else []), *columns)
     seconds = max(0.001, now["time"] - before["time"])
     for node in now["nodes"]:
@@ -145,7 +152,8 @@ def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
         since = _previous_sample(node, before)
         rate = max(0, node["commands"] - since["commands"] - len(node["polling"])) / seconds
         cpu = (node["cpu"] - since["cpu"]) / seconds
-        counts = human_bytes(node["memory"]), str(node["clients"]), str(node["blocked"])
+        free = cell(describe_free_space(node["disk_free_bytes"]), "red" if node["degraded"] else "")
+        counts = human_bytes(node["memory"]), free, str(node["clients"]), str(node["blocked"])
         table.add_row(*names, f"{rate:,.0f}", f"{cpu:.0%}", *counts)
     return table
 

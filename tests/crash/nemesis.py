@@ -307,15 +307,25 @@ def slow_disk(trial: Trial) -> Iterator[Nodes]:
 
 @fault("low disk space", (1.0, 2.0))
 def low_disk_space(trial: Trial) -> Iterator[Nodes]:
-    """Requires more headroom than the disk has, so the node's leaders reject writes as not applied."""
+    """Degrades a leader by requiring more headroom than its disk has. Once it has stepped aside, writes succeed."""
     victim = _leader(trial)
     before = victim.call("CONFIG", "GET", "disk-headroom-bytes")[1]
     victim.call("CONFIG", "SET", "disk-headroom-bytes", str(1 << 49))
     try:
+        wait_until(lambda: _has_stepped_aside(victim), f"{victim.name} leaves its shards to healthy nodes")
+        for node in trial.cluster.nodes:
+            for shard in victim.shards():
+                (key,) = trial.cluster.keys_of_shard(shard, 1, "degraded")
+                node.call("SET", key, "written")
+                node.call("DEL", key)
         yield []
     finally:
         victim.call("CONFIG", "SET", "disk-headroom-bytes", before)
         wait_until(lambda: victim.info()["writes_refused"] == "0", f"{victim.name} accepts writes again")
+
+
+def _has_stepped_aside(node: NodeProcess) -> bool:
+    return all(fields["role"] != "leader" and fields["rejects"] == "" for fields in node.shards().values())
 
 
 # -- clocks

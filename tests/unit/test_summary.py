@@ -52,6 +52,39 @@ def shown(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
     return run
 
 
+def with_low_disk() -> list[NodeStatus]:
+    view = status(THREE, [shard(0, "n1 n2 n3")])
+    nodes = [responding("n1", view, "leader"), responding("n2", view, "follower"), responding("n3", view, "follower")]
+    nodes[1].info |= {"degraded": "disk", "degraded_reason": "the disk is low", "writes_refused": "1"}
+    nodes[1].info |= {"disk_free_bytes": str(200 << 20), "disk_headroom_bytes": str(256 << 20)}
+    return nodes
+
+
+@pytest.mark.parametrize("command", ["status", "top --once --every 0"])
+def test_a_degraded_node_is_shown_with_its_cause_and_free_space(command: str, shown: Any) -> None:
+    text = " ".join(shown(command, with_low_disk()).split())
+    assert "n2 is degraded, because the disk is low (200 MiB free, 256 MiB required): free or add disk space" in text
+    assert "200.0" in text
+    assert "rejected" not in text
+
+
+def test_a_degraded_node_makes_the_cluster_unhealthy_and_rejected_writes_are_named() -> None:
+    nodes = with_low_disk()
+    nodes[0].shards[0]["rejects"] = "disk"
+    summary = summarize(nodes)
+    assert not summary.healthy
+    assert [(each.state, each.disk_free_bytes) for each in summary.nodes[:2]] == [("up", None), ("degraded", 200 << 20)]
+    assert summary.warnings[0].startswith("writes to shard 0 are rejected")
+
+
+def test_an_earlier_release_that_rejects_writes_counts_as_degraded() -> None:
+    node = responding("n1", None, "leader")
+    assert summarize([node]).healthy
+    node.info["writes_refused"] = "1"
+    assert not summarize([node]).healthy
+    assert summarize([node]).warnings[0].startswith("n1 is degraded, because it rejects writes")
+
+
 @pytest.mark.parametrize("command", ["status", "top --once --every 0"])
 def test_a_lost_majority_names_the_dead_nodes_and_points_to_recover(command: str, shown: Any) -> None:
     text = shown(command, [responding("n1", TWO_DOWN, "follower"), unreachable("n2"), unreachable("n3")])

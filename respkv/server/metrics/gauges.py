@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import shutil
 from collections.abc import Callable
 
 from respkv.cluster.comparison import ComparisonReport
@@ -12,6 +10,7 @@ from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.membership import MEMBERSHIP_GAUGES
 from respkv.server.metrics.migration import register_migration_counters
 from respkv.server.metrics.prometheus import Metrics
+from respkv.server.metrics.shortages import register_shortage_gauges, rejecting_resources
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
 
@@ -33,12 +32,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics.register("connected_clients", "Open client connections.", lambda: len(sources.clients))
     metrics.register("peers_connected", "Connected peers.", lambda: len(sources.peers.links))
     metrics.register("journal_bytes", "Size of the journal's files.", lambda: sources.journal.file_bytes)
-    metrics.register("disk_free_bytes", "Free space on the data directory's disk.", lambda: _free_bytes(sources))
-    metrics.register(
-        "disk_headroom_bytes",
-        "Free space below which writes are rejected.",
-        lambda: sources.config.config.disk_headroom_bytes,
-    )
+    register_shortage_gauges(metrics, sources)
     register_cross_shard_counters(metrics, sources.cross_shard)
     register_migration_counters(metrics, sources.migration)
     for name, about, read in _SHARD:
@@ -72,6 +66,11 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         "Times this replica was rebuilt because of corruption since the node started.",
         lambda replica: replica.repairs,
     ),
+    (
+        "shard_rejects_writes",
+        "1 if this node rejects writes to the shard for lack of disk space, memory or file descriptors.",
+        lambda replica: int(bool(rejecting_resources(replica))),
+    ),
     ("shard_term", "Raft term.", lambda replica: replica.group.term),
     ("shard_commit_index", "Highest log index known to be committed.", lambda replica: replica.group.commit),
     ("shard_applied_index", "Highest log index applied on this node.", lambda replica: replica.group.applied),
@@ -94,13 +93,6 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         lambda replica: replica.machine.locks.held_s,
     ),
 )
-
-
-def _free_bytes(sources: MetricSources) -> float:
-    try:
-        return shutil.disk_usage(sources.config.config.dir).free
-    except OSError:  # the other metrics must still be served
-        return math.nan
 
 
 def _by_shard(sources: MetricSources, read: Callable[[Replica], float]) -> Callable[[], dict[tuple[str, ...], float]]:

@@ -17,6 +17,7 @@ or not known yet (`new`). Only a `voter` votes.
 | `standing`                    | voter status: voter, learner, stranger or new; see `respkv.raft.rejoin`            |
 | `repairs`                     | times this replica was rebuilt because of corruption since the node started        |
 | `prepared`, `prepared_ms`     | 1 if it awaits the outcome of a cross-shard transaction, and for how long it has   |
+| `rejects`                     | the resources for lack of which this node rejects writes to the shard              |
 | `lag`, `lag_<node>`           | on a leader, the entries not yet acknowledged by the slowest and by each follower  |
 """
 
@@ -29,6 +30,7 @@ from respkv.cluster.status_info import to_info
 from respkv.config.example import is_example_secret
 from respkv.server.metrics.cross_shard import cross_shard_fields
 from respkv.server.metrics.migration import migration_fields
+from respkv.server.metrics.shortages import rejecting_resources, shortage_fields
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
 
@@ -64,6 +66,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "prepared": int(locks.are_held),
         "prepared_ms": int(locks.held_s * 1000),
         "commands": replica.handle.commands_received,
+        "rejects": "+".join(rejecting_resources(replica)),
     }
     lag = group.lag()
     if lag:
@@ -98,7 +101,7 @@ def respkv(sources: MetricSources) -> Fields:
         "journal_sequence": sources.journal.sequence,
         "journal_synced": sources.journal.synced,
         "entries_proposed": sum(replica.leader_role.proposed for replica in sources.replicas),
-        "writes_refused": int(any(replica.handle.restriction is not None for replica in sources.replicas)),
+        **shortage_fields(sources),
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "example_secret": int(is_example_secret(config.cluster.secret)),
         "overridden_credentials": "+".join(sources.access.overridden()),
