@@ -26,6 +26,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         version: the newest cluster version (of the peer protocol and file formats) that the node supports.
         election_timeout_ms: must be the same on all nodes.
+        tls_cluster: the node's option `tls-cluster`; empty from an older release.
     """
 
     node: Node
@@ -33,6 +34,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     election_timeout_ms: int
     nonce: bytes
+    tls_cluster: str = ""
 
 
 def sign_request(secret: str, request: bytes) -> bytes:

@@ -28,6 +28,7 @@ from respkv.config.values import (
     Parser,
     Share,
     addresses,
+    announced_address,
     choice,
     directory,
     hostname,
@@ -151,7 +152,7 @@ class Config:
     is_listed: bool = False
 
     announce_ip: str = option(
-        "", "cluster-announce-ip", text(), "Address of the cluster view announced to clients.", live=True
+        "", "cluster-announce-ip", announced_address, "Address of the cluster view announced to clients.", live=True
     )
     announce_port: int = option(
         0, "cluster-announce-port", PORT_OR_ZERO, "Port of the cluster view announced to clients.", live=True, own=True

@@ -23,12 +23,17 @@ UINT_MAX: Final = (1 << 32) - 1
 LONG_MAX: Final = (1 << 63) - 1
 ULONG_MAX: Final = (1 << 64) - 1
 
+# What a node may announce to its peers and clients. White space, commas and `@` are separators in CLUSTER NODES.
+ANNOUNCED_PATTERN: Final = r"^[^\s,@]*$"
+ANNOUNCED_LENGTH_MAX: Final = 255
+
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _DIGITS: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 _SIZE: Final = re.compile(r"([0-9]{1,128})([a-z]{0,2})")
 _UNITS: Final = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _HOST: Final = re.compile(r"[A-Za-z0-9:][A-Za-z0-9_:.%-]{0,254}")
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _ADDRESS: Final = re.compile(rf"-?({_HOST.pattern}|\*|::\*)")
 
 
@@ -160,6 +165,8 @@ def secret_line(value: object) -> str:
     found = secret(value)
     if "\0" in found or "\n" in found:
         raise ValueError("must not contain a line break or a NUL character")
+    if _SURROGATE.search(found):  # an undecodable byte of a flag or variable
+        raise ValueError("must be valid UTF-8")
     return found
 
 
@@ -256,11 +263,19 @@ def share(value: object) -> Share:
 
 def hostname(value: object) -> str:
     """Parses the hostname that is announced to clients; it may be empty."""
-    if isinstance(value, str) and len(value) > 255:
+    if isinstance(value, str) and len(value) > ANNOUNCED_LENGTH_MAX:
         raise ValueError("Hostnames must be less than 256 characters")
     if not isinstance(value, str) or not re.fullmatch(r"[A-Za-z0-9.-]*", value):
         raise ValueError("Hostnames may only contain alphanumeric characters, hyphens or dots")
     return value
+
+
+def announced_address(value: object) -> str:
+    """Parses the address that is announced to clients; it may be empty. Peers close the link on any other text."""
+    is_text = isinstance(value, str) and value.isprintable() and len(value) <= ANNOUNCED_LENGTH_MAX
+    if not is_text or not re.fullmatch(ANNOUNCED_PATTERN, str(value)):
+        raise ValueError(f"must be one IP address or host name, not {shown(value)}")
+    return str(value)
 
 
 PORT: Final = integer(1, 65535)

@@ -93,6 +93,7 @@ def _ask(config: Config, member: Address) -> ClusterMap:
                 version=NEWEST_VERSION,
                 election_timeout_ms=config.election_timeout_ms,
                 nonce=os.urandom(16),
+                tls_cluster=config.tls_cluster,
             )
         )
         reply = client.call("CLUSTER", "JOIN", request, sign_request(secret, request))

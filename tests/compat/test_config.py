@@ -40,6 +40,7 @@ NOT_COMPARED = FIXED_HERE | {
 # The open file limit caps the number of clients, and each server reserves a different share of it. A small client
 # memory limit disconnects the caller, and Redis reads the largest sizes as percentages.
 LEFT_OUT = {
+    "cluster-announce-ip": (" 1", "1 ", "1 2"),  # Redis accepts any text
     "maxclients": ("1000000", "2147483647", "2147483648", "4294967295"),
     "maxmemory-clients": ("1", "01", "500", "501", "1000000", "1kb", "1k", "12b", "18446744073709551615",
                           "18446744073709551616", "9" * 127),

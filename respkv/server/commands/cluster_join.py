@@ -78,8 +78,8 @@ def _secret_that_signed(call: Call, live: Live, data: bytes, signature: bytes) -
 def _parse(data: bytes, config: Config, cluster_map: ClusterMap) -> JoinRequest:
     """Decodes a join request. Raises RespError if it is malformed or the new node is incompatible.
 
-    The node must support the cluster version (of the peer protocol and disk formats) and have the same election
-    timeout.
+    The node must support the cluster version (of the peer protocol and disk formats) and agree on the election
+    timeout and on TLS between nodes.
     """
     try:
         request = msgspec.msgpack.decode(data, type=JoinRequest)
@@ -91,5 +91,10 @@ def _parse(data: bytes, config: Config, cluster_map: ClusterMap) -> JoinRequest:
         raise errors.generic(
             f"election-timeout-ms must be the same on all nodes: the cluster has {config.election_timeout_ms}, the"
             f" new node {request.election_timeout_ms}"
+        )
+    if {request.tls_cluster, config.tls_cluster} == {"yes", "no"}:
+        raise errors.generic(
+            f"tls-cluster must be the same on all nodes: the cluster has {config.tls_cluster}, the new node"
+            f" {request.tls_cluster}"
         )
     return request

@@ -17,13 +17,14 @@ import msgspec
 from respkv import errors
 from respkv.cluster.topology import Topology
 from respkv.config import Config
+from respkv.config.values import ANNOUNCED_LENGTH_MAX, ANNOUNCED_PATTERN
 from respkv.net.schema import Message, parse_message
 from respkv.reply import RespError
 from respkv.server.session.session import Session
 
 ANNOUNCE: Final = 61
 
-_Text = Annotated[str, msgspec.Meta(max_length=255, pattern=r"^[^\s,@]*$")]
+_Text = Annotated[str, msgspec.Meta(max_length=ANNOUNCED_LENGTH_MAX, pattern=ANNOUNCED_PATTERN)]
 
 
 class Announce(Message, tag=ANNOUNCE):

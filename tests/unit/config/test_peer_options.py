@@ -1,0 +1,75 @@
+"""Options whose values reach other nodes: what a node accepts, its peers must accept too."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import msgspec
+import pytest
+
+from respkv.cluster.codec import decode, encode
+from respkv.cluster.join import JoinRequest
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap
+from respkv.cluster.topology import Topology
+from respkv.config import Config, ConfigError, Live, load
+from respkv.reply import RespError
+from respkv.server.commands import cluster_join
+from respkv.server.host.endpoints import Endpoints
+
+VALID = ["", "10.0.0.1", "::1", "fe80::1%eth0", "my_host.example", "a" * 255]
+INVALID = ["a b", "a,b", "user@host", "a\tb", "a\rb", "a\xa0b", "a\x1fb", "a\udcffb", "a" * 256]
+
+
+def configured(source: str, option: str, value: str) -> Config:
+    if source == "flag":
+        return load(environ={}, flags={option: value})
+    live = Live(load(environ={}))
+    live.set({option: value})
+    return live.config
+
+
+@pytest.mark.parametrize("source", ["flag", "CONFIG SET"])
+@pytest.mark.parametrize("option", ["cluster-announce-ip", "cluster-announce-hostname"])
+def test_an_announced_address_is_refused_or_accepted_by_peers(source: str, option: str) -> None:
+    accepted = []
+    for value in [*VALID, *INVALID, "10.0.0.1 ", "10.0.0.1\n"]:
+        try:
+            config = configured(source, option, value)
+        except ConfigError:
+            continue
+        sent: list[Any] = []
+        topology = Topology.from_config(config)
+        Endpoints(topology, "n1", sent.append).configure(config)
+        for message in sent:
+            Endpoints(topology, "n2", sent.append).receive("n1", decode(encode(message)))
+        accepted.append(value)
+    assert not set(accepted) & set(INVALID)
+    assert set(accepted) >= set(VALID if option == "cluster-announce-ip" else ["", "10.0.0.1"])
+
+
+@pytest.mark.parametrize("option", ["cluster-secret", "cluster-alternate-secret"])
+def test_a_secret_that_cannot_be_encoded_is_refused(option: str) -> None:
+    with pytest.raises(ConfigError, match="must be valid UTF-8"):
+        configured("flag", option, "a\udcffb")
+
+
+@pytest.mark.parametrize("member", ["no", "optional", "yes"])
+@pytest.mark.parametrize("joining", ["", "no", "optional", "yes"])
+def test_a_node_cannot_join_if_tls_would_keep_it_from_connecting(member: str, joining: str) -> None:
+    config = dataclasses.replace(load(environ={}), tls_cluster=member)
+    topology = Topology.from_config(config)
+    request = JoinRequest(
+        node=topology.nodes[0],
+        zone="",
+        version=NEWEST_VERSION,
+        election_timeout_ms=config.election_timeout_ms,
+        nonce=b"",
+        tls_cluster=joining,
+    )
+    arguments = msgspec.msgpack.encode(request), config, ClusterMap.initial(topology)
+    if {member, joining} == {"yes", "no"}:
+        with pytest.raises(RespError, match="tls-cluster must be the same"):
+            cluster_join._parse(*arguments)
+    else:
+        assert cluster_join._parse(*arguments) == request
