@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from respkv.config.example import is_example_secret
+from respkv.config.tree import Cluster
+
+SECRET_LENGTH_MIN: Final = 32  # 128 bits as hexadecimal digits
 _REMEDIES: Final = {
     "requirepass": "apply it with `respkv reset-users DIR`, or remove it; a default user in `user` or `aclfile` wins",
     "user": "apply it with `respkv reset-users DIR`, or update it from ACL LIST",
@@ -32,3 +36,17 @@ def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> 
             "set cluster.secret on all nodes to the output of openssl rand -hex 32"
         )
     return found
+
+
+def secret_warnings(cluster: Cluster) -> dict[str, str]:
+    """Returns a warning for each short secret, by option name.
+
+    A node answers anyone who connects to its peer port with an HMAC of known data, against which guesses can be tested.
+    """
+    secrets = {"cluster.secret": cluster.secret, "cluster.alternate-secret": cluster.alternate_secret}
+    return {
+        option: f"the secret is shorter than {SECRET_LENGTH_MIN} characters, so anyone who reaches the peer port may"
+        " guess it offline and act as a node: rotate it to the output of openssl rand -hex 32"
+        for option, secret in secrets.items()
+        if 0 < len(secret) < SECRET_LENGTH_MIN and not is_example_secret(secret)
+    }

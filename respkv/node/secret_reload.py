@@ -9,6 +9,7 @@ import dataclasses
 
 import structlog
 
+from respkv.config.advice import secret_warnings
 from respkv.config.live import Live
 from respkv.config.secret_file import read_secrets
 
@@ -40,3 +41,5 @@ class SecretReloader:
         if cluster != config.cluster:
             self._live.adapt(dataclasses.replace(config, cluster=cluster))
             log.info("cluster_secret_reloaded", has_alternate=bool(alternate))
+            for option, reason in secret_warnings(cluster).items():
+                log.warning("unsafe_configuration", option=option, reason=reason)

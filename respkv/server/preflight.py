@@ -11,7 +11,7 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.acl.users import UsersError
 from respkv.cluster import map_store
 from respkv.config import Config, ConfigError
-from respkv.config.advice import cluster_warnings
+from respkv.config.advice import cluster_warnings, secret_warnings
 from respkv.config.example import is_example_secret
 from respkv.config.live import Live
 from respkv.fileio.disk import make_directory
@@ -42,7 +42,9 @@ def warnings(config: Config) -> dict[str, str]:
     if stored is not None and stored.map.has_changed:
         topology = stored.map.topology
         nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.owning_shards)
-    return cluster_warnings(nodes, replicas, has_example_secret=is_example_secret(cluster.secret))
+    return secret_warnings(cluster) | cluster_warnings(
+        nodes, replicas, has_example_secret=is_example_secret(cluster.secret)
+    )
 
 
 def _check_users(config: Config) -> None:

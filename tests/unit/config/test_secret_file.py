@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 from respkv.cli.credentials import masked
 from respkv.config import Config, ConfigError, Live, load
 from respkv.node.secret_reload import SecretReloader
+from respkv.server import preflight
 
 
 def loaded(file: Path, **environ: str) -> Config:
@@ -57,5 +58,24 @@ def test_a_change_is_reloaded_and_an_unusable_file_changes_nothing(tmp_path: Pat
             file.write_text(content)
             reloader.poll()
     assert (live.config.cluster.secret, live.config.cluster.alternate_secret) == ("hush-new", "hush-old")
-    assert [entry["event"] for entry in logs] == ["cluster_secret_reloaded", "cluster_secret_not_reloaded"]
+    events = [entry["event"] for entry in logs if entry["event"] != "unsafe_configuration"]  # the secrets are short
+    assert events == ["cluster_secret_reloaded", "cluster_secret_not_reloaded"]
     assert "hush" not in repr((logs, live.config, [each.value for each in live.parameters().values()]))
+
+
+def test_a_short_secret_causes_a_warning_at_startup_and_on_rotation(tmp_path: Path) -> None:
+    file, long, short = tmp_path / "secret", "f" * 32, "guessable" + "f" * 22
+
+    def config_with(*secrets: str) -> Config:
+        file.write_text("\n".join(secrets))
+        return load(environ={}, flags={"cluster-secret-file": str(file), "dir": str(tmp_path)})
+
+    assert list(preflight.warnings(config_with(short))) == ["cluster.secret"]
+    assert not preflight.warnings(config_with(long))
+    reloader = SecretReloader(Live(config_with(long)))
+    file.write_text(f"{long}\n{short}")
+    with capture_logs() as logs:
+        reloader.poll()
+        reloader.poll()
+    assert [each["option"] for each in logs if each["event"] == "unsafe_configuration"] == ["cluster.alternate-secret"]
+    assert short not in str(logs)
