@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from respkv.address import is_loopback
 from respkv.cluster.map import MEMBERSHIP_VERSION, NEWEST_VERSION, Change, ClusterMap, Placement
 from respkv.cluster.placement import Choice, balance_leaders, choose_replicas
-from respkv.cluster.reports import ClusterView
+from respkv.cluster.reports import ClusterView, Report
 from respkv.cluster.steps import unsafe_reason
 from respkv.cluster.topology import Node
 from respkv.printable import counted
@@ -93,7 +93,9 @@ def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, f
         # The node has no configured topology, so the stored map must be authoritative from now on.
         stored = replace(cluster_map, topology=cluster_map.topology.with_nodes(cluster_map.topology.nodes))
         return decide(cluster_map, stored, title, [f"readmit node {node.id}"])
-    _require_free_address(cluster_map, node)
+    if holders := _holders(cluster_map, node):
+        other = min(holders)
+        raise Refused(f"the address {holders[other]} is in use by node {other}; choose another address")
     topology = cluster_map.topology.with_nodes((*cluster_map.topology.nodes, node))
     joined = replace(cluster_map, topology=topology, zones=cluster_map.zones | ({node.id: zone} if zone else {}))
     return decide(cluster_map, joined, title, [f"add node {node.id} at {node.address}"])
@@ -194,10 +196,9 @@ def set_address(cluster_map: ClusterMap, view: ClusterView, *, node: Node) -> De
         return already_done(cluster_map, title, f"node {node.id} already has the address {_describe(node)}")
     admit(cluster_map, title)
     require_coordinator(cluster_map, view)
-    _require_free_address(cluster_map, node)
+    warnings = _take_address(cluster_map, view, node)
     nodes = (node if each.id == node.id else each for each in topology.nodes)
     line = f"change the address of {node.id} from {_describe(topology.node(node.id))} to {_describe(node)}"
-    warnings = []
     if view.is_alive(node.id):
         warnings.append(
             f"node {node.id} is running, and this does not change where it listens: unless it already has the client"
@@ -322,15 +323,41 @@ def _is_wildcard(host: str) -> bool:
         return False
 
 
-def _require_free_address(cluster_map: ClusterMap, node: Node) -> None:
+def _holders(cluster_map: ClusterMap, node: Node) -> dict[str, str]:
+    """Returns the other nodes that have one of the ports of `node` on its host, each with that address.
+
+    Raises `Refused` if the ports of `node` are not distinct.
+    """
     ports = {node.port, node.cluster_port, node.peer_port}
     if len(ports) != 3:
         raise Refused(f"the three ports of a node must differ: {_describe(node)}")
-    for other in cluster_map.topology.nodes:
-        shared = ports & {other.port, other.cluster_port, other.peer_port}
-        if other.id != node.id and other.host == node.host and shared:
-            address = replace(node, port=min(shared)).address
-            raise Refused(f"the address {address} is in use by node {other.id}; choose another address")
+    return {
+        other.id: replace(node, port=min(shared)).address
+        for other in cluster_map.topology.nodes
+        if other.id != node.id
+        and other.host == node.host
+        and (shared := ports & {other.port, other.cluster_port, other.peer_port})
+    }
+
+
+def _take_address(cluster_map: ClusterMap, view: ClusterView, node: Node) -> list[str]:
+    """Returns a warning for each other node that the map lists at the address of `node`, but that may have left it.
+
+    Nodes that exchange addresses are recorded one at a time, so two of them share an address in between. Raises
+    `Refused` if the other node is running and has not moved.
+    """
+    warnings = []
+    for other, address in _holders(cluster_map, node).items():
+        if view.is_alive(other) and not view.reports.get(other, Report()).has_moved:
+            raise Refused(
+                f"the address {address} is in use by node {other}; choose another address, or if {other} has moved too,"
+                " stop it while you record both addresses"
+            )
+        warnings.append(
+            f"the map also lists node {other} at {address}: record its new address next, with"
+            f" `respkv node address {other} HOST:PORT`"
+        )
+    return warnings
 
 
 def admit(cluster_map: ClusterMap, title: str, *nodes: str) -> Decision | None:

@@ -56,6 +56,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         is_marked: its data directory is marked so that releases that know only cluster version 1 refuse it.
         is_new: this release created its data directory, and no peer seen so far has one from an earlier release.
         zone: the node's failure domain, from its `zone` option; may be empty.
+        has_moved: its configured address differs from the one in its map.
         tls_port: its TLS port for clients that do not use the Redis Cluster protocol, or 0.
         revision, epoch: the version numbers of the node's cluster map and of the map's topology (its nodes and replica
             placement).
@@ -74,6 +75,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     is_new: bool = False
     has_cluster_id: bool = False
     zone: str = ""
+    has_moved: bool = False
     tls_port: int = 0
     revision: int = 0
     epoch: int = 1

@@ -45,6 +45,13 @@ class Node(msgspec.Struct, frozen=True):
         """The address for clients that do not use the Redis Cluster protocol, as `host:port`."""
         return str(HostPort(self.host, self.port))
 
+    def is_configured_by(self, config: Config) -> bool:
+        """Whether a node that runs with `config` has this address, as far as its options show."""
+        own = config.self_node
+        hosts = {own.host, *(address.removeprefix("-") for address in config.bind_addresses)}
+        has_ports = (own.port, own.cluster_port, own.peer_port) == (self.port, self.cluster_port, self.peer_port)
+        return has_ports and (config.has_no_host or self.host in hosts)
+
 
 class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """A shard: a set of hash slots that one Raft group replicates.

@@ -171,10 +171,7 @@ def _warn_about_addresses(config: Config, cluster_map: ClusterMap) -> None:
 
 def _warn_if_address_differs(config: Config, recorded: Node) -> None:
     own = config.self_node
-    hosts = {own.host, *(address.removeprefix("-") for address in config.bind_addresses)}
-    ports = (own.port, own.cluster_port, own.peer_port)
-    has_host = config.has_no_host or recorded.host in hosts
-    if not has_host or ports != (recorded.port, recorded.cluster_port, recorded.peer_port):
+    if not recorded.is_configured_by(config):
         log.warning(
             "address_differs",
             map=recorded.address,

@@ -316,11 +316,13 @@ class Changes:
 
     def _own_report(self) -> Report:
         maps = self._maps
+        own = [node for node in maps.current.topology.nodes if node.id == self._config.node]  # none once removed
         return Report(
             is_marked=maps.is_marked,
             is_new=maps.is_new,
             has_cluster_id=bool(self._record.cluster),
             zone=self._config.zone,
+            has_moved=not all(node.is_configured_by(self._config) for node in own),
             tls_port=self._config.tls_port,
             revision=maps.current.revision,
             epoch=maps.current.topology.epoch,

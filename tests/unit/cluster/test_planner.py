@@ -448,3 +448,21 @@ def test_a_lost_majority_is_reported_before_remedies_that_need_one() -> None:
 
 def test_a_plan_for_one_replica_warns_about_data_loss() -> None:
     assert "loses its keys" in " ".join(Model(3, 1, 3).submit(replicas(1)).warnings)
+
+
+@pytest.mark.parametrize("evidence", ["down", "moved"])
+def test_two_nodes_exchange_their_addresses_one_at_a_time(evidence: str) -> None:
+    model = Model(3, 1, 3)
+    first, second = (
+        partial(planner.set_address, node=replace(node(number), id=name)) for name, number in (("n2", 3), ("n3", 2))
+    )
+    assert "if n3 has moved too, stop it" in model.refusal(first)
+    model.dead = {"n3"} if evidence == "down" else set()
+    view = model.view
+    if evidence == "moved":
+        view = ClusterView(view.versions, {**view.reports, "n3": Report(has_moved=True)})
+    plan, changed = first(model.map, view)
+    assert "respkv node address n3" in plan.warnings[0]
+    model.commit(changed)
+    assert not any("also lists" in warning for warning in model.submit(second).warnings)
+    assert [each.host for each in model.map.topology.nodes] == ["10.0.0.1", "10.0.0.3", "10.0.0.2"]
