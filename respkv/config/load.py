@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.address import connect_host
+from respkv.address import connect_host, is_loopback
 from respkv.config import redis_directives, secret_file
 from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import variables
@@ -362,8 +362,10 @@ def _resolve(values: dict[str, Any]) -> Config:
         listed = ", ".join(node.id for node in nodes)
         raise ConfigError("node", f"{node_id!r} is not among cluster.nodes ({listed}); to add it, set join")
     else:
-        if own.get("host"):
-            own.setdefault("bind", own["host"])
+        if own.get("host") and "bind" not in own:
+            own["bind"] = own["host"]
+            # A node that joins at a loopback address shares its machine with a member, which may need 127.0.0.1.
+            own["keeps_loopback"] = not (own.get("join") and is_loopback(own["host"]))
         address = Config(bind=own.get("bind", Config.bind)).bind_addresses[0]
         host = own.get("host") or connect_host(address)
         ports = (own.get("port", Config.port), own.get("cluster_port", 0), own.get("peer_port", 0))

@@ -150,6 +150,8 @@ class Config:
     zone: str = option("", "zone", ZONE, "This node's failure domain, such as a rack; empty means its host.", own=True)
     # This node has an entry in the `cluster.nodes` that the operator wrote.
     is_listed: bool = False
+    # `bind` was taken from `host`, and the client ports stay open on 127.0.0.1 too, where they are without `host`.
+    keeps_loopback: bool = False
 
     announce_ip: str = option(
         "", "cluster-announce-ip", announced_address, "Address of the cluster view announced to clients.", live=True

@@ -12,14 +12,21 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
-from respkv.config import Config
+import structlog
+
+from respkv.config import Config, ConfigError
 from respkv.config.live import Live
 from respkv.net import shared_port, tls
 from respkv.net.listener import cannot_listen, listen, listen_unix, relisten, serve
 
+log = structlog.get_logger()
+
 READY_POLL_S: Final = 0.05
+_LOOPBACK: Final = "127.0.0.1"
+_COVER_LOOPBACK: Final = (_LOOPBACK, "0.0.0.0")  # noqa: S104 - only compared
 
 Accept = Callable[[bool], asyncio.BaseProtocol]
 """Creates the protocol for a new connection. The argument says whether the client gets the cluster view."""
@@ -73,9 +80,15 @@ class ClientListeners:
         context: ssl.SSLContext | None = None,
     ) -> list[asyncio.Server]:
         config = self._live.config
-        return await listen(
-            self._loop, factory, config.bind_addresses, port, config.tcp_backlog, context, option=option
-        )
+        listen_at = partial(listen, self._loop, factory, port=port, backlog=config.tcp_backlog, context=context)
+        servers = await listen_at(config.bind_addresses, option=option)
+        bound = {sock.getsockname()[0] for server in servers for sock in server.sockets}
+        if config.keeps_loopback and bound.isdisjoint(_COVER_LOOPBACK):
+            try:
+                servers += await listen_at([_LOOPBACK], option=option)
+            except ConfigError as error:  # another server on this machine may use the same port
+                log.warning("loopback_listener_failed", option=option, reason=error.reason)
+        return servers
 
     async def open_sentinel(self, factory: Callable[[], asyncio.BaseProtocol]) -> None:
         """Opens the Sentinel port if it is configured, with TLS if the standalone view has it. Raises ConfigError."""

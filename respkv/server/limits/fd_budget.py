@@ -48,7 +48,7 @@ def _needed(config: Config, data_files: int, nodes: int = 0) -> tuple[int, int]:
     renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0)  # open twice during a reload
     for _ in filter(None, (config.sentinel_port, config.shared_port)):
         ports, renewed = ports + 1, renewed + (config.tls_port > 0)
-    listeners = ACCEPTS_PER_ITERATION * (ports + renewed) * len(config.bind_addresses)
+    listeners = ACCEPTS_PER_ITERATION * (ports + renewed) * (len(config.bind_addresses) + config.keeps_loopback)
     journal = config.journal_keep_bytes // config.journal_segment_bytes + _EXTRA_SEGMENTS
     files = journal + _SHARD_FDS * config.cluster.shards + data_files
     return _PROCESS_FDS + SPARES + listeners + nodes + files, (HANDSHAKES_MAX + 2 * data_files if nodes > 1 else 0)

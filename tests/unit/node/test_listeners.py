@@ -1,4 +1,4 @@
-"""Certificate renewal on the client listeners when file descriptors run out."""
+"""The client listeners: their addresses, and certificate renewal when file descriptors run out."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import itertools
 import os
 import socket
 import ssl
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trustme
 import uvloop
+from structlog.testing import capture_logs
 
 from respkv.config import ConfigError, Live, load
 from respkv.net.listener import relisten
@@ -68,3 +70,33 @@ def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(
 
     monkeypatch.setattr(listeners, "relisten", relisten_failing_once)
     uvloop.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_taken", "expected"),
+    [
+        ({"host": "127.0.0.2"}, False, {"127.0.0.1", "127.0.0.2"}),
+        ({"host": "127.0.0.2"}, True, {"127.0.0.2"}),
+        ({"host": "127.0.0.1"}, False, {"127.0.0.1"}),
+        ({"host": "127.0.0.2", "bind": "127.0.0.2"}, False, {"127.0.0.2"}),
+        ({"host": "127.0.0.2", "join": "127.0.0.1:1", "cluster-secret": "s"}, False, {"127.0.0.2"}),
+    ],
+)
+def test_host_without_bind_keeps_the_loopback_listeners(
+    flags: dict[str, str], is_taken: bool, expected: set[str]
+) -> None:
+    config = load(environ={}, flags=flags | {"port": str(free_ports(1))})
+    ports = config.port, config.cluster_port
+
+    async def bound() -> set[tuple[str, int]]:
+        opened = listeners.ClientListeners(asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol())
+        await opened.open()
+        found = {sock.getsockname() for server in opened._plain for sock in server.sockets}
+        opened.close()
+        return found
+
+    with ExitStack() as others, capture_logs() as logs:
+        for port in ports if is_taken else ():
+            others.enter_context(socket.create_server(("127.0.0.1", port)))
+        assert uvloop.run(bound()) == set(itertools.product(expected, ports))
+    assert [each["event"] for each in logs] == ["loopback_listener_failed"] * 2 * is_taken
