@@ -14,6 +14,7 @@ import socket
 import threading
 import time
 from concurrent.futures import Future
+from typing import Any
 
 REFRESH_S = 0.25  # how long a dial waits for a lookup if the name has resolved before
 FIRST_LOOKUP_S = 2.0  # and if it has not; a dialer may have another address to try
@@ -108,7 +109,7 @@ def family_of(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def socket_address(address: str, port: int) -> tuple[object, ...]:
+def socket_address(address: str, port: int) -> Any:
     """Returns the argument of `bind` or `connect` for an IP address, including its IPv6 scope. Raises OSError."""
     if "%" not in address:
         return address, port

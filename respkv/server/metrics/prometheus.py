@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from threading import Thread
 from typing import TYPE_CHECKING, Generic, Literal, TypeVar
-from wsgiref.simple_server import WSGIServer
 
-from prometheus_client import CollectorRegistry, make_wsgi_app, start_http_server
+from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from respkv.net.http import HttpServer
 from respkv.net.listener import open_each
 from respkv.server.metrics.histogram import Histogram
 
@@ -95,11 +95,13 @@ class Metrics(Collector):
         registry = CollectorRegistry(auto_describe=False)
         registry.register(self)
 
-        async def open_at(address: str) -> tuple[WSGIServer, Thread]:
-            return start_http_server(port, address, registry)
+        async def open_at(address: str) -> HttpServer:
+            return HttpServer(address, port)
 
-        [(server, thread)] = await open_each(addresses, port, "metrics-port", open_at, first=True)
+        [server] = await open_each(addresses, port, "metrics-port", open_at, first=True)
         server.set_app(around(make_wsgi_app(registry)))
+        thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
+        thread.start()
 
         def stop() -> None:
             server.shutdown()

@@ -19,6 +19,7 @@ from respkv.cluster.topology import Node, Topology
 from respkv.config import ConfigError
 from respkv.net import resolver
 from respkv.net.listener import connect, listen
+from respkv.server.metrics.prometheus import Metrics
 from tests.unit.cluster.test_connector import changed, end_with
 from tests.unit.cluster.test_peers import End, in_a_loop, peer_ports, started, until
 
@@ -138,6 +139,16 @@ async def test_all_listeners_share_one_lookup_and_a_failed_one_names_the_host(dn
     for host in ("unknown.test", "empty..label"):
         with pytest.raises(ConfigError, match=f"bind: .*cannot resolve {host}"):
             await listen(loop, asyncio.Protocol, [host], 0, 1)
+
+
+@in_a_loop
+async def test_the_metrics_port_opens_without_a_reverse_lookup(
+    dns: FakeResolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostbyaddr", Mock(side_effect=AssertionError))
+    stop = await Metrics().serve(peer_ports(1)[0], ["n1.test"])
+    stop()
+    assert dns.lookups == {"n1.test": 1}
 
 
 @in_a_loop
