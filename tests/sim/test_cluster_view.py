@@ -172,14 +172,14 @@ def test_scripts_are_loaded_and_flushed_on_all_shards(cluster: Cluster) -> None:
 # --- replicas
 
 
-def test_a_replica_reads_its_shards_and_refuses_keyless_writes(cluster: Cluster) -> None:
+def test_a_replica_reads_its_shards_and_refuses_to_flush_them(cluster: Cluster) -> None:
     queued = cluster.view("a", "MULTI", "FLUSHALL")
     cluster.lead("b", 0)
     replica = cluster.view("a")
     assert set(scan(replica)) == set(replica.execute("KEYS *")) == cluster.keys
     assert replica.execute("DBSIZE") == len(KEYS)
     assert replica.execute("RANDOMKEY") in cluster.keys
-    for command in ("FLUSHALL", "FLUSHDB", "FUNCTION FLUSH"):
+    for command in ("FLUSHALL", "FLUSHDB"):
         assert code(replica.execute(command)) == "READONLY"
     assert code(replica.execute("MULTI", "FLUSHALL")) == "READONLY"
     assert code(replica.execute("EXEC")) == code(queued.execute("EXEC")) == "EXECABORT"

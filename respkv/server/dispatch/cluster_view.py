@@ -8,7 +8,7 @@ opened or last asked for the map. Its client may still expect them here.
 - A command that may apply to a shard twice, such as SCAN or FLUSHALL, also covers the former shards.
 - A command that may not, such as DBSIZE, is refused once with CLUSTERDOWN, on which clients reload their map.
 - Either is refused once on a connection that was given a map whose masters no longer suffice.
-- A replica answers reads for the shards that it is listed for, and refuses writes with READONLY.
+- A replica answers reads for the shards that it is listed for, and refuses to flush them with READONLY.
 
 A node cannot tell that a map is outdated if all of the client's connections are newer than the change.
 """
@@ -25,6 +25,7 @@ from respkv.commands.core.args import scan_cursor
 from respkv.commands.core.fanout import SCAN, FanOut, Part, SlotOf
 from respkv.commands.core.table import Spec
 from respkv.reply import Reply, RespError
+from respkv.server.events.flushes import FLUSHES
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
@@ -119,14 +120,14 @@ class ClusterView:
         router, spec = self._router, request.spec
         if not session.cluster_view or spec.name in _ON_ALL_SHARDS or spec.name == "swapdb":  # SWAPDB always fails
             return
-        if "write" in spec.flags and router.master_of(router.node) is not None:
+        if spec.name in FLUSHES and router.master_of(router.node) is not None:
             raise RespError("READONLY You can't write against a read only replica.")
         is_under_way = spec.fan_out is SCAN and request.args[1] != b"0"  # a new map would come too late
         if len(router.owning_handles) > 1 and not is_under_way and self._is_outdated(session, spec):
             session.refused_generation, session.known_masters = self._generation, None
             raise _masters_changed()
         knows_no_slots = session.known_masters is not None and router.node not in session.known_masters
-        if not (knows_no_slots or spec.group == "scripting" or self._shards_for(session, spec)):
+        if not (knows_no_slots or self._shards_for(session, spec)):
             raise errors.cluster_down("this node serves no slots; reload the slot map and use the masters in it")
 
     def _is_outdated(self, session: Session, spec: Spec) -> bool:
@@ -139,8 +140,11 @@ class ClusterView:
         return (has_lost or masters != known) if is_once else not masters <= known
 
     def _shards_for(self, session: Session, spec: Spec) -> list[int]:
-        if spec.name in _ONCE_PER_SHARD and len(self._router.owning_handles) > 1:
-            return self._router.listed_shards()
+        router = self._router
+        if spec.group == "scripting" and router.node not in router.masters():  # every node manages scripts
+            return list(router.ownership.owning)
+        if spec.name in _ONCE_PER_SHARD and len(router.owning_handles) > 1:
+            return router.listed_shards()
         return self.expected_shards(session)
 
     def split(self, session: Session, request: Request) -> tuple[FanOut, list[Part]]:
@@ -150,15 +154,12 @@ class ClusterView:
         """
         router, spec, args, strategy = self._router, request.spec, request.args, request.spec.fan_out
         assert strategy is not None
-        shards = list(router.ownership.owning)
-        if session.cluster_view and spec.name not in _ON_ALL_SHARDS:
-            own = self._shards_for(session, spec)
-            if strategy is SCAN:
-                return self._split_scan(args, own)
-            if own or spec.group != "scripting":  # a node without slots manages the scripts of all shards
-                shards = own
-            if spec.name in _ONCE_PER_SHARD and spec.is_readonly and len(router.owning_handles) > 1:
-                strategy = _Adjusted(strategy, lambda reply: self._if_still_listed(own, reply))
+        is_partial = session.cluster_view and spec.name not in _ON_ALL_SHARDS
+        shards = self._shards_for(session, spec) if is_partial else list(router.ownership.owning)
+        if is_partial and strategy is SCAN:
+            return self._split_scan(args, shards)
+        if is_partial and spec.name in _ONCE_PER_SHARD and spec.is_readonly and len(router.owning_handles) > 1:
+            strategy = _Adjusted(strategy, lambda reply: self._if_still_listed(shards, reply))
         return strategy, strategy.split(args, slot_of, router.topology.slots, shards)
 
     def _if_still_listed(self, shards: list[int], reply: Reply) -> Reply:
