@@ -13,6 +13,7 @@ import pytest
 from tests.crash import nemesis
 from tests.crash.clients import FAR_EXPIRY_S
 from tests.crash.trial import Trial
+from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, wait_until
 
 SHORT_S = 1.2  # usually longer than an election
 
@@ -39,6 +40,17 @@ def test_no_fault_causes_data_loss_or_inconsistency(tmp_path: Path, kinds: tuple
         for kind in kinds:
             trial.cycle(kind, SHORT_S)
         trial.verify()
+
+
+def test_a_client_whose_map_lacks_a_master_that_has_returned_scans_all_keys(tmp_path: Path) -> None:
+    options = {"clients_per_node": 0, "watchers": False, "constants": SHORT_TRANSFER_BACKOFF}
+    with Trial(tmp_path / "cluster", network="plain", **options | STABLE_LEADERS) as trial:
+        cluster, maps = trial.cluster, trial.outdated_maps
+        cluster.nodes[0].stop()
+        wait_until(lambda: maps.connect(cluster.running), "a client has the map of two masters")
+        trial.heal_all()
+        cluster.wait_preferred_leaders()
+        wait_until(lambda: maps.check() or maps.scans, "the client has scanned")
 
 
 def test_a_trial_detects_a_lost_acknowledged_write(tmp_path: Path) -> None:

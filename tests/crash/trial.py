@@ -5,8 +5,9 @@
         trial.verify()                      # stops the clients and checks everything
 
 After each fault, every node that stopped (killed by the trial, or by its own disk failure) is restarted once and must
-recover. Clients of nodes that a fault spares may wait but must see no error. `verify` reads every key through every
-node, compares the replicas, and checks the history for linearizability with tests.sim.
+recover. Clients of nodes that a fault spares may wait but must see no error. Between faults, cluster clients with
+outdated slot maps scan the keyspace. `verify` reads every key through every node, compares the replicas, and checks the
+history for linearizability with tests.sim.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from tests.crash import nemesis
 from tests.crash.clients import Client, Connection, Groups, KeyspaceChecker, constant_keys
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh, Namespaces, Network
+from tests.crash.outdated_maps import OutdatedMaps
 from tests.sim.linearizable import History, check
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until
 
@@ -69,6 +71,7 @@ class Trial:
         self._clients_per_node, self._think_s = clients_per_node, think_s
         self.clients = [each for number, node in enumerate(self.cluster.nodes) for each in self._clients(node, number)]
         self.watchers = [KeyspaceChecker(node, f"w.{node.name}") for node in self.cluster.nodes] if watchers else []
+        self.outdated_maps = OutdatedMaps(self.cluster)
         self.event_log: list[str] = []
         self.cycles = 0
         self._began = time.monotonic()
@@ -113,6 +116,7 @@ class Trial:
             error.add_note("\n".join(["what happened:", *self.event_log]))
 
     def close(self) -> None:
+        self.outdated_maps.close()
         for connection in self.connections:
             connection.stop()
         for node in self.cluster.running:
@@ -131,9 +135,12 @@ class Trial:
         fault = nemesis.FAULTS[kind]
         lasts_s = seconds if seconds is not None else self.random.uniform(*fault.lasts_s)
         self.record_event(f"{kind}, for {lasts_s:.1f} s")
+        self.outdated_maps.check()
+        self.outdated_maps.connect(self.cluster.running)
         since = time.monotonic()
         with fault.run(self) as spared:
             time.sleep(lasts_s)
+            self.outdated_maps.connect(spared)
         self.heal_all()
         self.wait_for_progress()
         self._check_spared(kind, spared, since)
@@ -188,6 +195,7 @@ class Trial:
     def verify(self) -> str:
         """Raises AssertionError on a violation; otherwise returns a one-line summary of what was checked."""
         self.record_event("verifying")
+        self.outdated_maps.check()
         self.stop_clients()
         for connection in self.connections:
             assert connection.fault is None, f"{connection.name}: {connection.fault}"
@@ -199,7 +207,8 @@ class Trial:
         outcomes = [operation.outcome for operation in self.history.operations]
         return (
             f"{self.cycles} faults, {len(outcomes)} operations ({outcomes.count('unknown')} of unknown outcome, "
-            f"{outcomes.count('not applied')} not applied): linearizable, replicas equal"
+            f"{outcomes.count('not applied')} not applied), {self.outdated_maps.scans} scans with outdated slot maps: "
+            "linearizable, replicas equal"
         )
 
     def stop_clients(self) -> None:
