@@ -113,18 +113,16 @@ class _Link(Client):
         self.call("REPLCONF", "capa", "eof", "capa", "psync2")
         with suppress(ClientError):  # only Valkey knows this option
             self.call("REPLCONF", "version", _VERSION)
-        self.send("PSYNC", replication, b"%d" % offset)
+        self.send_command("PSYNC", replication, b"%d" % offset)
         answer = self.line()
         if answer[:1] == b"-":
             text = answer[1:].decode(errors="replace")
             raise ClientError(text, text.partition(" ")[0])
         return parse_resync(answer)
 
-    def send(self, *command: Any) -> None:
-        try:
-            self._socket.sendall(hiredis.pack_command(command))
-        except OSError as error:
-            raise ClientError(f"no answer: {error.strerror or error}") from None
+    def send_command(self, *command: Any) -> None:
+        """Sends a command without reading a reply."""
+        self.send(hiredis.pack_command(command))
 
 
 class Replication:
@@ -195,7 +193,7 @@ class Replication:
             try:
                 if time.monotonic() - acked_at >= _ACK_EVERY_S:
                     acked_at = time.monotonic()
-                    self._link.send("REPLCONF", "ACK", b"%d" % self._received_offset())
+                    self._link.send_command("REPLCONF", "ACK", b"%d" % self._received_offset())
                 data = self._link.poll(_ACK_EVERY_S)
                 if not data and time.monotonic() - received_at >= TIMEOUT_S:
                     raise ClientError("no answer")
