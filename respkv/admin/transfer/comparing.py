@@ -19,6 +19,7 @@ from respkv.admin.client import ClientError, parse_info
 from respkv.admin.transfer.copying import OnProgress
 from respkv.admin.transfer.large import call_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.admin.transfer.unsupported import unsupported_name
 from respkv.keyspace import hyperloglog, rdb
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
 from respkv.keyspace.values import SET, STREAM, STRING
@@ -115,6 +116,8 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
     theirs, ours = call_both(source, target, commands)
     for at, name in enumerate(names):
         (their_ttl, their_value), (our_ttl, our_value) = theirs[2 * at : 2 * at + 2], ours[2 * at : 2 * at + 2]
+        if isinstance(our_value, hiredis.ReplyError) and unsupported_name(name):
+            our_value = b"none" if large else None
         if checked(their_value) in _ABSENT or checked(our_value) in _ABSENT:
             if their_value != our_value:
                 yield name, "only at the source" if our_value in _ABSENT else "only at the target"

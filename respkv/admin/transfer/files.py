@@ -17,6 +17,7 @@ from contextlib import suppress
 from mmap import ACCESS_READ, mmap
 from typing import IO, Final, NamedTuple, Protocol
 
+from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
 from respkv.keyspace.rdb.values import VALKEY_VERSION, skip_value
@@ -55,7 +56,7 @@ class Position(NamedTuple):
 class Key(NamedTuple):
     """A key in an RDB file. `payload` is the argument of RESTORE; `expire_ms` is a Unix time, or 0 for no expiry.
 
-    `unsupported_type` describes the value's type if respkv does not support it, and is empty otherwise.
+    `unsupported_type` describes the value's type or size if respkv does not support it, and is empty otherwise.
     """
 
     position: Position
@@ -194,14 +195,19 @@ def stream_database(snapshot: IO[bytes]) -> int:
 
 
 def _skip_any_value(code: int, source: Reader) -> str:
-    """Skips a value, and returns a description of its type if respkv does not support it."""
+    """Skips a value, and returns a description of its type or size if respkv does not support it."""
     if code == _MODULE_CODE:
         return f"module type {_skip_module_data(source)}"
     if code == _ARRAY_CODE and source.version < VALKEY_VERSION:
         _skip_array(source)
         return "type array"
+    source.longest_bytes = 0
     skip_value(code, source)
-    return ""
+    return (
+        f"a size, or with an element, above {VALUE_BYTES_MAX >> 20} MiB"
+        if source.longest_bytes > VALUE_BYTES_MAX
+        else ""
+    )
 
 
 def _skip_module_data(source: Reader) -> str:

@@ -32,6 +32,7 @@ from respkv.admin.transfer.replication import START_AGAIN, Replication, Write
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases
 from respkv.admin.transfer.source import KeyState, Redirect, is_transient, read_keys, unknown_master
 from respkv.admin.transfer.target import OutcomeUnknown, Target
+from respkv.admin.transfer.unsupported import unsupported_name
 from respkv.cluster.slots import slot_of
 
 _BATCH_WRITES: Final = 4000
@@ -283,7 +284,7 @@ class Following:
                 self._target.take_rejected()
                 return
             except OutcomeUnknown:
-                if name not in (*_FLUSHING, b"FUNCTION"):
+                if name not in (*_FLUSHING, b"FUNCTION", b"SCRIPT"):
                     shown = name.decode(errors="replace")
                     raise ClientError(f"it is unknown whether the target executed {shown}; {START_AGAIN}") from None
                 self._target.reconnect()
@@ -323,6 +324,8 @@ class Following:
         try:
             for key, (_, state) in states.items():
                 for database, (expire_ms, payload) in state.values.items():
+                    if not payload and unsupported_name(key):  # it was skipped, and the target refuses even its DEL
+                        continue
                     commands = restoring(key, expire_ms, payload, replaces=True) if payload else [("DEL", key)]
                     for command in commands:
                         self._target.add(database, command, None)

@@ -13,6 +13,7 @@ from respkv.admin.transfer.files import FileError
 from respkv.keyspace import rdb
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
 
+STRING_CODE: Final = 0  # the first byte of a string's DUMP payload
 _LARGE_BYTES: Final = 256 << 10
 _COPY_MS_MAX: Final = 3_600_000
 _ARGUMENTS_MAX: Final = 1000
@@ -22,19 +23,33 @@ _ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
 Command = Sequence[Any]
 
 
+def is_large(payload: bytes) -> bool:
+    """Whether `restoring` yields several commands for a DUMP payload."""
+    return len(payload) >= _LARGE_BYTES
+
+
+def string_in(name: bytes, payload: bytes) -> bytes | None:
+    """Returns the value in the DUMP payload of the key `name`, or None if it is not a string."""
+    return _load(name, payload).content if payload[0] == STRING_CODE else None
+
+
+def _load(name: bytes, payload: bytes) -> rdb.Value:
+    try:
+        return rdb.load(payload, _VALUE_BYTES_MAX)
+    except (rdb.BadFormat, rdb.BadChecksum):
+        raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
+
+
 def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) -> Iterator[Command]:
     """Yields the commands that restore a DUMP `payload` as the key `name`.
 
     `expire_ms` is a Unix time, or 0 for no expiry. With `replaces`, an existing key is overwritten.
     """
     options = ("REPLACE",) if replaces else ()
-    if len(payload) < _LARGE_BYTES:
+    if not is_large(payload):
         yield "RESTORE", name, expire_ms, payload, "ABSTTL", *options
         return
-    try:
-        first, rest = _split_value(name, rdb.load(payload, _VALUE_BYTES_MAX))
-    except (rdb.BadFormat, rdb.BadChecksum):
-        raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
+    first, rest = _split_value(name, _load(name, payload))
     # A collection must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
     # A string is written by one SET, and has no expiry between that and PEXPIREAT.
     provisional_ms = expire_ms and max(expire_ms, int(time.time() * 1000) + _COPY_MS_MAX)

@@ -5,11 +5,13 @@ a command could span shards or be lost in a failover, FLUSHALL would delete unre
 partial import.
 
 An *unsupported* key, such as one of a module type, is represented by a placeholder string, so that DEL, RENAME and
-expiry apply to it. The placeholders that remain at the end are reported.
+expiry apply to it. The placeholders that remain at the end are reported. A key whose name respkv does not accept
+has an *alias* during the replay.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import tempfile
 from collections.abc import Callable, Sequence
@@ -20,10 +22,10 @@ from typing import Any, Final, NamedTuple
 from respkv.admin.transfer import aof, files
 from respkv.admin.transfer.copying import OnProgress
 from respkv.admin.transfer.files import FileError, Key, Library, Output, Writer
-from respkv.admin.transfer.pieces import restoring
+from respkv.admin.transfer.pieces import STRING_CODE, restoring
 from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
 from respkv.admin.transfer.scratch import FROZEN_MS, ScratchShard
-from respkv.admin.transfer.unsupported import Unsupported, out_of_range
+from respkv.admin.transfer.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import COMMANDS, resolve
 from respkv.keyspace import rdb
@@ -37,11 +39,10 @@ from respkv.storage.opening import open_engine
 
 _BATCH_COMMANDS: Final = 1000
 _BATCH_BYTES: Final = 1 << 20
-_STRING_CODE: Final = 0
 _PLACEHOLDER_BYTES_MAX: Final = 200
 _GLOBAL: Final = (b"FLUSHALL", b"FUNCTION", b"SWAPDB")  # their effect does not depend on the selected database
 _USING_THE_CLOCK: Final = (b"XCLAIM", b"XAUTOCLAIM", b"XGROUP", b"XREADGROUP")  # for delivery and idle times
-_SCRIPTS: Final = (b"EVAL", b"EVALSHA", b"FCALL", b"SCRIPT")
+_SCRIPTS: Final = (b"EVAL", b"EVALSHA", b"FCALL")
 _RELATIVE_EXPIRY: Final = (b"EXPIRE", b"PEXPIRE", b"SETEX", b"PSETEX", b"HEXPIRE", b"HPEXPIRE")
 _EXPIRY_OPTIONS_AT: Final = {b"SET": 3, b"GETEX": 2}
 _USE_RDB: Final = "load the file in the server that wrote it, run SAVE, and import the RDB file"
@@ -98,6 +99,7 @@ class _Replay:
         self._on_offset = on_offset
         self._placeholder = os.urandom(16)  # followed by the reason
         self._stored_in = list(range(DATABASES_MAX))  # by database; SWAPDB changes this instead of rewriting keys
+        self._aliased: dict[bytes, bytes] = {}  # the original name of each alias
         self._at = 0  # the offset of the current item
         self._batch: list[list[bytes]] = []
         self._batch_offsets: list[int] = []
@@ -126,8 +128,9 @@ class _Replay:
         """Writes the result as an RDB file, and records the unsupported keys that still exist."""
         writer = Writer(output)
         writer.add_libraries(self._shard.libraries())
-        for stored_in, name, expire_ms, payload in self._shard.live_keys():
-            is_short_string = payload[0] == _STRING_CODE and len(payload) <= _PLACEHOLDER_BYTES_MAX
+        for stored_in, stored_name, expire_ms, payload in self._shard.live_keys():
+            name = self._aliased.get(stored_name, stored_name)
+            is_short_string = payload[0] == STRING_CODE and len(payload) <= _PLACEHOLDER_BYTES_MAX
             value = rdb.load(payload, UNLIMITED).content if is_short_string else b""
             if value.startswith(self._placeholder):
                 self._unsupported.add("key", value.removeprefix(self._placeholder).decode(errors="replace"), name)
@@ -152,6 +155,8 @@ class _Replay:
 
     def _replay(self, database: int, command: list[bytes]) -> None:
         name = command[0]
+        if name == b"SCRIPT":  # Redis 6.2 logs LOAD and FLUSH, although it logs the effects of the scripts
+            return
         if name in _SCRIPTS:
             raise _cannot_replay(self._at, command, "the log has scripts instead of their effects")
         if name in _RELATIVE_EXPIRY or not {b"EX", b"PX"}.isdisjoint(_expiry_options(command)):
@@ -161,8 +166,8 @@ class _Replay:
             self._replay_out_of_range(database, others, command)
         elif name not in COMMANDS:
             self._replay_unknown(database, command)
-        elif not can_run(command) or not _is_write(command):
-            raise _cannot_replay(self._at, command, "it is not a valid write command")
+        elif not can_run(command) or not _is_data_command(command):
+            raise _cannot_replay(self._at, command, "it is not a valid data command")
         elif name == b"SWAPDB":
             (first, second), stored_in = others, self._stored_in
             stored_in[first], stored_in[second] = stored_in[second], stored_in[first]
@@ -171,7 +176,8 @@ class _Replay:
         elif name in _USING_THE_CLOCK:
             self._flush()
             self._add(database, command)
-            expiries = filter(None, (self._shard.expire_ms(self._stored_in[database], key) for key in keys_of(command)))
+            keys = map(self._stored_name, keys_of(command))
+            expiries = filter(None, (self._shard.expire_ms(self._stored_in[database], key) for key in keys))
             self._flush(min([wall_ms(), *(at_ms - 1 for at_ms in expiries)]))
         else:
             self._add(0 if name in _GLOBAL else database, _with_absolute_ttl(command))
@@ -199,7 +205,17 @@ class _Replay:
         if len(command) > 1:
             self._add(database, [b"SET", command[1], self._placeholder + f"written by {name}".encode(), b"KEEPTTL"])
 
+    def _stored_name(self, key: bytes) -> bytes:
+        if not unsupported_name(key):
+            return key
+        alias = self._placeholder + hashlib.sha256(key).digest()
+        self._aliased[alias] = key
+        return alias
+
     def _add(self, database: int, command: list[bytes]) -> None:
+        if any(map(unsupported_name, keys := keys_of(command))):
+            positions = set(map(id, keys))  # a value may be equal to a key
+            command = [self._stored_name(word) if id(word) in positions else word for word in command]
         if len(self._batch) >= _BATCH_COMMANDS or self._batch_bytes >= _BATCH_BYTES:
             self._flush()
         self._batch.append(sent_by(self._stored_in[database], b"", command))
@@ -226,11 +242,13 @@ def _checked_database(number: int) -> int:
     return number
 
 
-def _is_write(command: list[bytes]) -> bool:
+def _is_data_command(command: list[bytes]) -> bool:
+    """Read-only commands count too, because a PFCOUNT that updates its cached count is logged."""
     try:
-        return resolve(command).is_write
+        spec = resolve(command)
     except RespError:
         return False
+    return spec.is_write or spec.is_readonly
 
 
 def _expiry_options(command: list[bytes]) -> list[bytes]:

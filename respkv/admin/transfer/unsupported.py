@@ -7,6 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from respkv.admin.transfer.files import FileError
+from respkv.keyspace.system import RESERVED
+from respkv.keyspace.values import KEY_BYTES_MAX
 
 _EXAMPLES_MAX: Final = 3
 _EXAMPLE_BYTES_MAX: Final = 60
@@ -44,6 +46,13 @@ class Unsupported:
             self._report(f"{verdict} {count} {noun}{'s' * (count > 1)} {reason} (for example {names})")
         if counts and not self._skips:
             raise FileError("the source has unsupported data; --skip-unsupported imports everything else")
+
+
+def unsupported_name(key: bytes) -> str:
+    """Returns the `reason` for `Unsupported.add` if respkv does not accept the name `key`, or an empty string."""
+    if len(key) > KEY_BYTES_MAX:
+        return f"with a name of more than {KEY_BYTES_MAX} bytes"
+    return "with the prefix that respkv reserves for itself" if key.startswith(RESERVED) else ""
 
 
 def out_of_range(database: int) -> str:

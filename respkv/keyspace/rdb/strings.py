@@ -90,6 +90,7 @@ class Reader:
             memory.
         available_items: the remaining budget for the elements of listpacks and the other compact encodings.
         check: called before each compact encoding is parsed, so that a slow command can yield to the event loop.
+        longest_bytes: the decoded length of the longest string that was skipped.
     """
 
     def __init__(
@@ -108,6 +109,7 @@ class Reader:
         self.available_bytes = available_bytes
         self.available_items = available_items
         self.check = check
+        self.longest_bytes = 0
         self._data = data
         self._end = end
 
@@ -163,15 +165,16 @@ class Reader:
 
     def skip_strings(self, count: int) -> None:
         for _ in range(count):
-            length = self._length_or_code()
+            length = value_bytes = self._length_or_code()
             if length < 0:
                 if -length in _INTEGERS:
                     length = _INTEGERS[-length].size
                 elif -length == _LZF:
-                    length, _ = self.length(), self.length()
+                    length, value_bytes = self.length(), self.length()
                 else:
                     raise BadFormat
             self.skip(length)
+            self.longest_bytes = max(self.longest_bytes, value_bytes)
 
     def spend(self, count: int) -> None:
         """Deducts `count` decoded bytes from `available_bytes`. Raises `TooLarge` if that budget is exceeded."""

@@ -54,6 +54,16 @@ def test_a_log_that_cannot_be_replayed_exactly_is_refused(text: str) -> None:
         replay(text)
 
 
+@pytest.mark.parametrize("text", ["PFADD p x; PFCOUNT p; DEL p", "SCRIPT LOAD return", "SCRIPT FLUSH", "PUBLISH c m"])
+def test_commands_that_are_logged_without_being_writes_are_accepted(text: str) -> None:
+    assert replay(f"{text}; SET a 1") == {b"a": b"1"}
+
+
+def test_a_key_with_an_unsupported_name_takes_part_in_the_replay() -> None:
+    long = "k" * 70_000
+    assert replay(f"SET {long} {long}; APPEND {long} x; RENAME {long} a") == {b"a": f"{long}x".encode()}
+
+
 def test_swapdb_is_replayed_for_databases_of_any_size() -> None:
     many = " ".join(f"k{number} 1" for number in range(SWAPPED_MAX + 1))
     assert len(replay(f"MSET {many}; SWAPDB 0 1")) == SWAPPED_MAX + 1
