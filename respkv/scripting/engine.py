@@ -17,6 +17,7 @@ Rules for the boundary between Python and Lua, which the lupa package implements
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
@@ -501,7 +502,7 @@ class Engine:
             raise RespError("ERR redis.log() requires two arguments or more.")
         if type(args[0]) not in (int, float):
             raise RespError("ERR First argument must be a number (log level).")
-        if int(args[0]) not in _LOG_LEVELS:
+        if not math.isfinite(args[0]) or int(args[0]) not in _LOG_LEVELS:
             raise RespError("ERR Invalid debug level.")
         words = [b"%.14g" % word if type(word) in (int, float) else word for word in args[1:]]
         text = b" ".join(word[:_LOG_BYTES_MAX] for word in words if type(word) is bytes)[:_LOG_BYTES_MAX]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from random import Random
 
@@ -22,7 +23,8 @@ DISRUPTIVE = (
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    with stable_cluster(tmp_path_factory.mktemp("extremes"), nodes=1, shards=2, APPENDFSYNC="no") as cluster:
+    options = {"APPENDFSYNC": "no", "ENABLE_DEBUG_COMMAND": "yes"}
+    with stable_cluster(tmp_path_factory.mktemp("extremes"), nodes=1, shards=2, **options) as cluster:
         yield cluster.nodes[0]
 
 
@@ -56,6 +58,14 @@ def test_no_command_fails_internally_or_closes_the_connection(node: NodeProcess,
             assert b"internal error" not in found, f"{spec.name}: {node.log()[-3000:]}"
             assert found.endswith(b"+PONG\r\n"), spec.name
     assert "Traceback" not in node.log()
+
+
+@pytest.mark.parametrize(
+    "command", [f"DEBUG POPULATE 1 key {extremes.INT_MAX}", "EVAL redis.log(1/0,1) 0", "EVAL redis.log(0/0,1) 0"]
+)
+def test_an_argument_without_a_declared_syntax_is_validated(node: NodeProcess, command: str) -> None:
+    with Wire(node.port) as wire:
+        assert re.match(r"ERR (a value may have at most|Invalid debug level)", str(wire(command)))
 
 
 def test_a_snapshot_has_no_data_at_a_huge_offset(node: NodeProcess) -> None:

@@ -23,6 +23,7 @@ import structlog
 from respkv import errors
 from respkv.cluster.slots import slot_of
 from respkv.commands.core.args import at_least, integer
+from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.commands.core.table import command
 from respkv.commands.keys.introspect import string_encoding
 from respkv.config.live import Live
@@ -164,6 +165,8 @@ def _packed_threshold(call: Call) -> Reply:
 def _populate(call: Call, route: CrossShardRoute) -> Later:
     count, *rest = call.args[2:]
     prefix, value_bytes = rest[0] if rest else b"key", at_least(0, rest[1], _NEGATIVE) if rest[1:] else 0
+    if value_bytes > VALUE_BYTES_MAX:
+        raise errors.generic(f"a value may have at most {VALUE_BYTES_MAX} bytes")
     return _start(
         call,
         _create_keys(call, route.router, route.gate, at_least(0, count, _NEGATIVE), prefix, value_bytes),
