@@ -213,7 +213,8 @@ replica would. To migrate without loss, stop writing to the old server, press
 Ctrl-C, and then point clients at the new one. A server that refuses PSYNC is
 copied once with SCAN and DUMP, which is not one point in time.
 
-After an interruption, run it again: with --replace for a file, or with an
+An existing key stops the import, unless --keep-existing or --replace is given.
+After an interruption, run it again: with one of these for a file, or with an
 emptied target for a running server, which may have deleted keys meanwhile.
 """
 
@@ -224,10 +225,11 @@ For example:
     respkv export backup.rdb --url localhost:7001
     respkv import backup.rdb --url localhost:9001     into another cluster
 
-    respkv export | gzip > backup.rdb.gz
+    respkv export backup.rdb.gz --replace             compressed, repeatable
     respkv import backup.rdb.gz
 
 The export is a point-in-time copy of all shards, taken while they keep serving.
+The file appears, or is replaced, only when the export is complete.
 ACL users are included only with --users.
 """
 
@@ -463,6 +465,7 @@ def _import(
     *,
     url: Url = DEFAULT_URL,
     replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys.")] = False,
+    keep_existing: Annotated[bool, Parameter(negative="", help="Add only keys that do not exist.")] = False,
     once: Annotated[bool, Parameter(negative="", help="Copy a snapshot without following new writes.")] = False,
     skip_unsupported: Annotated[bool, Parameter(negative="", help=_SKIP)] = False,
     users: Annotated[bool, Parameter(negative="", help="Also restore the ACL users of a backup.")] = False,
@@ -474,8 +477,9 @@ def _import(
     source_url, url = source_tls.urls(source if transfer.is_address(source) else "", url, tls)
     source = source_url or source
     return transfer.run_import(
-        source, url, replaces=replace, once=once, skips_unsupported=skip_unsupported, with_users=users
-    )
+        source, url, replaces=replace, keeps_existing=keep_existing, once=once,
+        skips_unsupported=skip_unsupported, with_users=users,
+    )  # fmt: skip
 
 
 @app.command(name="export", help=EXPORT)
@@ -485,13 +489,16 @@ def _export(
     *,
     url: Url = DEFAULT_URL,
     users: Annotated[bool, Parameter(negative="", help="Include the ACL users and their password hashes.")] = False,
+    replace: Annotated[bool, Parameter(negative="", help="Replace FILE if the export succeeds.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import transfer
 
     url = tls.url(url)
     if file:
-        return transfer.run_export(resolve_path_argument("FILE", file), url, with_users=users)
+        return transfer.run_export(resolve_path_argument("FILE", file), url, with_users=users, replaces=replace)
+    if replace:
+        return refuse("--replace needs FILE")
     return transfer.run_export_to_stream(url, with_users=users)
 
 

@@ -7,7 +7,6 @@ stream of each master (`Replication`) on the target.
 
 from __future__ import annotations
 
-import gzip
 import os
 import re
 import signal
@@ -15,11 +14,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Event
-from typing import IO, BinaryIO, Final, cast
+from typing import IO, BinaryIO, Final
 
 from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.transfer.backup import write_backup
@@ -29,10 +28,12 @@ from respkv.admin.transfer.evictions import failing_on_eviction
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.following import Following
 from respkv.admin.transfer.inputs import open_as_rdb
+from respkv.admin.transfer.output import creating
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
 from respkv.admin.transfer.replication import START_AGAIN, Replication, ReplicationRefused
-from respkv.admin.transfer.scanning import write_snapshot
+from respkv.admin.transfer.scanning import failing_if_slots_move, write_snapshot
 from respkv.admin.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
+from respkv.admin.transfer.tally import Tally, how_to_complete
 from respkv.admin.transfer.target import TargetError, nodes_of
 from respkv.admin.transfer.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users, stored_users
@@ -42,10 +43,8 @@ from respkv.cli.status import address_of, human_bytes
 from respkv.config import ConfigError
 from respkv.fileio.disk import naming
 from respkv.printable import counted, printable
-from respkv.system import platform
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
-_GZIP_LEVEL: Final = 6  # the default of the gzip program
 _IDLE_S: Final = 0.02
 _REPORT_INTERVAL_S: Final = 5.0
 _COPY_TIMEOUT_S: Final = 60.0
@@ -56,27 +55,35 @@ _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes
 
 @dataclass(frozen=True)
 class _Import:
-    """The target's nodes and the options of an import.
+    """The target's nodes, the options and the progress of an import.
 
-    `unsupported` collects the data that respkv cannot import, and `replaces` overwrites existing keys. `only_database`
-    is None if all databases are imported.
+    `unsupported` collects the data that respkv cannot import. `replaces` overwrites existing keys, and `keeps_existing`
+    leaves them. `only_database` is None if all databases are imported.
     """
 
     target: Sequence[Address]
     unsupported: Unsupported
     replaces: bool
+    keeps_existing: bool
     only_database: int | None
+    tally: Tally
 
-    def copy(self, file: IO[bytes], name: object, admit: Admit = lambda _item: True) -> int:
-        """Copies an RDB file with a progress bar, and returns the number of keys.
-
-        Only the keys and function libraries that `admit` accepts are restored.
-        """
+    def copy(self, file: IO[bytes], name: object, admit: Admit = lambda _item: True) -> None:
+        """Copies an RDB file with a progress bar. Only the keys and libraries that `admit` accepts are restored."""
         with progress(f"copying {name}") as on_progress:
-            return copy_file(
-                file, self.target, on_progress, self.unsupported,
-                replaces=self.replaces, only_database=self.only_database, admit=admit,
+            copy_file(
+                file, self.target, on_progress, self.unsupported, replaces=self.replaces, tally=self.tally,
+                keeps_existing=self.keeps_existing, only_database=self.only_database, admit=admit,
             )  # fmt: skip
+
+    def report(self) -> None:
+        """Prints the result of the copy."""
+        print(self.tally.describe_result(), flush=True)
+        if self.tally.doubtful:
+            _warn(
+                f"{counted(self.tally.doubtful, 'key')} already existed when sent again after a failure; "
+                "any that the target had before the import were not overwritten"
+            )
 
 
 def is_address(source: str) -> bool:
@@ -110,32 +117,56 @@ def _warn(text: str) -> None:
 
 
 def run_import(
-    source: str, url: str, *, replaces: bool, once: bool, skips_unsupported: bool = False, with_users: bool = False
+    source: str,
+    url: str,
+    *,
+    replaces: bool,
+    once: bool,
+    keeps_existing: bool = False,
+    skips_unsupported: bool = False,
+    with_users: bool = False,
 ) -> int:
     if not source and sys.stdin.isatty():
         raise ConfigError("SOURCE", "is required when standard input is a terminal")
-    address, only_database = None, None
+    if keeps_existing and replaces:
+        raise ConfigError("--keep-existing", "cannot be combined with --replace")
+    address, only_database, tally = None, None, Tally()
     if is_address(source):
         if with_users:
             raise ConfigError("--users", "needs a file that was written by `respkv export --users`")
+        if keeps_existing and not once:
+            raise ConfigError("--keep-existing", "needs --once, because following the source would change kept keys")
         source, only_database = _split_database(source)
         address = address_of(source, "SOURCE")
+    remedy = how_to_complete(is_live=address is not None, replaces=replaces, keeps_existing=keeps_existing)
     _exit_on_signals()
     try:
         target = nodes_of(_target_address(url, only_database))
-        job = _Import(target, Unsupported(print_error, skips=skips_unsupported), replaces, only_database)
-        with failing_on_eviction(target[0]):
+        unsupported = Unsupported(print_error, skips=skips_unsupported)
+        job = _Import(target, unsupported, replaces, keeps_existing, only_database, tally)
+        with failing_on_eviction(target[0]), _reporting_incomplete(tally, remedy):
             if address is None:
                 _import_file(Path(source) if source else None, job, with_users=with_users)
             else:
                 _import_server(address, job, once=once)
     except (ClientError, FileError) as error:
         return _failed(error)
-    except (KeyboardInterrupt, SystemExit):
-        remedy = "run it again with --replace" if address is None else START_AGAIN
-        print(f"respkv: the import was interrupted and is incomplete; {remedy}", file=sys.stderr)
-        raise
     return 0
+
+
+@contextmanager
+def _reporting_incomplete(tally: Tally, remedy: str) -> Iterator[None]:
+    """Says how much an import has written if it stops midway, and how to complete it."""
+    try:
+        yield
+    except (KeyboardInterrupt, SystemExit):
+        print_error(f"the import was interrupted and is incomplete: {tally.describe_written()}; {remedy}")
+        raise
+    except Exception as error:
+        if tally.is_partial:
+            ending = "" if START_AGAIN in str(error) else f"; {remedy}"  # such an error has its own remedy
+            print_error(f"the import is incomplete: {tally.describe_written()}{ending}")
+        raise
 
 
 def _import_file(path: Path | None, job: _Import, *, with_users: bool) -> None:
@@ -147,9 +178,11 @@ def _import_file(path: Path | None, job: _Import, *, with_users: bool) -> None:
         stored = stored_users(file)
         if with_users and stored is None:
             raise FileError(f"{name} has no ACL users; only `respkv export --users` includes them")
-        print(f"{counted(job.copy(file, name), 'key')} copied")
+        job.copy(file, name)
+        job.report()
     if with_users and stored is not None:
-        count = restore_users(stored, job.target[0], _warn)  # last, because it may change the credentials of --url
+        # Users come last, because they may change the credentials of --url.
+        count = restore_users(stored, job.target[0], _warn, keeps_existing=job.keeps_existing)
         print(f"{counted(count, 'user')} restored")
     elif stored is not None:
         print_error("the file has ACL users, which were not restored; --users restores them")
@@ -158,7 +191,7 @@ def _import_file(path: Path | None, job: _Import, *, with_users: bool) -> None:
 def _failed(error: Exception) -> int:
     text = str(error)
     if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
-        text += "; --replace overwrites existing keys and functions"
+        text += "; --replace overwrites existing keys and functions, and --keep-existing keeps them"
     elif text.startswith("NOAUTH"):
         text = with_login_hint(text)
     print_error(text)
@@ -171,7 +204,8 @@ def _import_server(address: Address, job: _Import, *, once: bool) -> None:
     with _explain_permission_errors(address):
         masters = cluster_masters(address) if is_cluster(address) else {}
         addresses = list(masters.values()) or [address]
-        follows = not once or len(addresses) > 1  # keys may move between masters while their snapshots are taken
+        # Keys may move between masters while their snapshots are taken. Following finds them, but overwrites keys.
+        follows = not once or (len(addresses) > 1 and not job.keeps_existing)
         if follows:
             with Client(address) as client:
                 client.call("INFO", "replication")  # without this permission, fail now rather than after the copy
@@ -180,7 +214,8 @@ def _import_server(address: Address, job: _Import, *, once: bool) -> None:
         except ReplicationRefused as refusal:
             _import_by_scan(addresses, job, refusal)
         else:
-            _import_as_replica(first, masters, job, once=once, follows=follows)
+            with nullcontext() if follows else failing_if_slots_move(addresses):
+                _import_as_replica(first, masters, job, once=once, follows=follows)
 
 
 def _replicate(address: Address) -> Replication:
@@ -198,7 +233,8 @@ def _import_by_scan(addresses: Sequence[Address], job: _Import, refusal: Replica
         with progress(f"scanning {addresses[0]}") as on_progress, naming(tempfile.gettempdir()):
             write_snapshot(addresses, snapshot, on_progress, _warn, job.only_database)
             snapshot.flush()
-        print(f"{counted(job.copy(snapshot, addresses[0]), 'key')} copied")
+        job.copy(snapshot, addresses[0])
+        job.report()
 
 
 def _import_as_replica(
@@ -213,22 +249,21 @@ def _import_as_replica(
     with ExitStack() as closing:
         following = Following(job.target, master_count=len(addresses), only_database=job.only_database)
         closing.enter_context(following)
-        count = 0
         replications: list[Replication] = []
         for each in addresses:
             replications.append(replication := _replicate(each) if replications else first)
             closing.callback(replication.close)
             following.add_master(replication)
             with replication.snapshot:
-                count += job.copy(replication.snapshot, each, following.admit if follows else lambda _item: True)
-        with _reporting_stale_keys(following):
+                job.copy(replication.snapshot, each, following.admit if follows else lambda _item: True)
+        with _reporting_progress(following, job.tally):
             if once:
                 if follows:
                     _finish(following, replications, masters)
-                print(f"{counted(count, 'key')} copied")
+                job.report()
                 return
             with _ctrl_c() as stop_requested:
-                print(f"{counted(count, 'key')} copied", flush=True)
+                job.report()
                 print("following new writes; stop writing to the old server, then press Ctrl-C", flush=True)
                 _follow(following, replications, masters, stop_requested)
                 _finish(following, replications, masters)
@@ -252,7 +287,9 @@ def _check_login(source: Address) -> None:
 
 
 @contextmanager
-def _reporting_stale_keys(following: Following) -> Iterator[None]:
+def _reporting_progress(following: Following, tally: Tally) -> Iterator[None]:
+    """Records in `tally` how many writes were followed, and adds the number of stale keys to an error."""
+    tally.is_partial = True  # even if the snapshot was empty
     try:
         yield
     except ClientError as error:
@@ -260,6 +297,8 @@ def _reporting_stale_keys(following: Following) -> Iterator[None]:
             raise
         stale = f"{counted(following.stale_count, 'key')} could not be copied again and may be wrong or missing"
         raise type(error)(f"{stale}: {error}", error.code) from None
+    finally:
+        tally.followed = following.write_count
 
 
 @contextmanager
@@ -342,36 +381,19 @@ def _exit_on_signals() -> None:
             signal.signal(number, lambda number, _: sys.exit(128 + number))
 
 
-def run_export(path: Path, url: str, *, with_users: bool = False) -> int:
-    if path.exists():
-        raise ConfigError("FILE", f"{path} already exists")
+def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool = False) -> int:
+    if path.exists() and not path.is_file():
+        raise ConfigError("FILE", f"{path} already exists and is not a regular file")
+    if path.exists() and not replaces:
+        raise ConfigError("FILE", f"{path} already exists; --replace replaces it once the export is complete")
     _exit_on_signals()
-    partial = path.with_name(path.name + ".part")
     try:
-        with naming(path), partial.open("wb") as output:
-            if with_users:
-                os.fchmod(output.fileno(), 0o600)  # the file has password hashes
-            with _compressed_by_suffix(output, path) as stream:
-                count = _export(stream, url, str(path), with_users=with_users)
-            output.flush()
-            platform.sync_all(output.fileno())
-        partial.rename(path)
+        with creating(path, _warn, replaces=replaces, is_private=with_users) as output:  # users have password hashes
+            count = _export(output, url, str(path), with_users=with_users)
     except ClientError as error:
         return _failed(error)
-    finally:
-        partial.unlink(missing_ok=True)
     print(f"{counted(count, 'key')} written to {printable(path)}")
     return 0
-
-
-@contextmanager
-def _compressed_by_suffix(output: BinaryIO, path: Path) -> Iterator[BinaryIO]:
-    """Yields a gzip stream on top of `output` if the name `path` ends in `.gz`, and otherwise `output` itself."""
-    if path.suffix.lower() != ".gz":
-        yield output
-        return
-    with gzip.GzipFile(path.name, "wb", _GZIP_LEVEL, output) as stream:
-        yield cast("BinaryIO", stream)
 
 
 def run_export_to_stream(url: str, *, with_users: bool = False) -> int:

@@ -66,6 +66,7 @@ def rewrite(server: Connection) -> None:
 
 def fill(server: Connection, p: str) -> None:
     """Writes keys of every type whose names start with `p`."""
+    run(server, f"PFADD {p}counted a b; PFCOUNT {p}counted")
     run(server, f"SET {p}s v EX 9999; INCRBYFLOAT {p}f 1.5; RPUSH {p}l a b c; SADD {p}set 1 2 3; SPOP {p}set")
     run(server, f"MULTI; HSET {p}h a 1 b 2; ZADD {p}z 1.5 a inf b; PFADD {p}p a; EXEC; SORT {p}set STORE {p}sorted")
     run(server, f"XADD {p}x * a 1; XADD {p}x MAXLEN ~ 9 * a 2; XGROUP CREATE {p}x g 0; EXPIRE {p}x 9999")
@@ -200,6 +201,25 @@ def test_a_cluster_without_psync_is_scanned(sources: Sources, new: Connection) -
     assert "2 keys copied" in cli("import", masters[0].url, "--url", new.url)
 
 
+def test_existing_keys_are_kept_when_a_cluster_is_imported(sources: Sources, new: Connection) -> None:
+    masters = sources.cluster(2)
+    for master, key in zip(masters, "ba", strict=True):
+        run(master, f"SET {key} source")
+    run(new, "SET a own")
+    output = cli("import", masters[0].url, "--url", new.url, "--once", "--keep-existing")
+    assert (output, new("MGET", "a", "b")) == ("1 key copied, 1 existing key kept\n", [b"own", b"source"])
+
+
+def test_a_skipped_key_with_an_oversized_name_can_be_compared_and_deleted(sources: Sources, new: Connection) -> None:
+    old, name = sources.server(), "k" * 70_000
+    run(old, f"SET {name} 1")
+    importer = sources.importer(old.url, new.url, "--skip-unsupported").following()
+    assert [reason for *_, reason in differences([old], new, lambda *_: None)] == ["only at the source"]
+    run(old, f"DEL {name}; SET a 1")
+    importer.finish()
+    assert_same(old, new)
+
+
 def test_a_backup_can_include_users(sources: Sources, tmp_path: Path) -> None:
     with embedded_server(requirepass="old") as old, embedded_server() as new:
         old.client().execute_command("ACL SETUSER app on >secret ~app:* &news +@read +backup (~log:* +rpush)")
@@ -210,6 +230,7 @@ def test_a_backup_can_include_users(sources: Sources, tmp_path: Path) -> None:
         assert full.stat().st_mode & 0o077 == 0
         assert "has no ACL users" in cli("import", plain, "--url", new.url, "--users", status=1)
         assert "were not restored" in cli("import", full, "--url", new.url)
+        assert "1 user restored" in cli("import", full, "--url", new.url, "--users", "--keep-existing")
         assert "2 users restored" in cli("import", full, "--url", new.url, "--users", "--replace")
         assert new.client(password="old").acl_list() == old.client().acl_list()
     for program in PROGRAMS:  # they ignore the users

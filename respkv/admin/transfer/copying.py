@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from mmap import ACCESS_READ, mmap
-from typing import IO, Final, NamedTuple
+from typing import IO, Final
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.files import FileError, Key, Library, Position, check, read
-from respkv.admin.transfer.pieces import restoring
 from respkv.admin.transfer.pipeline import Pipeline
+from respkv.admin.transfer.restorer import Restorer
+from respkv.admin.transfer.tally import Tally
 from respkv.admin.transfer.target import OutcomeUnknown, Target, has_database
-from respkv.admin.transfer.unsupported import Unsupported, out_of_range
+from respkv.admin.transfer.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.keyspace import rdb
 
 OnProgress = Callable[[int, int], None]
@@ -23,13 +24,6 @@ _PROGRESS_INTERVAL_KEYS: Final = 1000
 _LIBRARY_BYTES_MAX: Final = 512 << 20
 
 
-class _Checkpoint(NamedTuple):
-    """A point from which a copy can resume: the file position of a key or library, and the keys copied before it."""
-
-    position: Position = Position()
-    keys: int = 0
-
-
 def copy_file(
     file: IO[bytes],
     nodes: Sequence[Address],
@@ -37,17 +31,22 @@ def copy_file(
     unsupported: Unsupported,
     *,
     replaces: bool,
+    keeps_existing: bool = False,
+    tally: Tally | None = None,
     only_database: int | None = None,
     admit: Admit = lambda _item: True,
 ) -> int:
     """Copies an RDB file into the cluster of `nodes`, and returns the number of keys copied.
 
     The whole file is verified, and the keys that respkv cannot import are reported, before anything is written.
-    `unsupported` collects those keys, `replaces` overwrites existing keys, and `only_database` restricts the copy to
-    one database. Raises FileError if the file is corrupt or unsupported, and ClientError if a request fails.
+    `unsupported` collects those keys, and `only_database` restricts the copy to one database. An existing key is an
+    error, unless `replaces` or `keeps_existing` is set. `tally` tells how far a copy has come that fails.
+
+    Raises FileError if the file is corrupt or unsupported, and ClientError if a request fails.
     """
     if not (size := file.seek(0, 2)):
         raise FileError("the file is empty")
+    tally = tally or Tally()
     is_in_range, checked = cache(partial(has_database, nodes)), 0
     existing_libraries = cache(partial(_libraries_at, nodes[0]))
 
@@ -55,7 +54,7 @@ def copy_file(
         return only_database in (None, key.position.database)
 
     def is_copied(key: Key) -> bool:
-        return is_selected(key) and not key.unsupported_type and is_in_range(key.position.database)
+        return is_selected(key) and not _unsupported(key) and is_in_range(key.position.database)
 
     def is_needed(item: Key | Library) -> bool:
         return is_copied(item) if isinstance(item, Key) else item.payload not in existing_libraries()
@@ -63,8 +62,7 @@ def copy_file(
     def inspect(key: Key) -> None:
         nonlocal checked
         if is_selected(key) and not is_copied(key):
-            reason = f"of {key.unsupported_type}" if key.unsupported_type else out_of_range(key.position.database)
-            unsupported.add("key", reason, key.name)
+            unsupported.add("key", _unsupported(key) or out_of_range(key.position.database), key.name)
         checked += 1
         if checked % _PROGRESS_INTERVAL_KEYS == 0:
             on_progress(key.position.at // 10, size)  # the check counts as a tenth of the progress
@@ -75,15 +73,21 @@ def copy_file(
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         check(data, inspect)
         unsupported.report()
-        with Target[_Checkpoint](nodes) as target:
-            done = _Checkpoint()
+        with Target[Position](nodes) as target:
+            restorer = Restorer(target, tally, "replace" if replaces else "keep" if keeps_existing else "fail")
+            first, before = Position(), tally.copied
             while True:
-                items = filter(is_needed, read(data, done.position))
                 try:
-                    return _copy(items, done.keys, target, on_offset, admit, replaces=replaces)
+                    _copy(filter(is_needed, read(data, first)), restorer, on_offset, admit)
+                    target.flush()
+                    return tally.copied - before
                 except OutcomeUnknown:
-                    done = target.reconnect()[0]
-                    replaces = True  # the commands in flight may have been executed
+                    first = restorer.reconnect()
+
+
+def _unsupported(key: Key) -> str:
+    """Returns why no respkv cluster can store `key`, or an empty string."""
+    return f"of {key.unsupported_type}" if key.unsupported_type else unsupported_name(key.name)
 
 
 def _libraries_at(node: Address) -> set[bytes]:
@@ -100,26 +104,12 @@ def _libraries_at(node: Address) -> set[bytes]:
     return {rdb.dump_libraries([code]) for code in rdb.load_libraries(payload, _LIBRARY_BYTES_MAX)}
 
 
-def _copy(
-    items: Iterable[Key | Library],
-    count: int,
-    target: Target[_Checkpoint],
-    on_offset: Callable[[int], None],
-    admit: Admit,
-    *,
-    replaces: bool,
-) -> int:
-    """Restores the keys and libraries that `admit` accepts. Returns `count` plus the number of keys in `items`."""
-    for item in items:
-        done = _Checkpoint(item.position, count)
-        if isinstance(item, Key):
-            if admit(item):
-                for command in restoring(item.name, item.expire_ms, item.payload, replaces=replaces):
-                    target.add(item.position.database, command, done)
-            count += 1
-            if count % _PROGRESS_INTERVAL_KEYS == 0:
-                on_offset(item.position.at)
-        elif admit(item):
-            target.add(0, ("FUNCTION", "RESTORE", item.payload, "REPLACE" if replaces else "APPEND"), done)
-    target.flush()
-    return count
+def _copy(items: Iterable[Key | Library], restorer: Restorer, on_offset: Callable[[int], None], admit: Admit) -> None:
+    """Submits the keys and libraries that `admit` accepts."""
+    for count, item in enumerate(items, 1):
+        if admit(item):
+            restorer.restore(item)
+        elif isinstance(item, Key):
+            restorer.skip(item)
+        if count % _PROGRESS_INTERVAL_KEYS == 0:
+            on_offset(item.position.at)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import Any
 
 import hiredis
@@ -38,7 +38,7 @@ def write_snapshot(
     """
     writer = None
     try:
-        with closing(sqlite3.connect("")) as seen:
+        with failing_if_slots_move(masters), closing(sqlite3.connect("")) as seen:
             seen.execute("CREATE TABLE seen (db INTEGER, name BLOB, PRIMARY KEY (db, name)) WITHOUT ROWID")
             for database, name, expire_ms, payload in _scan(masters, on_progress, only_database):
                 if not seen.execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", (database, name)).rowcount:
@@ -64,7 +64,7 @@ def _scan(
     masters: Sequence[Address], on_progress: OnProgress, only_database: int | None
 ) -> Iterator[tuple[int, bytes, int, bytes]]:
     """Yields the database, name, expiry and DUMP payload of each key."""
-    slots, counts, done = _slot_ranges(masters), [], 0
+    counts, done = [], 0
     for master in masters:
         with Pipeline(master) as server:
             counts.append(databases(server, only_database))
@@ -82,8 +82,6 @@ def _scan(
                             yield database, *key
                     done += len(names)
                     on_progress(done, total)
-    if _slot_ranges(masters) != slots:
-        raise ClientError("slots moved between the masters during the scan, so keys may be missing; run it again")
 
 
 def _dump(server: Pipeline, names: list[bytes], *, has_expiretime: bool) -> Iterator[tuple[bytes, int, bytes]]:
@@ -98,6 +96,15 @@ def _dump(server: Pipeline, names: list[bytes], *, has_expiretime: bool) -> Iter
             raise ClientError(f"the source sent an invalid reply for key {name!r}; import an RDB file instead")
         base_ms = 0 if has_expiretime else int(time.time() * 1000)
         yield name, base_ms + expiry if expiry >= 0 else 0, payload
+
+
+@contextmanager
+def failing_if_slots_move(masters: Sequence[Address]) -> Iterator[None]:
+    """Raises ClientError if slots move between `masters` while the block reads them one after another."""
+    slots = _slot_ranges(masters)
+    yield
+    if _slot_ranges(masters) != slots:
+        raise ClientError("slots moved between the masters during the copy, so keys may be missing; run it again")
 
 
 def _slot_ranges(masters: Sequence[Address]) -> list[Any]:

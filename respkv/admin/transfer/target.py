@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import cycle
@@ -20,6 +20,7 @@ import hiredis
 from respkv.admin.client import Address, ClientError, error_code
 from respkv.admin.overview import gather
 from respkv.admin.transfer.pipeline import TRANSIENT_CODES, Pipeline, checked
+from respkv.errors import busy_key
 
 _BATCH_BYTES: Final = 1 << 20
 _BATCH_COMMANDS: Final = 1000
@@ -31,6 +32,8 @@ _PROBE: Final = (("MULTI",), ("EXISTS", *range(32)), ("EXEC",))  # these keys ar
 _UNKNOWN_DATABASE: Final = -1
 
 T = TypeVar("T")
+OnReply = Callable[[Any], bool]
+"""Receives a command's reply, which may be an error, and returns whether it is acceptable."""
 
 
 class _Sent(NamedTuple, Generic[T]):
@@ -40,6 +43,7 @@ class _Sent(NamedTuple, Generic[T]):
     tag: T
     may_fail: bool
     queued: Sequence[T] = ()
+    on_reply: OnReply | None = None
 
 
 class TargetError(ClientError):
@@ -58,6 +62,12 @@ def _as_target_error() -> Iterator[None]:
     except ClientError as error:
         is_transient = error.code in ("", *TRANSIENT_CODES)
         raise (OutcomeUnknown if is_transient else TargetError)(str(error), error.code) from None
+
+
+def _describe(reply: Any, packed: bytes) -> str:
+    """Returns an error reply followed by the name and the first argument of its command."""
+    words = [word[:60].decode(errors="replace") for word in packed.split(b"\r\n", 6)[2:6:2]]
+    return f"{busy_key().text if reply is None else reply} ({' '.join(words)})"  # null is the refusal of SET NX
 
 
 def nodes_of(address: Address) -> list[Address]:
@@ -119,12 +129,17 @@ class Target(Generic[T]):
         self._rejected: list[T] = []
         self._has_transactions: bool | None = None
 
-    def add(self, database: int, command: Sequence[Any], tag: T, *, may_fail: bool = False) -> None:
-        """Sends the command in a batch, at the latest when `flush` is called. An error reply raises ClientError, from
-        this or a later call; with `may_fail` it is reported by `take_rejected` instead."""
+    def add(
+        self, database: int, command: Sequence[Any], tag: T, *, may_fail: bool = False, on_reply: OnReply | None = None
+    ) -> None:
+        """Sends the command in a batch, at the latest when `flush` is called.
+
+        An error reply raises ClientError, from this or a later call; with `may_fail` it is reported by `take_rejected`
+        instead. With `on_reply`, the replies that it does not accept raise ClientError.
+        """
         if database != self._database:
             self._select(database, tag)
-        self._add(command, tag, may_fail=may_fail)
+        self._add(command, tag, may_fail=may_fail, on_reply=on_reply)
         self._send_if_full()
 
     def add_transaction(self, commands: Sequence[tuple[int, Sequence[Any], T]]) -> None:
@@ -162,11 +177,19 @@ class Target(Generic[T]):
             self._databases.add(database)
         self._database = database
 
-    def _add(self, command: Sequence[Any], tag: T, *, may_fail: bool = False, queued: Sequence[T] = ()) -> None:
+    def _add(
+        self,
+        command: Sequence[Any],
+        tag: T,
+        *,
+        may_fail: bool = False,
+        queued: Sequence[T] = (),
+        on_reply: OnReply | None = None,
+    ) -> None:
         packed = hiredis.pack_command(tuple(command))
         self._unsent.append(packed)
         self._unsent_bytes += len(packed)
-        self._in_flight.append(_Sent(packed, tag, may_fail, queued))
+        self._in_flight.append(_Sent(packed, tag, may_fail, queued, on_reply))
 
     def _send(self) -> None:
         """Sends the current batch, then reads the replies to all earlier batches."""
@@ -229,22 +252,34 @@ class Target(Generic[T]):
         return exists
 
     def _receive(self, count: int) -> None:
+        """Handles the next `count` replies. After a failure it reads all others too, so that `on_reply` sees them."""
+        failures: list[TargetError] = []
+        try:
+            self._handle_replies(count, failures)
+            if failures:
+                self._handle_replies(len(self._in_flight), failures)
+        except OutcomeUnknown:
+            if not failures:
+                raise
+        if failures:
+            raise failures[0]
+
+    def _handle_replies(self, count: int, failures: list[TargetError]) -> None:
         try:
             replies = self._link.replies(count)
         except ClientError as error:
             raise OutcomeUnknown(str(error)) from None
         for reply in replies:
-            packed, tag, may_fail, queued = self._in_flight[0]
-            if isinstance(reply, hiredis.ReplyError):
-                code = error_code(reply)
-                if code in TRANSIENT_CODES or not may_fail:
-                    words = [word[:60].decode(errors="replace") for word in packed.split(b"\r\n", 6)[2:6:2]]
-                    raise (OutcomeUnknown if code in TRANSIENT_CODES else TargetError)(
-                        f"{reply} ({' '.join(words)})", code
-                    )
-                self._rejected += queued or [tag]
-            elif queued:
-                results = zip(queued, reply, strict=True)
+            sent = self._in_flight[0]
+            code = error_code(reply) if isinstance(reply, hiredis.ReplyError) else None
+            if code in TRANSIENT_CODES:
+                raise OutcomeUnknown(_describe(reply, sent.packed), code)
+            if not (sent.on_reply(reply) if sent.on_reply else code is None or sent.may_fail):
+                failures.append(TargetError(_describe(reply, sent.packed), code or ""))
+            elif code is not None and sent.may_fail:
+                self._rejected += sent.queued or [sent.tag]
+            elif sent.queued:
+                results = zip(sent.queued, reply, strict=True)
                 self._rejected += [each for each, result in results if isinstance(result, hiredis.ReplyError)]
             self._in_flight.popleft()
             self._tries_left = _TRIES

@@ -33,12 +33,17 @@ def stored_users(file: IO[bytes]) -> bytes | None:
         return aux_field(data, AUX_FIELD)
 
 
-def restore_users(text: bytes, address: Address, warn: Callable[[str], None]) -> int:
+def restore_users(text: bytes, address: Address, warn: Callable[[str], None], *, keeps_existing: bool = False) -> int:
     """Creates or replaces each user of the ACL file `text` at `address`, and returns their number. Raises ClientError.
 
-    Other users stay unchanged. The user `default` is skipped if restoring it would remove the server's password.
+    Other users stay unchanged, and with `keeps_existing` all existing users do. The user `default` is skipped if
+    restoring it would remove the server's password.
     """
     users = {name: rules for _, name, *rules in (line.split(b" ") for line in text.split(b"\n") if line)}
+    if keeps_existing:
+        with Pipeline(address) as server:
+            for name in server.call("ACL", "USERS"):
+                users.pop(name, None)
     anonymous = replace(address, user="", password="")
     if {b"on", b"nopass"} <= set(users.get(DEFAULT, ())) and lacks_password(anonymous):
         warn("the user 'default' was not restored, because that would remove the password of the target")

@@ -1,0 +1,158 @@
+"""Writes keys and function libraries to an import's target, and counts what became of them.
+
+A key appears whole or not at all, so an import that has stopped can be continued by one that keeps existing keys. For
+that, a large collection is assembled under a *staging key* and then renamed. Its name depends only on the key's name,
+so the next import removes a staging key that an interrupted one has left.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from functools import partial
+from itertools import count
+from typing import Any, Final, Literal
+
+import hiredis
+
+from respkv.admin.transfer.files import Key, Library, Position
+from respkv.admin.transfer.pieces import is_large, restoring, string_in
+from respkv.admin.transfer.tally import Tally
+from respkv.admin.transfer.target import Target, TargetError
+from respkv.cluster.slots import slot_of
+from respkv.errors import busy_key
+from respkv.keyspace.values import KEY_BYTES_MAX
+
+OnExisting = Literal["fail", "keep", "replace"]
+"""What an import does with a key or library that the target already has."""
+
+_STAGING_MARK: Final = b":respkv-import:"
+_ATOMIC_STRING_BYTES_MAX: Final = 32 << 20  # a SET with options blocks its shard, whereas a plain one is chunked
+
+
+def staging_key(name: bytes) -> bytes:
+    """Returns the staging key of `name`. It has the same slot, and the same prefix for the sake of ACL patterns."""
+    prefix, slot = name + _STAGING_MARK, slot_of(name)
+    if len(prefix) + 16 > KEY_BYTES_MAX:
+        prefix = _STAGING_MARK + hashlib.sha256(name).hexdigest().encode()
+    return next(key for number in count() if slot_of(key := b"%b%x" % (prefix, number)) == slot)
+
+
+class Restorer:
+    """Restores the items of one RDB file, in the order of their positions. Every method may raise ClientError."""
+
+    def __init__(self, target: Target[Position], tally: Tally, on_existing: OnExisting) -> None:
+        self._target = target
+        self._tally = tally
+        self._on_existing = on_existing
+        self._last_at = 0  # the offset of the furthest item that was submitted
+        self._repeated_until = 0  # items up to this offset were submitted before the last failure
+
+    def reconnect(self) -> Position:
+        """Call it while handling `OutcomeUnknown`. Returns the position from which the items must be restored again."""
+        position = self._target.reconnect()[0]
+        self._repeated_until = self._last_at
+        return position
+
+    def skip(self, key: Key) -> None:
+        """Counts a key that the caller copies in another way."""
+        if self._is_new(key):
+            self._tally.copied += 1
+
+    def restore(self, item: Key | Library) -> None:
+        """Submits an item. Its outcome is known at the latest when the target is flushed."""
+        self._tally.is_partial = True
+        replaces = self._on_existing == "replace"
+        if self._is_new(item) and isinstance(item, Key):
+            self._tally.unconfirmed += 1
+        if isinstance(item, Library):
+            command = "FUNCTION", "RESTORE", item.payload, "REPLACE" if replaces else "APPEND"
+            self._target.add(0, command, item.position, on_reply=partial(self._library_replied, item))
+        elif not is_large(item.payload):
+            self._submit(item, *restoring(item.name, item.expire_ms, item.payload, replaces=replaces))
+        elif (value := string_in(item.name, item.payload)) is not None:
+            self._restore_string(item, value)
+        else:
+            self._restore_collection(item)
+
+    def _is_new(self, item: Key | Library) -> bool:
+        is_new, self._last_at = item.position.at > self._last_at, max(self._last_at, item.position.at)
+        return is_new
+
+    def _restore_string(self, key: Key, value: bytes) -> None:
+        if len(value) <= _ATOMIC_STRING_BYTES_MAX or self._on_existing == "keep":
+            condition = () if self._on_existing == "replace" else ("NX",)
+            self._submit(key, ("SET", key.name, value, *condition, *(("PXAT", key.expire_ms) if key.expire_ms else ())))
+        elif self._on_existing == "fail" and self._call(key, "EXISTS", key.name):
+            self._finish(key, exists=True)
+        else:
+            self._target.add(key.position.database, ("SET", key.name, value), key.position)
+            if key.expire_ms:
+                self._target.add(key.position.database, ("PEXPIREAT", key.name, key.expire_ms), key.position)
+            self._target.flush()
+            self._finish(key, exists=False)
+
+    def _restore_collection(self, key: Key) -> None:
+        staging, replaces = staging_key(key.name), self._on_existing == "replace"
+        exists = not replaces and self._call(key, "EXISTS", key.name) == 1
+        if not exists:
+            for command in restoring(staging, key.expire_ms, key.payload, replaces=True):
+                self._target.add(key.position.database, command, key.position)
+            self._target.flush()  # the key must not be renamed if a piece was rejected
+            reply = self._call(key, "RENAME" if replaces else "RENAMENX", staging, key.name)
+            if replaces and isinstance(reply, hiredis.ReplyError):  # the value has expired
+                self._call(key, "DEL", key.name)
+            exists = reply == 0
+        if exists:
+            self._call(key, "DEL", staging)
+        self._finish(key, exists=exists)
+
+    def _call(self, key: Key, *command: Any) -> Any:
+        """Returns the reply to a command in the database of `key`. Any error but a missing key raises ClientError."""
+        replies = []
+
+        def on_reply(reply: Any) -> bool:
+            replies.append(reply)
+            return not isinstance(reply, hiredis.ReplyError) or str(reply) == "ERR no such key"
+
+        self._target.add(key.position.database, command, key.position, on_reply=on_reply)
+        self._target.flush()
+        return replies[0]
+
+    def _submit(self, key: Key, command: Any) -> None:
+        """Submits the one command that writes `key`."""
+        on_reply = partial(self._key_replied, key.position)
+        self._target.add(key.position.database, command, key.position, on_reply=on_reply)
+
+    def _key_replied(self, position: Position, reply: Any) -> bool:
+        is_error = isinstance(reply, hiredis.ReplyError)
+        if is_error and not str(reply).startswith("BUSYKEY"):
+            self._tally.unconfirmed -= 1
+            return False
+        return self._count(position, exists=is_error or reply is None)
+
+    def _library_replied(self, library: Library, reply: Any) -> bool:
+        if not isinstance(reply, hiredis.ReplyError):
+            return True
+        if not str(reply).endswith("already exists"):
+            return False
+        self._tally.kept_libraries += self._on_existing == "keep"
+        return self._on_existing == "keep" or library.position.at <= self._repeated_until
+
+    def _finish(self, key: Key, *, exists: bool) -> None:
+        if not self._count(key.position, exists=exists):
+            raise TargetError(f"{busy_key().text} ({key.name[:60].decode(errors='replace')})", "BUSYKEY")
+
+    def _count(self, position: Position, *, exists: bool) -> bool:
+        """Counts a key that was written, or was not because it `exists`. Returns whether the import may continue."""
+        tally = self._tally
+        tally.unconfirmed -= 1
+        if not exists:
+            tally.copied += 1
+        elif self._on_existing == "keep":
+            tally.kept += 1
+        elif position.at <= self._repeated_until:
+            tally.copied += 1
+            tally.doubtful += 1
+        else:
+            return False
+        return True

@@ -1,0 +1,57 @@
+"""Counts what an import has written, and describes its result to the operator."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from respkv.admin.transfer.replication import START_AGAIN
+from respkv.printable import counted
+
+
+@dataclass
+class Tally:
+    """The progress of an import.
+
+    Attributes:
+        copied: the keys that were written.
+        kept, kept_libraries: the keys and function libraries that were left out because the target has their names.
+        unconfirmed: the keys that were submitted, but have no reply yet.
+        doubtful: the copied keys that existed when they were sent again after a failure. The first attempt may have
+            written them, or the target had them before.
+        followed: the writes of a running source that were replayed after its snapshot.
+        is_partial: the target may have been changed, and the import has not finished.
+    """
+
+    copied: int = 0
+    kept: int = 0
+    kept_libraries: int = 0
+    unconfirmed: int = 0
+    doubtful: int = 0
+    followed: int = 0
+    is_partial: bool = False
+
+    def describe_result(self) -> str:
+        """Describes a complete copy."""
+        parts = [f"{counted(self.copied, 'key')} copied"]
+        if self.kept:
+            parts.append(f"{counted(self.kept, 'existing key')} kept")
+        if self.kept_libraries:
+            parts.append(
+                f"{self.kept_libraries} existing function librar{'ies' if self.kept_libraries > 1 else 'y'} kept"
+            )
+        return ", ".join(parts)
+
+    def describe_written(self) -> str:
+        """Describes what an import has written that stops now."""
+        unconfirmed = f" (and up to {self.unconfirmed} more, unconfirmed)" if self.unconfirmed else ""
+        followed = f", {counted(self.followed, 'write')} followed" if self.followed else ""
+        return f"{counted(self.copied, 'key')} written{unconfirmed}{followed}"
+
+
+def how_to_complete(*, is_live: bool, replaces: bool, keeps_existing: bool) -> str:
+    """Returns the remedy for an import that has stopped midway. `is_live` means that its source is a server."""
+    if keeps_existing or (replaces and not is_live):
+        return "run the same command again to complete it"
+    if is_live:  # the source may change or delete keys that have been copied
+        return f"{START_AGAIN} or, if the target has keys of its own, add the rest with --once --keep-existing"
+    return "run it again with --keep-existing to add the rest, or with --replace to overwrite existing keys too"

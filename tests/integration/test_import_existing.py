@@ -1,0 +1,204 @@
+"""Tests imports into a target that already has keys, imports that stop midway, and keys beyond respkv's limits."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+import redis
+
+from respkv.admin.client import ClientError
+from respkv.admin.transfer import files, restorer, target
+from respkv.admin.transfer.pipeline import Pipeline
+from respkv.cli import transfer
+from respkv.cluster.slots import slot_of
+from respkv.config import ConfigError
+from respkv.keyspace import rdb
+from respkv.keyspace.system import RESERVED
+from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING
+from respkv.resp.encoder import encode_commands
+from tests.support.running import HOST, respkv_cluster
+
+ITEMS = [Random(number).randbytes(50) for number in range(6000)]
+TEXT = b"".join(ITEMS)
+LATER_MS = int(time.time() * 1000) + 86_400_000
+LIBRARY = "#!lua name=lib\nredis.register_function('which', function() return '{}' end)"
+
+Import = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    with respkv_cluster(tmp_path_factory.mktemp("target"), 1, shards=2, replicas=1) as ports:
+        yield ports[0]
+
+
+@pytest.fixture
+def client(port: int) -> Iterator[redis.Redis]:
+    with redis.Redis(HOST, port) as client:
+        client.flushall()
+        client.function_flush()
+        yield client
+
+
+@pytest.fixture
+def backup(tmp_path: Path) -> Path:
+    """An RDB file with a library and 22 keys, of which `list` and `text` are large."""
+    with (tmp_path / "backup.rdb").open("wb") as output:
+        writer = files.Writer(output)
+        writer.add_libraries(rdb.dump_libraries([LIBRARY.format("backup").encode()]))
+        for number in range(20):
+            writer.add(0, b"k%d" % number, 0, rdb.dump(STRING, b"backup"))
+            if number == 9:
+                writer.add(0, b"list", LATER_MS, rdb.dump(LIST, ITEMS))
+                writer.add(0, b"text", LATER_MS, rdb.dump(STRING, TEXT))
+        writer.close()
+    return tmp_path / "backup.rdb"
+
+
+@pytest.fixture
+def run(port: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Import:
+    """Runs `respkv import` in this process, with small batches, and returns its exit status and output."""
+    monkeypatch.setattr(transfer, "_exit_on_signals", lambda: None)
+    monkeypatch.setattr(target, "_BATCH_COMMANDS", 4)
+    monkeypatch.setattr(target, "_RETRY_S", 0)
+
+    def run(source: object, **options: bool) -> tuple[int, str]:
+        try:
+            status = transfer.run_import(str(source), f"{HOST}:{port}", **{"replaces": False, "once": False} | options)
+        except KeyboardInterrupt:
+            status = 130
+        return status, "".join(capsys.readouterr())
+
+    return run
+
+
+def fail_after_sending(monkeypatch: pytest.MonkeyPatch, marker: bytes, failure: BaseException) -> None:
+    """Raises `failure` once, when the target has executed the first batch that contains `marker`."""
+    send, failures = Pipeline.send, [failure]
+
+    def failing_send(link: Pipeline, data: bytes) -> None:
+        send(link, data)
+        if marker in data and failures:
+            link.send_all([("ECHO", "executed")])
+            while link.replies(1) != [b"executed"]:
+                pass
+            raise failures.pop()
+
+    monkeypatch.setattr(Pipeline, "send", failing_send)
+
+
+def assert_complete(client: redis.Redis) -> None:
+    assert (client.dbsize(), client.lrange("list", 0, -1), client.get("text")) == (22, ITEMS, TEXT)
+    assert client.pexpiretime("list") == client.pexpiretime("text") == LATER_MS
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize("name", ["k3", "list", "text"])
+def test_an_existing_key_is_changed_only_with_replace(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch, name: str, is_chunked: bool
+) -> None:
+    if is_chunked:
+        monkeypatch.setattr(restorer, "_ATOMIC_STRING_BYTES_MAX", 0)
+    client.rpush(name, "own")
+    status, output = run(backup)
+    written = client.dbsize() - 1
+    assert (status, client.lrange(name, 0, -1)) == (1, [b"own"])
+    assert f"the import is incomplete: {written} keys written" in output
+    assert "--keep-existing keeps them" in output
+
+    assert run(backup, keeps_existing=True) == (0, f"{21 - written} keys copied, {written + 1} existing keys kept\n")
+    assert (client.dbsize(), client.lrange(name, 0, -1), client.ttl(name)) == (22, [b"own"], -1)
+
+    assert run(backup, replaces=True) == (0, "22 keys copied\n")
+    assert_complete(client)
+
+
+def test_a_key_that_is_created_while_its_pieces_are_sent_is_kept(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = Pipeline.send
+
+    def send_during_a_write(link: Pipeline, data: bytes) -> None:
+        if b"RPUSH" in data and not client.exists("list"):
+            client.rpush("list", "own")
+        send(link, data)
+
+    monkeypatch.setattr(Pipeline, "send", send_during_a_write)
+    assert run(backup, keeps_existing=True) == (0, "21 keys copied, 1 existing key kept\n")
+    assert (client.dbsize(), client.lrange("list", 0, -1)) == (22, [b"own"])
+
+
+def test_an_existing_library_is_kept(client: redis.Redis, backup: Path, run: Import) -> None:
+    client.function_load(LIBRARY.format("own"))
+    assert run(backup, keeps_existing=True) == (0, "22 keys copied, 1 existing function library kept\n")
+    assert client.fcall("which", 0) == b"own"
+
+
+def test_an_import_that_is_interrupted_within_a_value_can_be_continued(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_after_sending(monkeypatch, b"RPUSH", KeyboardInterrupt())
+    status, output = run(backup)
+    assert (status, client.exists("list")) == (130, 0)
+    assert "incomplete: 10 keys written (and up to 1 more, unconfirmed); run it again with --keep-existing" in output
+    assert run(backup, keeps_existing=True) == (0, "12 keys copied, 10 existing keys kept\n")
+    assert_complete(client)
+
+
+@pytest.mark.parametrize("marker", [b"FUNCTION\r\n$7\r\nRESTORE", b"k5", b"RPUSH", b"RENAMENX", b"text"])
+def test_a_lost_connection_neither_repeats_a_piece_nor_overwrites_a_later_key(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch, marker: bytes
+) -> None:
+    client.set("k19", "own")
+    fail_after_sending(monkeypatch, marker, ClientError("the server closed the connection"))
+    status, output = run(backup)
+    assert (status, client.get("k19")) == (1, b"own")
+    assert "incomplete: 21 keys written;" in output
+    assert_complete(client)
+
+
+def test_an_append_only_log_is_replayed_before_it_meets_existing_keys(
+    client: redis.Redis, run: Import, tmp_path: Path
+) -> None:
+    (tmp_path / "log").write_bytes(encode_commands([[b"FLUSHALL"], [b"INCR", b"a"], [b"INCR", b"b"], [b"DEL", b"c"]]))
+    client.mset({"a": 10, "c": 10})
+    assert run(tmp_path / "log", keeps_existing=True) == (0, "1 key copied, 1 existing key kept\n")
+    assert client.mget("a", "b", "c") == [b"10", b"1", b"10"]
+
+
+def test_options_that_would_change_kept_keys_are_refused(backup: Path, port: int, run: Import) -> None:
+    with pytest.raises(ConfigError, match="cannot be combined with --replace"):
+        run(backup, keeps_existing=True, replaces=True)
+    with pytest.raises(ConfigError, match="needs --once"):
+        run(f"{HOST}:{port}", keeps_existing=True)
+
+
+@pytest.mark.parametrize("name", [b"", b"a", b"{tag}a", b"{}a", b"a{b", b"{tag}" + b"k" * (KEY_BYTES_MAX - 5)], ids=len)
+def test_a_staging_key_is_a_valid_key_in_the_same_slot(name: bytes) -> None:
+    staging = restorer.staging_key(name)
+    assert (slot_of(staging), staging != name, len(staging) <= KEY_BYTES_MAX) == (slot_of(name), True, True)
+
+
+@pytest.mark.parametrize("is_log", [False, True])
+def test_keys_beyond_the_limits_are_unsupported(
+    client: redis.Redis, run: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_log: bool
+) -> None:
+    monkeypatch.setattr(files, "VALUE_BYTES_MAX", 1 << 20)
+    keys = {b"a": b"1", b"k" * (KEY_BYTES_MAX + 1): b"1", RESERVED + b"a": b"1", b"huge": bytes((1 << 20) + 1)}
+    with (tmp_path / "source").open("wb") as output:
+        if is_log:
+            output.write(encode_commands([[b"MSET", *itertools.chain(*keys.items())]]))
+        else:
+            writer = files.Writer(output)
+            for name, value in keys.items():
+                writer.add(0, name, 0, rdb.dump(STRING, value))
+            writer.close()
+    status, output = run(tmp_path / "source")
+    assert (status, output.count("cannot import 1 key"), client.dbsize()) == (1, 3, 0)
+    status, output = run(tmp_path / "source", skips_unsupported=True)
+    assert (status, output.count("skipping 1 key"), client.keys()) == (0, 3, [b"a"])
