@@ -165,7 +165,7 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     settings = find_warnings(nodes, omit=["cluster.replicas"] if idle else [])  # both are about a single replica
     isolated = _isolation_warnings(nodes, views)
     links = isolated + _address_warnings(nodes, views)
-    outages = _majority_warnings(shards, down_since) + _prepared_warnings(shards)
+    outages = _refounding_warnings(nodes) + _majority_warnings(shards, down_since) + _prepared_warnings(shards)
     shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
     warnings = mismatches + outages + shortages + links + settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
@@ -292,6 +292,15 @@ def _replicas(nodes: Sequence[NodeStatus], shard: int) -> tuple[ReplicaSummary, 
 
 
 # -- warnings
+
+
+def _refounding_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
+    names = sorted({name for node in nodes for name in node.info.get("members_refounded", "").split("+") if name})
+    warning = (
+        f"{', '.join(names)} started with empty directories and founded a second cluster: keep clients away, and start"
+        " each with its original directory, or with an empty one while this cluster has a majority"
+    )
+    return [warning] if names else []
 
 
 def _majority_warnings(shards: Sequence[ShardSummary], down: dict[str, int]) -> list[str]:

@@ -20,6 +20,7 @@ from respkv.cli.cluster_files import (
     PORT_DEFAULT,
     REPLICAS_DEFAULT,
     ClusterFlags,
+    check_directory,
     checked_host,
     node_files,
     rejects_remote_clients,
@@ -50,6 +51,7 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
     """
     if flags.engine is not None:
         require_installed("--engine", flags.engine)
+    check_directory(directory)
     if flags.processes is not None or (directory / MACHINE_FILE).exists():
         return machine.run(directory, flags, init_only=init_only)
     for flag, value in (("--shared-port", flags.shared_port), ("--host", flags.host), ("--join", flags.join)):

@@ -12,6 +12,7 @@ from respkv.cli.output import print_error
 from respkv.config import Config, ConfigError
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
+from respkv.node import layout
 
 REPLICAS_DEFAULT: Final = 3
 PORT_DEFAULT: Final = 7001
@@ -56,6 +57,24 @@ def report_ignored_engine(flags: ClusterFlags, configs: Iterable[Config]) -> Non
     """Prints a message if `--engine` conflicts with the existing `configs`, which take precedence."""
     if flags.engine is not None and any(config.engine != flags.engine for config in configs):
         print_error("--engine is ignored: it applies only to a new directory; see `respkv convert --help`")
+
+
+def check_directory(directory: Path) -> None:
+    """Raises ConfigError if a cluster in `directory` would start empty and hide the data of a single node."""
+    if problem := layout.describe_part(directory):
+        raise ConfigError(str(directory), problem)
+    if not layout.is_data_directory(directory):
+        return
+    if layout.nodes_in(directory):
+        print_error(f"{directory} also holds the data of a single node, which this cluster does not serve")
+    elif directory.resolve() in layout.nodes_in(parent := directory.resolve().parent):
+        raise ConfigError(str(directory), f"is one node's directory: run `respkv cluster {parent}`")
+    else:
+        raise ConfigError(
+            str(directory),
+            f"holds the data of one node, which a cluster here would not serve. Run `respkv server --dir {directory}`."
+            " To use more cores, move it to NEW/node-1 and run `respkv cluster NEW --processes auto`",
+        )
 
 
 def node_files(directory: Path) -> list[Path]:

@@ -2,11 +2,12 @@
 
 The first run writes DIR/machine.toml, which the operator may edit. Every run generates DIR/node-i/respkv.toml from it
 (`respkv.config.machine`) and supervises the nodes. The processes that are listed in its `cluster.nodes` found the
-cluster; all others join it.
+cluster; all others join it. If DIR/node-1 already holds a single node's data, process 1 is the only founder.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import fcntl
 import hashlib
 import os
@@ -32,8 +33,11 @@ from respkv.config.machine import FILE, PROCESSES_MAX, Machine, check_ports, pro
 from respkv.config.tree import SHARDS_MAX
 from respkv.fileio.disk import make_directory
 from respkv.net.shared_port import check_supported
+from respkv.node import layout, manifest
+from respkv.node.engines import replica_directories
 from respkv.node.startup import changed_map
 from respkv.server.host.memory import usable_bytes
+from respkv.storage.opening import engine_of
 from respkv.system.cgroup import usable_cpus
 
 SHARED_PORT_DEFAULT: Final = 6379
@@ -174,6 +178,11 @@ def _report_ignored_flags(flags: ClusterFlags, config: Config) -> None:
 def _create(file: Path, flags: ClusterFlags, count: int, *, check_port: bool) -> None:
     """Writes the machine's file, or nothing if the flags are invalid. Raises ConfigError."""
     host, hosts = _own_host(flags)
+    founders = count
+    if (single := _single_node_in(file.parent)) is not None:
+        if hosts != [host]:
+            raise ConfigError(str(single), "holds a single node's data: start this machine alone, and let others join")
+        founders, flags = 1, _matching_data(flags, single)
     port = within("--port", flags.port, PORT_DEFAULT, 1, 55535 - count + 1)
     is_alone = hosts == [host]
     settings: dict[str, Any] = {
@@ -194,9 +203,25 @@ def _create(file: Path, flags: ClusterFlags, count: int, *, check_port: bool) ->
     check_ports(first, range(1, count + 1))
     if check_port:
         _check_shared_port(first)
-    founding = _founding_settings(flags, hosts, port, count) if hosts else {}
+    founding = _founding_settings(flags, hosts, port, founders) if hosts else {}
     settings["cluster"] = _secret_settings(is_alone=is_alone) | founding
     cluster_files.write(file, _HEADER + tomlkit.dumps(settings))
+
+
+def _single_node_in(directory: Path) -> Path | None:
+    """Returns DIR/node-1 if the operator has moved a single node's data there, and no other process has any."""
+    first = directory / "node-1"
+    if layout.nodes_in(directory) != [first]:
+        return None
+    stored = manifest.read(first)
+    return first if stored is None or len(stored.members) == 1 else None
+
+
+def _matching_data(flags: ClusterFlags, node: Path) -> ClusterFlags:
+    """Returns `flags` with the shard count and the storage engine of the data directory `node` as their defaults."""
+    shards = replica_directories(node)
+    engine = next(filter(None, map(engine_of, shards)), None)
+    return dataclasses.replace(flags, shards=flags.shards or len(shards) or None, engine=flags.engine or engine)
 
 
 def _own_host(flags: ClusterFlags) -> tuple[str, list[str]]:

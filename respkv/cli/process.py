@@ -31,15 +31,23 @@ def running_pid(directory: Path) -> int | None:
     return pid if "respkv" in " ".join(command) and pid != os.getpid() else None
 
 
+def require_data_directory(directory: Path, command: str) -> None:
+    """Raises ConfigError unless `directory` is that of one node. `command` names the subcommand in hints."""
+    from respkv.node import layout  # most users of this module never open a data directory
+
+    if layout.is_data_directory(directory):
+        return
+    nodes = sorted(path.name for path in directory.glob("node-*/"))
+    hint = f", but it contains nodes: {command} {directory / nodes[0]}" if nodes else ""
+    if layout.is_data_directory(parent := directory.resolve().parent):
+        hint = f", but its parent is: {command} {parent}"
+    raise ConfigError(str(directory), f"not a node's directory (no journal, no shard-*){hint}")
+
+
 def require_stopped_node(directory: Path, command: str) -> None:
     """Raises ConfigError unless `directory` is that of a stopped node. `command` names the subcommand in hints."""
     if not directory.is_dir():
         raise ConfigError(str(directory), "no such directory")
-    if not (directory / "journal").is_dir() and all(path.suffix for path in directory.glob("shard-*/")):
-        nodes = sorted(path.name for path in directory.glob("node-*/"))
-        hint = f", but it contains nodes: {command} {directory / nodes[0]}" if nodes else ""
-        if (parent := directory.resolve().parent).joinpath("journal").is_dir():
-            hint = f", but its parent is: {command} {parent}"
-        raise ConfigError(str(directory), f"not a node's directory (no journal, no shard-*){hint}")
+    require_data_directory(directory, command)
     if pid := running_pid(directory):
         raise ConfigError(str(directory), f"in use by process {pid}; stop the node first")

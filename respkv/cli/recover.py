@@ -18,6 +18,7 @@ import msgspec
 
 from respkv import log
 from respkv.cli.output import ask, print_error, say
+from respkv.cli.process import require_data_directory
 from respkv.cli.recover_check import check_other_members
 from respkv.cluster.planner import Refused
 from respkv.config import Config, ConfigError, load
@@ -85,10 +86,7 @@ def _config_of(path: Path) -> Config:
         config = load(file, flags={"dir": str(path)})
     else:
         config = load(path)
-    if not (config.dir / "journal").is_dir() and not any(config.dir.glob("shard-*/")):
-        nodes = sorted(config.dir.glob("node-*/"))
-        hint = f"; name the surviving nodes in it, such as {nodes[0]}" if nodes else ""
-        raise ConfigError(str(config.dir), f"not a node's directory (no journal, no shard-*){hint}")
+    require_data_directory(config.dir, "recover")
     return config
 
 

@@ -51,6 +51,10 @@ HANDSHAKES_MAX = 128
 class Gate(Protocol):
     """Decides which links carry traffic, by calling `Peers.send_control`, `unblock`, `block` and `close`."""
 
+    @property
+    def refounders(self) -> Sequence[str]:
+        """The members that have lost their directories and were last seen in a second cluster."""
+
     def link_up(self, name: str, version: int, /) -> None:
         """Handles a new link to node `name`, which supports the peer protocol (cluster version) up to `version`.
 

@@ -5,32 +5,58 @@ id adopts the one that more than half of the other nodes have. Once all other no
 adopts an id that only some of them have, provided that none has a different one. The id in a committed cluster map
 overrides these rules.
 
+The id of a cluster that began with empty directories ends with the time of its founding, by which
+`respkv.node.refounding` tells the newer of two clusters. Nodes otherwise treat ids as opaque.
+
 A *claim* is the description of its data directory, including its cluster id, that a node sends to each peer. The
 *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable
+from typing import Final
 
+from respkv.cluster.timeofday import wall_ms
 from respkv.node import claims, manifest
 from respkv.node.claims import Claim, State
+from respkv.node.manifest import Manifest
+
+_DATED: Final = re.compile(r"[0-9a-f]{24}([0-9a-f]{12})")
 
 
-def choose(exchanged: Iterable[tuple[Claim, Claim]], peer_count: int, *, is_first_node: bool) -> str | None:
+def generate(founder: Manifest) -> str:
+    """Returns a new cluster id. `founder` is the manifest of the node that generates it."""
+    has_older_data = not founder.replaces or bool(founder.restored_from)
+    return manifest.new_id() + ("" if has_older_data else f"{wall_ms():012x}")
+
+
+def founded_ms(cluster: str) -> int:
+    """Returns the Unix time at which the cluster with this id was founded, or 0 if the id does not record it."""
+    dated = _DATED.fullmatch(cluster)
+    return 0 if dated is None else int(dated[1], 16)
+
+
+def is_newer(cluster: str, other: str) -> bool:
+    """Whether `cluster` is known to have been founded after `other`. An id without a time counts as the oldest."""
+    return founded_ms(cluster) > founded_ms(other)
+
+
+def choose(exchanged: Iterable[tuple[Claim, Claim]], peer_count: int, stored: Manifest) -> str | None:
     """Returns the cluster id that a node without one should store, or None if it has to wait.
 
     Args:
         exchanged: for each connected peer, the claim that this node sent and the one that it received.
         peer_count: the number of other members, connected or not.
-        is_first_node: this node is the one that generates the id.
+        stored: this node's manifest.
     """
     ids = [peer.cluster for own, peer in exchanged if peer.state is State.MEMBER and _are_compatible(own, peer)]
     counts = Counter(filter(None, ids))
     has_all_claims = len(ids) == peer_count
     if not counts:
-        return manifest.new_id() if has_all_claims and is_first_node else None
+        return generate(stored) if has_all_claims and stored.node == stored.members[0] else None
     [(cluster, nodes)] = counts.most_common(1)
     return cluster if 2 * nodes > peer_count or (has_all_claims and len(counts) == 1) else None
 

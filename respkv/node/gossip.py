@@ -42,7 +42,9 @@ from respkv.cluster.link import DEAD_AFTER_S
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.messages import ACKNOWLEDGED, DUPLICATE, MAP, STATUS, Status, decode_map, decode_payload
-from respkv.net.schema import BadMessage
+from respkv.net.schema import BadMessage, decode_field
+from respkv.node import cluster_id
+from respkv.node.claims import Claim
 from respkv.node.manifest import WrongDirectory
 from respkv.node.vetting import Vetting
 
@@ -118,6 +120,11 @@ class MapGossip:
         self._duplicate_since: dict[str, float] = {}
         maps.watch(self._map_changed)
 
+    @property
+    def refounders(self) -> list[str]:
+        """The members that were last seen in a second cluster (`respkv.node.refounding`)."""
+        return [name for name in self._maps.current.node_ids if name in self._vetting.refounders.names]
+
     # -- events
 
     def link_up(self, name: str, version: int) -> None:
@@ -133,8 +140,14 @@ class MapGossip:
         peer = self._peers[name]
         if self._is_restarting or (claim is None and peer.version >= MEMBERSHIP_VERSION):
             return
+        self._guarded(self._on_claim, name, peer, claim)
+
+    def _on_claim(self, name: str, peer: _Peer, claim: Any) -> None:
+        status = peer.status
+        if claim is not None and status and status.revision and status.founding == self._maps.current.founding:
+            self._vetting.stop_if_refounded(name, decode_field(claim, Claim))
         if peer.is_admitted:
-            self._guarded(self._vetting.on_ping, name, claim)
+            self._vetting.on_ping(name, claim)
         else:
             peer.claim = claim
 
@@ -175,12 +188,21 @@ class MapGossip:
         elif kind == STATUS:
             peer.status = decode_payload(message, Status)
             self._duplicate_since.pop(name, None)
+            self._note_refounder(name, peer.status)
             self._review_peer(name, peer)
         elif kind == MAP:
             peer.offered = decode_map(message)
             self._review()
         else:
             raise BadMessage(f"unknown kind {kind}")
+
+    def _note_refounder(self, name: str, status: Status) -> None:
+        """Reports a member whose cluster was founded later than this one, from the same configuration."""
+        current = self._maps.current
+        is_founder = current.has_changed and name in current.node_ids and status.founding == current.founding
+        is_other = status.cluster not in current.former_clusters
+        if is_founder and is_other and cluster_id.is_newer(status.cluster, current.cluster):
+            self._vetting.refounders.add(name)
 
     def _map_changed(self, cluster_map: ClusterMap) -> None:
         """Passes a new map to vetting and the peers. Links are admitted later, when all components have the map."""

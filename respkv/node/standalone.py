@@ -98,6 +98,8 @@ async def wait_for_members(config: Config, agreement: str) -> ClusterMap | None:
 class _MapReceiver:
     """Handles the connections from peers: asks every peer for its map, and lets no other traffic through."""
 
+    refounders: tuple[str, ...] = ()
+
     def __init__(self, config: Config, peers: Peers, founding: str) -> None:
         self.map: ClusterMap | None = None
         self.has_map = asyncio.Event()

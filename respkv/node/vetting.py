@@ -49,7 +49,7 @@ from respkv.cluster.messages import ACKNOWLEDGED, PING, PingWithClaim
 from respkv.cluster.timeofday import wall_ms
 from respkv.fileio.disk import Disk
 from respkv.net.schema import decode_field
-from respkv.node import claims, cluster_id, manifest
+from respkv.node import claims, cluster_id, manifest, refounding
 from respkv.node.claims import Applied, Claim, State
 from respkv.node.index_reports import OwnIndexes, PeerIndexes
 from respkv.node.manifest import Manifest, WrongDirectory
@@ -113,6 +113,7 @@ class Vetting:
     Attributes:
         is_suspended: the directory is empty or a backup, and may have replaced newer data. The node's replicas must
             not be ticked or given messages.
+        refounders: the members that have founded a second cluster (`respkv.node.refounding`).
 
     Args:
         found: the directory's manifest at startup, or an inferred one if the file is missing.
@@ -135,6 +136,8 @@ class Vetting:
         may_bootstrap: bool = True,
     ) -> None:
         self._directory = directory
+        self._disk = disk
+        self.refounders = refounding.Refounders()
         self._store = ManifestStore(directory, found, identity, disk)
         self._map = cluster_map
         self._node = node
@@ -171,7 +174,7 @@ class Vetting:
         if self._others:
             self._store.forget_owner(self._node)
         else:
-            found = replace(found, cluster=found.cluster or manifest.new_id(), joined=True)
+            found = replace(found, cluster=found.cluster or cluster_id.generate(found), joined=True)
         self._store.begin_run(found, self._others)
 
     @property
@@ -268,6 +271,21 @@ class Vetting:
         log.error("directory_fenced", peer=name)
         self._store.store(replace(self.manifest, fenced=True))
         raise WrongDirectory(manifest.fenced_message(self._directory))
+
+    def stop_if_refounded(self, name: str, theirs: Claim) -> None:
+        """Stops this node if the claim of node `name` shows a second founding (`respkv.node.refounding`).
+
+        The peer need not be a member, but must have a committed cluster map with this node's founding topology.
+        """
+        if name in self._peers:
+            is_refounded = refounding.has_refounded(self._claim_for(name), theirs)
+        else:
+            is_known = name in (*self._map.node_ids, *self._map.removed)
+            is_refounded = not is_known and refounding.must_yield(
+                self.manifest, theirs, wall_ms(), is_empty=self._is_empty()
+            )
+        if is_refounded and self.state is State.MEMBER:
+            refounding.stop(self._directory, self.manifest, name, theirs.cluster, self._disk)
 
     # -- events
 
@@ -367,6 +385,7 @@ class Vetting:
         self._present()
         for name in accepted:
             self._peers[name].is_accepted = True
+            self.refounders.discard(name)
             self._links.unblock(name)
 
     def _members(self) -> dict[str, _Peer]:
@@ -446,7 +465,10 @@ class Vetting:
             )
         if not theirs.participates or mine.state is theirs.state is State.JOINING:
             return False
-        if reason := claims.fork(mine, theirs):
+        if self._map.revision and refounding.has_refounded(theirs, mine):
+            self.refounders.add(name)
+            self._conflict(name, "the peer has founded a second cluster", may_be_local_fault=False)
+        elif reason := claims.fork(mine, theirs):
             self._conflict(name, reason, may_be_local_fault=True)
         elif reason := claims.outdated(mine, theirs):
             if theirs.your_run is not None and theirs.your_run.directory == mine.directory:
@@ -478,6 +500,5 @@ class Vetting:
         if self.manifest.cluster or self.state is not State.MEMBER:
             return
         exchanged = [(peer.sent, peer.claim) for peer in self._peers.values() if peer.sent and peer.claim]
-        is_first_node = self._node == self.manifest.members[0]
-        if cluster := cluster_id.choose(exchanged, len(self._others), is_first_node=is_first_node):
+        if cluster := cluster_id.choose(exchanged, len(self._others), self.manifest):
             self._store.store(replace(self.manifest, cluster=cluster))

@@ -108,6 +108,32 @@ def test_members_that_run_without_their_data_do_not_prevent_a_recovery(tmp_path:
         assert read_keys(n1) == {"key"}
 
 
+def test_founders_that_lost_their_disks_stop_when_a_later_member_returns(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster", shards=1) as cluster:
+        founders, n4 = list(cluster.nodes), cluster.join("n4")
+        cluster.change("shard", "move", "0", "n3", "n4")
+        write_keys(n4, ["original"])
+        cluster.kill_all()
+        originals = [save(node.directory, tmp_path / node.name) for node in founders]
+        for node in founders:
+            wipe(node)
+        start(*founders)
+        write_keys(founders[0], ["second"])
+        wait_until(lambda: all(status(node)["history_id"] for node in founders), "the second cluster has an id")
+        start(n4)
+        wait_until(lambda: not any(node.running for node in founders), "the founders stop")
+        assert "belongs to a second cluster" in startup_error(founders[0])
+        assert "second_cluster_found" in n4.log()
+        done = n4.operate("status")
+        assert (done.returncode, "n1, n2, n3 started with empty directories" in done.stdout + done.stderr) == (1, True)
+
+        for node, original in zip(founders, originals, strict=True):
+            replace_directory(node, original)
+        start(*founders)
+        assert read_keys(founders[0]) == {"original"}
+        wait_until(lambda: not n4.info()["members_refounded"], "the warning ends")
+
+
 def test_a_survivor_that_missed_the_removal_of_a_shard_keeps_its_keys(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=2) as cluster:
         fill(cluster)

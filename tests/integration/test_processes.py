@@ -25,8 +25,10 @@ from tests.support.cluster import (
     STOP_S,
     environment,
     free_ports,
+    running_cluster,
     wait_until,
 )
+from tests.support.recovery import KEYS, write_keys
 
 PASSWORD = "secret"
 OPTIONS = SMALL_FILES | STABLE_LEADERS | {"REQUIREPASS": PASSWORD, "CLUSTER_SECRET": "cluster", "MAXMEMORY": "1gb"}
@@ -75,6 +77,25 @@ def connect_to_both(stack: ExitStack, port: int) -> list[Client]:
 
     wait_until(has_both, "both processes accept connections")
     return list(clients.values())
+
+
+def test_the_data_of_a_single_node_is_refused_in_place_and_served_as_node_1(tmp_path: Path, start: Start) -> None:
+    with running_cluster(tmp_path / "single", nodes=1, shards=3) as single:
+        [node] = single.nodes
+        write_keys(node, KEYS)
+        single.stop()
+    (node.directory / "respkv.toml").unlink()
+    old, data, port = node.directory.rename(tmp_path / "respkv-data"), tmp_path / "data", free_ports(3)
+    flags = ("--processes", "2", "--shared-port", str(port), "--port", str(port + 1))
+    refused = subprocess.run(
+        [*SUPERVISOR, old, *flags], capture_output=True, text=True, cwd=ROOT, timeout=START_S, check=False
+    )
+    assert (refused.returncode, "move it to NEW/node-1" in refused.stderr) == (2, True)
+    data.mkdir()
+    old.rename(data / "node-1")
+    start(data, *flags)
+    with ExitStack() as stack:
+        assert [client.call("DBSIZE") for client in connect_to_both(stack, port)] == [len(KEYS)] * 2
 
 
 def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start: Start) -> None:

@@ -20,7 +20,7 @@ from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.node import manifest, startup
+from respkv.node import layout, manifest, refounding, startup
 from respkv.node.manifest import WrongDirectory
 from respkv.node.recovery import rewrite
 from respkv.node.recovery.plan import Plan
@@ -35,9 +35,12 @@ log = structlog.get_logger()
 def prepare_directory(config: Config) -> None:
     """Detaches `config.dir` from its cluster if it is a copy that is started as a single node.
 
-    Raises WrongDirectory if `respkv recover` was interrupted in it or is needed, or if it cannot run as a single node;
-    JournalInUse if another process has locked it; and StorageError or OSError if its files cannot be read or written.
+    Raises WrongDirectory if it is of the wrong kind or refounded, if `respkv recover` was interrupted in it or is
+    needed, or if it cannot run as a single node; JournalInUse if another process has locked it; and StorageError or
+    OSError if its files cannot be read or written.
     """
+    layout.check_for_node(config)
+    refounding.refuse_if_marked(config)
     directory, disk = config.dir, Disk()
     pending = rewrite.read_pending(directory)
     if pending is not None and pending.plan.map.former_clusters:

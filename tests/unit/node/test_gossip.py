@@ -15,10 +15,11 @@ from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION, Change, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.messages import DUPLICATE, MAP, PING, STATUS
+from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Node, Topology
 from respkv.fileio.disk import Disk
 from respkv.net.schema import BadMessage
-from respkv.node import manifest
+from respkv.node import cluster_id, manifest, refounding
 from respkv.node.gossip import DUPLICATE_S, GRACE_S, MapGossip
 from respkv.node.manifest import WrongDirectory
 from respkv.node.vetting import Vetting
@@ -235,6 +236,94 @@ def test_a_recovered_backup_does_not_fence_off_the_node_that_it_was_taken_from(t
     assert (original.events, original.maps.current, original.unblocked) == ([], production_map, {"b"})
     assert "`respkv recover`" in original.closed["d"]
     assert not manifest.inspect(original.directory, production_map, "a").fenced
+
+
+def dated(age_ms: int) -> str:
+    """Returns the id of a cluster that was founded `age_ms` ago."""
+    return f"{manifest.new_id()}{wall_ms() - age_ms:012x}"
+
+
+def with_data(member: Member) -> Member:
+    member.vetting._is_empty = lambda: False
+    return member
+
+
+def witness_of(root: Path, name: str, cluster_map: ClusterMap, founders: str) -> Member:
+    """Returns a member that has met the original directories of `founders`."""
+    witness = Member(root / "original", name, cluster_map)
+    for founder in founders:
+        connect(Member(root / "original", founder, cluster_map), witness)
+        witness.gossip.link_down(founder)
+    return witness
+
+
+def founded_as(cluster: str) -> ClusterMap:
+    return replace(FOUNDED, revision=1, version=MEMBERSHIP_VERSION, cluster=cluster)
+
+
+@pytest.mark.parametrize("original", ["undated", dated(60_000)], ids=["undated", "dated"])
+def test_founders_of_a_second_cluster_stop_for_a_later_member_with_data(tmp_path: Path, original: str) -> None:
+    later = with_data(witness_of(tmp_path, "d", changed("abcde", 5, cluster=original), "abc"))
+    second = founded_as(dated(0))
+    for name in "abc":
+        founder = Member(tmp_path, name, second)
+        connect(founder, later)
+        assert "belongs to a second cluster" in founder.events[0]
+        assert (founder.directory / refounding.MARKER).exists()
+    assert (later.events, later.gossip.refounders) == ([], ["a", "b", "c"])
+
+
+@pytest.mark.parametrize(
+    ("age_ms", "stray", "met", "has_data"),
+    [
+        pytest.param(60_000, {"cluster": dated(0)}, "a", True, id="of a newer cluster"),
+        pytest.param(refounding.YOUNG_MS, {}, "a", True, id="after a day"),
+        pytest.param(0, {}, "a", False, id="without data"),
+        pytest.param(0, {}, "", True, id="that has never met the node"),
+        pytest.param(0, {"founding": "another"}, "a", True, id="with other founders"),
+    ],
+)
+def test_a_stray_node_stops_no_founder(
+    tmp_path: Path, age_ms: int, stray: dict[str, Any], met: str, has_data: bool
+) -> None:
+    later = witness_of(tmp_path, "d", changed("abcd", 5, **stray), met)
+    founder = Member(tmp_path, "a", founded_as(dated(age_ms)))
+    connect(founder, with_data(later) if has_data else later)
+    assert (founder.events, founder.unblocked) == ([], set())
+
+
+def test_a_member_with_the_directory_of_an_older_cluster_stops_no_founder(tmp_path: Path) -> None:
+    stray = with_data(witness_of(tmp_path, "c", founded_as("older"), "a"))
+    founder = Member(tmp_path, "a", founded_as(dated(0)))
+    connect(founder, stray)
+    assert (founder.events, founder.unblocked) == ([], set())
+
+
+def test_founders_that_began_again_without_one_of_them_stop_when_it_returns(tmp_path: Path) -> None:
+    returning = with_data(witness_of(tmp_path, "c", founded_as("original"), "ab"))
+    remembered = returning.vetting.manifest.seen
+    for name in "ab":
+        founder = with_data(Member(tmp_path, name, FOUNDED))
+        connect(founder, returning)
+        assert "belongs to a second cluster" in founder.events[0]
+    assert (returning.events, returning.gossip.refounders) == ([], ["a", "b"])
+    assert returning.vetting.manifest.seen == remembered  # the original directories can still return
+
+
+@pytest.mark.parametrize("has_entries", [False, True])
+def test_a_founder_without_a_cluster_id_stops_for_a_later_member_unless_it_is_empty(
+    tmp_path: Path, has_entries: bool
+) -> None:
+    later, founder = with_data(witness_of(tmp_path, "d", changed("abcd", 5), "a")), Member(tmp_path, "a", FOUNDED)
+    connect(with_data(founder) if has_entries else founder, later)
+    assert (bool(founder.events), founder.unblocked) == (has_entries, set() if has_entries else {"d"})
+
+
+def test_only_a_cluster_that_begins_empty_has_a_founding_time(tmp_path: Path) -> None:
+    blank = manifest.inspect(tmp_path, FOUNDED, "a")
+    assert cluster_id.is_newer(cluster_id.generate(blank), dated(60_000))
+    for older in (replace(blank, replaces=False), replace(blank, restored_from="backup")):
+        assert cluster_id.founded_ms(cluster_id.generate(older)) == 0
 
 
 def test_meeting_an_older_directory_or_build_prevents_the_automatic_upgrade(tmp_path: Path) -> None:

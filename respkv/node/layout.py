@@ -1,0 +1,64 @@
+"""Tells the kinds of directory apart, so that no command creates an empty database next to existing data.
+
+| kind              | holds                                                                  | used by          |
+| ----------------- | ---------------------------------------------------------------------- | ---------------- |
+| data directory    | one node's `journal` and `shard-N` directories                         | `respkv server`  |
+| cluster directory | the data directories `node-N`, and with `--processes`, `machine.toml`  | `respkv cluster` |
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from respkv.config import Config, machine
+from respkv.node import stamps
+from respkv.node.manifest import WrongDirectory
+from respkv.storage import opening
+
+log = structlog.get_logger()
+
+_PART: Final = re.compile(r"journal|shard-[0-9]+")
+
+
+def is_data_directory(directory: Path) -> bool:
+    return any(_PART.fullmatch(path.name) for pattern in ("journal/", "shard-*/") for path in directory.glob(pattern))
+
+
+def nodes_in(directory: Path) -> list[Path]:
+    """Returns the data directories in a cluster directory, ordered by number."""
+    found = [path for path in directory.glob("node-*/") if path.name[5:].isdecimal() and is_data_directory(path)]
+    return sorted(found, key=lambda path: int(path.name[5:]))
+
+
+def describe_part(directory: Path) -> str | None:
+    """Returns the error for a directory that is only a part of a data directory, or None if it is not."""
+    if is_data_directory(directory):
+        return None
+    resolved = directory.resolve()
+    for path in (resolved, *resolved.parents):
+        if _PART.fullmatch(path.name) and (path.parent / "journal" / "lock").exists():
+            return f"is a part of the data directory {path.parent}: name that directory instead"
+    if (directory / stamps.NAME).is_file() and opening.engine_of(directory) is not None:
+        return "holds the files of one shard: name the data directory that has `journal` and all `shard-N`"
+    return None
+
+
+def check_for_node(config: Config) -> None:
+    """Raises WrongDirectory if a node with this configuration would start empty and hide the data of others."""
+    directory = config.dir
+    if config.file is not None and config.file.name == machine.FILE and nodes_in(config.file.parent):
+        raise WrongDirectory(
+            f"{config.file} configures all processes of a machine. Run `respkv cluster {config.file.parent}` instead."
+        )
+    if problem := describe_part(directory):
+        raise WrongDirectory(f"{directory} {problem}. Its data is unchanged.")
+    if nodes := nodes_in(directory):
+        remedy = f"Run `respkv cluster {directory}`, or one node with --config {nodes[0] / 'respkv.toml'}."
+        if not is_data_directory(directory):
+            raise WrongDirectory(f"{directory} holds the nodes of a cluster. Their data is unchanged. {remedy}")
+        reason = f"{directory} also holds the nodes of a cluster, whose data this node does not serve. {remedy}"
+        log.warning("unsafe_configuration", option="dir", reason=reason)
