@@ -47,7 +47,9 @@ class Node(msgspec.Struct, frozen=True):
 
     def is_configured_by(self, config: Config) -> bool:
         """Whether a node that runs with `config` has this address, as far as its options show."""
-        own = config.self_node
+        own = next((node for node in config.cluster.nodes if node.id == config.node), None)
+        if own is None:  # a configuration that was not loaded, as in the simulation, names no address
+            return True
         hosts = {own.host, *(address.removeprefix("-") for address in config.bind_addresses)}
         has_ports = (own.port, own.cluster_port, own.peer_port) == (self.port, self.cluster_port, self.peer_port)
         return has_ports and (config.has_no_host or self.host in hosts)
