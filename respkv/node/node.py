@@ -296,11 +296,12 @@ class Node:
     def _share_descriptors(self) -> None:
         """Limits client connections to the file descriptors that storage does not need.
 
-        Closes surplus connections if storage has had to use the descriptors reserved for it.
+        Closes surplus connections if they hold descriptors that storage needs, or has had to take from the reserve.
         """
         self._connection_limit.poll()
-        if self._disk.refill():
-            self.core.server.close_surplus()
+        server = self.core.server
+        if self._disk.refill() or len(server.clients) > self._connection_limit.budget:
+            server.close_surplus()
 
     # -- shutdown
 

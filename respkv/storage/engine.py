@@ -473,7 +473,7 @@ class Engine(Protocol):
 
     @property
     def file_count(self) -> int:
-        """The number of open data files."""
+        """The number of open data files, and of those that the engine may open without going through its `Disk`."""
 
     @property
     def file_bytes(self) -> int:

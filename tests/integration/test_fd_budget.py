@@ -191,3 +191,18 @@ def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a
     with node(tmp_path, 250, *small) as port, Wire(port) as wire:
         assert wire("GET key:0") == b"v" * 30_000
         assert wire("DBSIZE") == len(replies) - 1
+
+
+def test_rocksdb_files_displace_idle_clients_before_a_compaction_needs_their_descriptors(tmp_path: Path) -> None:
+    options = ("--engine", "rocksdb", "--segment-bytes", "1mb", "--appendfsync", "no")
+    with node(tmp_path, 300, *options) as port, ExitStack() as stack, Wire(port) as wire:
+        for _ in range(int(wire("CONFIG GET maxclients")[1]) - 1):
+            stack.enter_context(socket.create_connection((HOST, port)))
+        for number in range(2000):
+            if (reply := wire([b"SET", b"key:%d" % number, os.urandom(200_000)])) != b"OK":
+                break
+        assert str(reply).startswith("MISCONF writes are refused: more data files need a higher 'ulimit -n'")
+        wait_until(lambda: b"connected_clients:%d\r" % CLIENTS_MIN in wire("INFO clients"))
+        assert wire("DBSIZE") == number
+        assert wire("FLUSHALL") == b"OK"
+        wait_until(lambda: wire("SET key value") == b"OK")

@@ -28,6 +28,9 @@ class ConnectionLimit:
     """Adjusts one node's `maxclients` to the number of data files in its `replicas`, which may change in place.
 
     `count_nodes` returns the current size of the cluster, or 0 to use the size in the configuration.
+
+    Attributes:
+        budget: the connections for which descriptors were available at the last poll, whatever `maxclients` is.
     """
 
     def __init__(self, live: Live, replicas: Collection[Replica], count_nodes: Callable[[], int] = lambda: 0) -> None:
@@ -46,7 +49,8 @@ class ConnectionLimit:
     def poll(self) -> None:
         """Recomputes the limit. Call several times per second, as data files are created and merged."""
         config, data_files, nodes = self._live.config, self._count_data_files(), self._count_nodes()
-        limit = min(self._configured, fd_budget.clients_max(config, data_files, nodes))
+        self.budget = fd_budget.clients_max(config, data_files, nodes)
+        limit = min(self._configured, self.budget)
         if limit != config.maxclients:
             self._effective = limit
             self._live.adapt(dataclasses.replace(config, maxclients=limit))

@@ -115,6 +115,7 @@ class Database:
         reported_path: Path | None = None,
     ) -> None:
         self.on_damage: Callable[[Damaged], None] = lambda _: None
+        self.file_bytes = file_bytes
         self._cache_bytes = cache_bytes
         self._cache = rocksdict.Cache(cache_bytes)
         self._options = _options(self._cache, file_bytes, create)

@@ -37,6 +37,7 @@ CLEARS_PER_MEMTABLE: Final = 64
 """After each clear, the next read indexes all range tombstones in the memtable again, so their number is limited."""
 _FILE_BYTES_MIN: Final = 1 << 20
 _FILE_BYTES_MAX: Final = 64 << 20
+_OTHER_FILES: Final = 16  # the MANIFEST, logs, locks, and the files of flushes
 _ROW_OVERHEAD_BYTES: Final = 40  # roughly what a head or an index row takes on disk, beyond the key's records
 _ENTRY_OVERHEAD_BYTES: Final = 48
 _IDLE_CALLS: Final = 10  # calls of `maintain` without a write, after which the database counts as idle
@@ -387,7 +388,10 @@ class RocksDB(Reader):
 
     @property
     def file_count(self) -> int:
-        return len(self._database.table_files()) + 4  # with the MANIFEST, two logs and the lock
+        """RocksDB opens files in its own threads, and one that it cannot open ends all writing. The count therefore
+        includes the output of a compaction of all data, and the replaced files that cursors keep open."""
+        size_bytes = self._database.statistic("total-sst-files-size") + self.written_bytes - self._synced_bytes
+        return len(self._database.table_files()) + size_bytes // self._database.file_bytes + _OTHER_FILES
 
     @property
     def file_bytes(self) -> int:
