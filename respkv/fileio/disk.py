@@ -23,6 +23,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
+from respkv.fileio.removal import remove_empty
 from respkv.system import platform
 
 DIRECTORY_MODE: Final = 0o775
@@ -134,7 +135,7 @@ class Disk:
 
     def remove_dir(self, path: Path) -> None:
         """Removes an empty directory."""
-        os.rmdir(path)
+        remove_empty(path)
 
     def close(self, fd: int) -> None:
         os.close(fd)

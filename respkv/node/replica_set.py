@@ -40,6 +40,7 @@ from respkv.cluster.peers import Peers
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
+from respkv.fileio.removal import list_entries
 from respkv.node.scheduler import Scheduler
 from respkv.raft.configuration import Configuration
 from respkv.raft.forcing import force_configuration
@@ -252,7 +253,7 @@ class ReplicaSet:
         """Returns whether a replica of the shard can be added now. If so, moves files that are in its way aside."""
         if number in self._after_sync or number in self._deleting or not self._has_disk_space(number):
             return False
-        if self._path(number).exists() and any(self._path(number).iterdir()):  # it belongs to a journal that was lost
+        if self._path(number).exists() and list_entries(self._path(number)):  # it belongs to a journal that was lost
             quarantine_directory(self._path(number), self._config.disk_headroom_bytes, self._disk)
         return True
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 import errno
 import math
 import os
-import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +23,7 @@ from typing import Any, Protocol
 import structlog
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
+from respkv.fileio.removal import remove_tree
 from respkv.net.schema import BadMessage
 from respkv.raft.messages import (
     SNAPSHOT_ACK,
@@ -352,7 +352,7 @@ class SnapshotReceiver:
         if incoming is not None and peer in (None, incoming.peer):
             self._close(incoming)
         if not self.busy and self._directory.exists():
-            shutil.rmtree(self._directory)
+            remove_tree(self._directory)
 
     def _close(self, incoming: _Incoming) -> None:
         self._incoming = None
@@ -366,4 +366,4 @@ def remove_leftovers(directory: Path) -> None:
     Call it once the directory is locked and before anything is allocated in it, because they may have filled the disk.
     """
     for left in directory.glob(f"*{INCOMING}"):
-        shutil.rmtree(left)
+        remove_tree(left)

@@ -8,12 +8,13 @@ directory therefore opens with all its data, in either the old or the new engine
 from __future__ import annotations
 
 import errno
-import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Unpack
 
 from respkv.fileio.disk import Disk
+from respkv.fileio.removal import remove_tree
 from respkv.storage import directory, record
 from respkv.storage.engine import Engine, EngineOptions, StoredRecord
 from respkv.storage.errors import Damaged, StorageError
@@ -74,7 +75,8 @@ def convert(
             finally:
                 target.close()
         except BaseException:
-            shutil.rmtree(output, ignore_errors=True)
+            with suppress(OSError):
+                remove_tree(output)
             raise
     (output / directory.LOCK_NAME).unlink()
     directory.install(path, output, disk)

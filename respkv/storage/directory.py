@@ -23,13 +23,13 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk
+from respkv.fileio.removal import list_entries, remove_tree
 from respkv.storage.errors import Locked, WrongEngine
 
 BITCASK: Final = "bitcask"
@@ -104,7 +104,7 @@ def acquire(path: Path, engine: str, disk: Disk) -> int:
         require_engine(path, engine)
         _finish_install(path, disk)
         if (path / CONVERTING).exists():
-            shutil.rmtree(path / CONVERTING)
+            remove_tree(path / CONVERTING)
     except BaseException:
         os.close(lock_fd)
         raise
@@ -121,7 +121,7 @@ def install(path: Path, incoming: Path, disk: Disk) -> None:
     lock_fd = lock(path)
     try:
         _finish_install(path, disk)
-        for file in filter(Path.is_file, sorted(incoming.iterdir())):
+        for file in filter(Path.is_file, list_entries(incoming)):
             fd = disk.open(file)
             try:
                 disk.sync(fd)
@@ -144,7 +144,7 @@ def _finish_install(path: Path, disk: Disk) -> None:
         disk.rename(installed, moving)
         disk.sync_dir(path)
     if moving.exists():
-        for entry in sorted(moving.iterdir()):
+        for entry in list_entries(moving):
             disk.rename(entry, path / entry.name)
         disk.sync_dir(path)
         disk.sync_dir(moving)
@@ -154,9 +154,9 @@ def _finish_install(path: Path, disk: Disk) -> None:
 
 def _remove_data(path: Path, disk: Disk) -> None:
     for entry in list(path.glob(f"{ROCKSDB_PREFIX}*")):
-        shutil.rmtree(entry)
+        remove_tree(entry)
     if (path / GUARD_NAME).is_dir():
-        shutil.rmtree(path / GUARD_NAME)
+        remove_tree(path / GUARD_NAME)
     for entry in sorted(path.iterdir()):
         if entry.suffix in _BITCASK_SUFFIXES:
             disk.unlink(entry)

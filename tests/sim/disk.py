@@ -274,7 +274,7 @@ class SimDisk(Disk):
         self._change(("rename", str(old), str(new)))
 
     def _note_removed_trees(self, *directories: Path) -> None:
-        """Records the files that `shutil.rmtree` has deleted, so that they cannot reappear in a renamed directory."""
+        """Records the files that `remove_tree` has deleted, so that they cannot reappear in a renamed directory."""
         prefixes = tuple(f"{each}/" for each in directories)
         for name in [name for name in self._names if name.startswith(prefixes) and not Path(name).exists()]:
             self._change(("unlink", name, None))

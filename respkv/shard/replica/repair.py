@@ -29,6 +29,7 @@ from respkv.cluster import map_store
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk, is_last, make_directory
+from respkv.fileio.removal import list_entries, remove_tree
 from respkv.raft import identity
 from respkv.raft.identity import journal_existed
 from respkv.raft.journal import Journal
@@ -113,7 +114,7 @@ def delete_directory(path: Path, disk: Disk, pause: Callable[[], None] = lambda:
     """
     if not path.exists():
         return
-    for entry in sorted(path.iterdir()):
+    for entry in list_entries(path):
         if entry.is_dir() and not entry.is_symlink():
             delete_directory(entry, disk, pause)
         elif not entry.is_symlink() and entry.stat().st_size > FREE_STEP_BYTES:
@@ -148,13 +149,13 @@ def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk) -> None:
     That room must include `headroom_bytes` of spare space. Raises OSError.
     """
     for older in path.parent.glob(f"{path.name}{QUARANTINE_SUFFIX}*"):
-        shutil.rmtree(older)
+        remove_tree(older)
     size = sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file())
     quarantined = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(time.time())}")
     disk.rename(path, quarantined)
     disk.sync_dir(path.parent)
     if shutil.disk_usage(path.parent).free < size + headroom_bytes:
         log.warning("damaged_files_removed", path=str(path), bytes=size, reason="no room on the disk to keep them")
-        shutil.rmtree(quarantined)
+        remove_tree(quarantined)
     else:
         log.warning("damaged_files_kept", path=str(quarantined), bytes=size)

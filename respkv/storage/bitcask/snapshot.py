@@ -12,6 +12,7 @@ import os
 from pathlib import Path
 
 from respkv.fileio.disk import Disk
+from respkv.fileio.removal import list_entries
 from respkv.storage import directory
 from respkv.storage.bitcask.datafile import Name, list_directory
 from respkv.storage.bitcask.log import Log
@@ -43,7 +44,7 @@ def install(path: Path, incoming: Path, disk: Disk) -> None:
     the contents are verified when the directory is opened. The call blocks until the result is durable. After a crash
     or an `OSError`, the next opening finds either the old data or the new.
     """
-    names = sorted(entry.name for entry in incoming.iterdir())
+    names = [entry.name for entry in list_entries(incoming)]
     unexpected = [name for name in names if Name.parse(name) is None]
     if unexpected or not list_directory(incoming).names:
         raise ValueError(f"{incoming} does not hold a snapshot but {unexpected or 'nothing'}")
