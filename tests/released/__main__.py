@@ -8,6 +8,8 @@ All its data directories hold the same data. Files are kept small so that some a
 | `killed` | one node, killed |
 | `powerless` | one node after power loss: writes that its shards had not synced are only in the journal |
 | `cluster` | three nodes, shut down cleanly |
+| `rocksdb` | one RocksDB node, killed (from cluster version 2) |
+| `resharded` | three nodes after `shard add` and `shard remove 1`, shut down cleanly (from cluster version 2) |
 | `store` | a store written by `respkv.storage` as a library |
 """
 
@@ -59,6 +61,15 @@ def write(version: Version, directory: Path) -> None:
     with cluster(directory / "cluster", program, **SMALL) as nodes:
         contents["cluster"] = fill(version, nodes.nodes[0], directory / "cluster" / "node-1")
         nodes.stop()
+    if version.cluster_version >= 2:
+        with single(directory / "rocksdb", program, ENGINE="rocksdb", **SMALL) as node:
+            contents["rocksdb"] = fill(version, node, None)
+        shutil.copytree(directory / "cluster", directory / "resharded")
+        with cluster(directory / "resharded", program, **SMALL) as nodes:
+            for words in (("add",), ("remove", "1")):
+                program.python("-m", "respkv", "shard", *words, "--yes", "--url", f"127.0.0.1:{nodes.nodes[0].port}")
+            contents["resharded"] = contents["cluster"]
+            nodes.stop()
     contents["store"] = json.loads(program.python("-c", STORE, str(directory / "store")).splitlines()[-1])
     (directory / "interface").mkdir()
     offered = interface(program, directory / "interface")
@@ -73,10 +84,11 @@ def write(version: Version, directory: Path) -> None:
     (version.folder / "settings.toml").write_text(settings(program))
 
 
-def fill(version: Version, node: NodeProcess, data: Path, *, lose_power: bool = False) -> dict[str, Any]:
+def fill(version: Version, node: NodeProcess, data: Path | None, *, lose_power: bool = False) -> dict[str, Any]:
+    """Writes the data and returns it. `data` is the node's directory, or None if it does not use Bitcask."""
     with node.client() as client:
         workload.begin(client)
-        for kind in ("1.data", "0.hint"):
+        for kind in ("1.data", "0.hint") if data else ():
             wait_until(lambda: list(data.glob(f"shard-*/*.{kind}")), "files are merged and have hint files")  # noqa: B023
         if lose_power:
             node.freeze()

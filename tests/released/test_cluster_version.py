@@ -11,10 +11,10 @@ import pytest
 from tests.crash.test_operator_mistakes import startup_error
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released.load import wait_for_round, writing_collections
-from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Program, Version, cluster
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until
 
-pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 
 
 def status(node: NodeProcess) -> Any:

@@ -16,7 +16,13 @@ from tests.released.version import VERSIONS, Version, check_data, cluster, singl
 from tests.released.workload import contents
 from tests.support.cluster import ROOT, START_S, NodeProcess, environment, free_ports
 
-pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
+every_version = pytest.mark.parametrize("version", VERSIONS, ids=str)
+
+
+def directories(*names: str) -> pytest.MarkDecorator:
+    """Runs a test on each of the data directories `names` that a version has."""
+    found = [(version, name) for version in VERSIONS for name in names if name in version.json("contents")]
+    return pytest.mark.parametrize(("version", "name"), found, ids=str)
 
 
 def change(node: NodeProcess, expected: dict[str, Any]) -> dict[str, Any]:
@@ -44,23 +50,27 @@ def assert_holds(node: NodeProcess, expected: dict[str, Any]) -> None:
         assert datatypes.contents(node) == expected["datatypes"]
 
 
-@pytest.mark.parametrize("name", ["stopped", "killed", "powerless"])
+@directories("stopped", "killed", "powerless", "rocksdb")
 def test_a_node_keeps_released_data_and_accepts_new_writes(version: Version, name: str, tmp_path: Path) -> None:
     data, expected = version.unpack(name, tmp_path), version.json("contents")[name]
+    options = {"ENGINE": "rocksdb"} if name == "rocksdb" else {}
     check_data(data)
-    with single(data) as node:
+    with single(data, **options) as node:
         assert_holds(node, expected)
         expected = change(node, expected)
         assert_holds(node, expected)
         assert node.stop() == 0
     check_data(data)
-    with single(data) as node:
+    with single(data, **options) as node:
         assert_holds(node, expected)
 
 
-def test_a_cluster_keeps_released_data_and_accepts_new_writes(version: Version, tmp_path: Path) -> None:
-    directory, expected = version.unpack("cluster", tmp_path), version.json("contents")["cluster"]
-    with cluster(directory) as nodes:
+@directories("cluster", "resharded")
+def test_a_cluster_keeps_released_data_and_accepts_new_writes(version: Version, name: str, tmp_path: Path) -> None:
+    directory, expected = version.unpack(name, tmp_path), version.json("contents")[name]
+    with cluster(directory, start=False) as nodes:
+        nodes.shard_ids = [0, 2, 3] if name == "resharded" else [0, 1, 2]
+        nodes.start()
         for node in nodes.nodes:
             assert_holds(node, expected)
         expected = change(nodes.nodes[0], expected)
@@ -89,6 +99,7 @@ def with_torn_logs(data: Path) -> None:
         newest.write_bytes(written[: last - 3].ljust(len(written), b"\0"))
 
 
+@every_version
 @pytest.mark.parametrize("harm", [without_hints, with_torn_logs])
 def test_a_node_recovers_released_data_from_incomplete_files(
     version: Version, harm: Callable[[Path], None], tmp_path: Path
@@ -99,6 +110,7 @@ def test_a_node_recovers_released_data_from_incomplete_files(
         assert_holds(node, version.json("contents")["killed"])
 
 
+@every_version
 def test_a_read_only_directory_is_refused_and_left_unchanged(version: Version, tmp_path: Path) -> None:
     data = version.unpack("stopped", tmp_path)
     files = {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}

@@ -8,10 +8,10 @@ import pytest
 
 from respkv.cli import main
 from respkv.storage.opening import engine_of
-from tests.released.version import CURRENT, VERSIONS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
 from tests.support.cluster import START_S
 
-pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 
 
 def test_an_empty_rocksdb_node_exits_when_it_meets_an_older_release(version: Version, tmp_path: Path) -> None:

@@ -86,19 +86,24 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
             check_publish(first, second)
         check_database_rules(current, old)
         check_scan(nodes)
-        for node in (current, old):
-            check_no_cross_shard_transactions(nodes, node)
-        nodes.wait_preferred_leaders()  # the warning depends on the version of shard 0's leader
-        check_export(current, "the cluster version is 1")
-        transfer_leadership(nodes, old)
-        check_export(current, "the server runs an earlier release")
+        if version.cluster_version == 1:
+            for node in (current, old):
+                check_no_cross_shard_transactions(nodes, node)
+            nodes.wait_preferred_leaders()  # the warning depends on the version of shard 0's leader
+            check_export(current, "the cluster version is 1")
+            transfer_leadership(nodes, old)
+            check_export(current, "the server runs an earlier release")
+        else:
+            for node in (current, old):  # the coordinator is current, and the participants are not
+                check_cross_shard_transactions(nodes, node)
+                check_export(node, None)
         nodes.assert_replicas_equal()
         for node in nodes.nodes:
             assert "peer_link_broken" not in node.log()
 
 
 def check_database_rules(current: NodeProcess, old: NodeProcess) -> None:
-    """The release cannot enforce `db=`, so it gives such a user no permissions."""
+    """A release that cannot enforce `db=` gives such a user no permissions."""
     current.call("ACL", "SETUSER", "tenant", "on", ">secret", "~*", "+@all", "db=1", timeout_s=START_S)
     with current.client(username="tenant", password="secret", db=1) as client:
         assert client.get("missing") is None
@@ -132,6 +137,19 @@ def check_no_cross_shard_transactions(nodes: TestCluster, node: NodeProcess) -> 
         assert client.delete(first, second) == 2
 
 
+def check_cross_shard_transactions(nodes: TestCluster, node: NodeProcess) -> None:
+    first, second, third = (nodes.keys_of_shard(shard, 1, "cross")[0] for shard in range(3))
+    with node.client() as client:
+        assert client.pipeline().set(first, "1").rpush(second, "b", "a").execute() == [True, 2]
+        assert client.rename(first, third)
+        assert client.mset({"weight-a": 1, "weight-b": 2})
+        assert client.sort(second, by="weight-*") == [b"a", b"b"]
+        assert client.blpop([first, second], 1) == (second.encode(), b"b")
+        assert client.eval("return redis.call('SET', ARGV[1], '2')", 1, second, first) == b"OK"
+        assert client.mget(first, third) == [b"2", b"1"]
+        assert client.delete(first, second, third) == 3
+
+
 def check_scan(nodes: TestCluster) -> None:
     """A scan of large slots is complete although the release understands no cursor inside a slot."""
     tags = [nodes.keys_of_shard(shard, 1, "tag")[0] for shard in range(nodes.shard_count)]
@@ -142,11 +160,11 @@ def check_scan(nodes: TestCluster) -> None:
             assert set(client.scan_iter(match="*:scanned:*", count=100)) == keys
 
 
-def check_export(node: NodeProcess, reason: str) -> None:
-    """The export works without a cut, and warns that it has none."""
+def check_export(node: NodeProcess, reason: str | None) -> None:
+    """The export works. If there is a `reason` why it can have no cut, it warns about that."""
     warnings: list[str] = []
     assert write_backup(Address(node.host, node.port), io.BytesIO(), lambda *_: None, warnings.append)
-    assert [f"different points in time, because {reason}" in warning for warning in warnings] == [True]
+    assert [f"different points in time, because {reason}" in warning for warning in warnings] == [True] * bool(reason)
 
 
 def check_users(admin: NodeProcess, other: NodeProcess) -> None:
@@ -243,7 +261,9 @@ def test_the_release_opens_a_single_node_that_the_current_version_modified(
         assert_holds(node, expected)
 
 
-def test_the_release_refuses_a_new_cluster_and_leaves_its_data_intact(released: Program, tmp_path: Path) -> None:
+def test_the_release_opens_a_new_cluster_only_if_it_knows_its_version(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
     """A cluster that the current version founds starts at the newest cluster version."""
     with cluster(tmp_path / "data", CURRENT, **STABLE_LEADERS) as nodes:
         datatypes.write(nodes.nodes[0])
@@ -251,10 +271,11 @@ def test_the_release_refuses_a_new_cluster_and_leaves_its_data_intact(released: 
         nodes.stop()
         for node in nodes.nodes:
             released.run(node)
-            node.start()
-            assert node.process is not None
-            assert node.process.wait(START_S) != 0
-            CURRENT.run(node)
+            if version.cluster_version == 1:
+                node.start()
+                assert node.process is not None
+                assert node.process.wait(START_S) != 0
+                CURRENT.run(node)
         nodes.start()
         assert datatypes.contents(nodes.nodes[1]) == expected
         assert not any("replica_damaged" in node.log() for node in nodes.nodes)

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import CURRENT, VERSIONS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
 from tests.support.cluster import wait_until
 from tests.support.recovery import KEYS, read_keys, recover, wait_fenced, write_keys
 
-pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 
 
 def test_a_survivor_is_recovered_and_old_members_of_either_version_are_refused(

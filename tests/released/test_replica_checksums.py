@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.released.test_mixed import transfer_leadership
-from tests.released.version import CURRENT, VERSIONS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
 from tests.support.cluster import STABLE_LEADERS, wait_until
 
-pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 
 
 def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(version: Version, tmp_path: Path) -> None:

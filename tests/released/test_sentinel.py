@@ -1,4 +1,4 @@
-"""Tests Sentinel ports in a cluster that still contains a node of a release without them."""
+"""Tests Sentinel ports in a cluster that still contains a node of a release."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import CURRENT, VERSIONS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, VERSION_2_PEERS, Version, cluster
 from tests.support.cluster import wait_until
 from tests.support.sentinel import agreed_master, enable_sentinel
 
 
-@pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+@pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(version: Version, tmp_path: Path) -> None:
     released = version.program(tmp_path / "program")
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
@@ -29,3 +29,17 @@ def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(versio
         nodes.start()
         assert agreed_master(upgraded) is second
         assert "unknown kind" not in old.log()
+
+
+@pytest.mark.parametrize("version", VERSION_2_PEERS, ids=str)
+def test_sentinels_of_both_versions_agree_on_the_master_after_each_failover(version: Version, tmp_path: Path) -> None:
+    released = version.program(tmp_path / "program")
+    with cluster(version.unpack("cluster", tmp_path), released, start=False, ELECTION_TIMEOUT_MS="1000") as nodes:
+        enable_sentinel(nodes.nodes)
+        CURRENT.run(nodes.nodes[1])
+        for _ in range(2):
+            nodes.start()
+            agreed_master(nodes.nodes).kill()
+            master = agreed_master(nodes.running)
+            wait_until(lambda: master.call("SET", "key", "value"), "the new master accepts writes")  # noqa: B023
+        assert not any("unknown kind" in node.log() for node in nodes.nodes)

@@ -44,7 +44,7 @@ def test_the_shards_of_a_node_hold_all_its_keys(version: Version, tmp_path: Path
     assert {key: found.get(key) for key in keys} == {key: [value, max(0, at)] for key, (value, at) in keys.items()}
 
 
-def test_a_released_version_refuses_the_directory_and_the_snapshot_of_rocksdb(version: Version, tmp_path: Path) -> None:
+def test_a_released_bitcask_refuses_the_directory_and_the_snapshot_of_rocksdb(version: Version, tmp_path: Path) -> None:
     with open_engine(tmp_path / "data", "rocksdb", **LAYOUT) as engine, engine.snapshot() as snapshot:
         copy_snapshot(snapshot, tmp_path / "snapshot")
     script = (
@@ -54,4 +54,5 @@ def test_a_released_version_refuses_the_directory_and_the_snapshot_of_rocksdb(ve
         "    except Exception as error: print(type(error).__name__)"
     )
     output = version.program(tmp_path / "program").python("-c", script, f"{tmp_path}/data", f"{tmp_path}/snapshot")
-    assert output.split() == ["IsADirectoryError", "Damaged"]  # a node would quarantine a `Damaged` directory
+    # A node would quarantine a `Damaged` directory.
+    assert output.split() == (["IsADirectoryError", "Damaged"] if version.cluster_version == 1 else ["WrongEngine"] * 2)

@@ -56,6 +56,11 @@ class Version:
         """Whether its nodes can run in one cluster with current nodes, and open a directory that those wrote."""
         return self.commit != "e0675e3"
 
+    @property
+    def cluster_version(self) -> int:
+        """The highest cluster version that it supports. Version 2 came with RocksDB and shard changes."""
+        return 1 if self.commit in ("e0675e3", "bf34db6") else 2
+
     def json(self, name: str) -> dict[str, Any]:
         found: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())
         return found
@@ -89,6 +94,8 @@ def _compiled_source(commit: str) -> Path:
 
 
 VERSIONS = [Version(path.parent.name) for path in sorted(HERE.glob("*/contents.json"))]
+VERSION_1_PEERS = [version for version in VERSIONS if version.interoperates and version.cluster_version == 1]
+VERSION_2_PEERS = [version for version in VERSIONS if version.cluster_version == 2]
 
 
 @dataclass(frozen=True)
