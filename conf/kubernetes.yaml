@@ -94,7 +94,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: respkv}
       containers:
         - name: respkv
-          image: respkv:0.2.0
+          image: respkv:0.3.0
           command:
             - sh
             - -c

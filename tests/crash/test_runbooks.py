@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import ClientError
+from respkv.version import __version__
 from tests.crash.test_replica_checksums import alter, replacing
 from tests.released.version import Version
 from tests.support.cluster import NodeProcess, wait_until
@@ -26,7 +27,7 @@ def start_cluster(directory: Path, release: str = "") -> Site:
     site = Site(directory)
     site.follow("2. Configure")
     for name in FOUNDERS.split():
-        site.run(name, f"pip install /usr/src/respkv-{release or '0.2.0'}; systemctl start respkv")
+        site.run(name, f"pip install /usr/src/respkv-{release or __version__}; systemctl start respkv")
     site["n1"].write_keys()
     if not release:
         wait_until(lambda: site.status()["version"] == 2, "the new cluster has raised its version")
@@ -155,9 +156,22 @@ def maintain(directory: Path) -> None:
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
 
+def upgrade_from_0_2_and_roll_back(directory: Path) -> None:
+    (directory / "src/respkv-c092177").rename(directory / "src/respkv-0.2.0")
+    site = start_cluster(directory, "0.2.0")
+    site.follow("From 0.2.0 or commit bf34db6")
+    assert (
+        site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip()
+        == f"respkv_version:{__version__}"
+    )
+    site.follow("Roll back to 0.2.0")
+    assert site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip() == "respkv_version:0.2.0"
+    site["n1"].check_keys()
+
+
 def upgrade_and_roll_back(directory: Path) -> None:
     site = start_cluster(directory, "bf34db6")
-    site.follow("From commit bf34db6")
+    site.follow("From 0.2.0 or commit bf34db6")
     assert site.status()["version"] == 1
     site.follow("Roll back to commit bf34db6")
     site["n1"].check_keys()
@@ -180,7 +194,12 @@ def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("scenario", "release"), [(upgrade_and_roll_back, "bf34db6"), (upgrade_from_the_release, "e0675e3")]
+    ("scenario", "release"),
+    [
+        (upgrade_from_0_2_and_roll_back, "c092177"),
+        (upgrade_and_roll_back, "bf34db6"),
+        (upgrade_from_the_release, "e0675e3"),
+    ],
 )
 def test_upgrade_runbooks(scenario: Callable[[Path], None], release: str, tmp_path: Path) -> None:
     require("bash", "openssl")

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from respkv.version import __version__
 from tests.support.cluster import ROOT, START_S, wait_until
 from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, write_script
 
@@ -83,7 +84,7 @@ class Site:
         self._machines: dict[str, Machine] = {}
         self._sections = sections("tutorial.md") | sections("operations.md")
         (directory / "src").mkdir(exist_ok=True)
-        (directory / "src/respkv-0.2.0").symlink_to(ROOT)
+        (directory / f"src/respkv-{__version__}").symlink_to(ROOT)
         self._terminal, self._input = pty.openpty()
 
     def __getitem__(self, name: str) -> Machine:
