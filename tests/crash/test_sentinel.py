@@ -133,6 +133,18 @@ def test_every_node_publishes_the_switch_when_the_master_stops(network: tuple[Te
         assert channels[cluster.nodes.index(new)]("PING") == [b"pong", b""], "no second switch is published"
 
 
+def test_the_listed_replicas_report_that_role_and_accept_writes(network: tuple[TestCluster, Mesh]) -> None:
+    cluster, _ = network
+    master = agreed_master(cluster.nodes)
+    for node in cluster.nodes:
+        role = [b"master"] if node is master else [b"slave", HOST.encode(), master.port, b"connected"]
+        with Wire(node.port) as wire:
+            assert wire("ROLE")[: len(role)] == role
+            assert b"role:master" in wire("INFO replication")
+            assert wire("SET key value") == wire("CLIENT SETINFO LIB-NAME ioredis") == b"OK"
+            assert b"role:" + role[0] in wire("INFO replication")
+
+
 def test_a_node_without_a_majority_names_no_master_and_closes_data_clients(network: tuple[TestCluster, Mesh]) -> None:
     cluster, mesh = network
     master = agreed_master(cluster.nodes)
@@ -144,6 +156,8 @@ def test_a_node_without_a_majority_names_no_master_and_closes_data_clients(netwo
             blocked.rest()
             assert master_port(master) is None
             with redis.Redis(HOST, sentinel_port(master), protocol=2) as client:
+                with pytest.raises(redis.ResponseError, match="IDONTKNOW"):
+                    client.sentinel_master("mymaster")
                 assert client.sentinel_masters()["mymaster"]["is_sdown"]
                 assert all(each["is_sdown"] and "s-down-time" in each for each in client.sentinel_slaves("mymaster"))
             with Wire(master.port) as operator:

@@ -2,6 +2,9 @@
 
 In the standalone view, every node is a master without replicas, because it serves all keys. In the cluster view, a node
 has the role and the replicas that CLUSTER NODES shows. INFO raft shows its Raft role in each shard.
+
+A node that the Sentinel port lists as a replica says so in ROLE, which Sentinel clients check. Its INFO and HELLO
+still say `master`, because some clients without Sentinel would refuse to write to it.
 """
 
 from __future__ import annotations
@@ -40,10 +43,12 @@ def _offset(router: SlotRouter, node: str) -> int:
     group="server",
     since="2.8.12",
     categories="admin dangerous",
-    summary="Return this node's role: `master`, or in the cluster view the role that CLUSTER NODES shows",
+    summary="Return this node's role: `master`, or the role that CLUSTER NODES or the Sentinel port shows",
 )
 def role(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
     session, offset = call.session, _offset(router, router.node)
+    if (address := endpoints.sentinel_master(session)) is not None:
+        return [b"slave", address.host.encode(), address.port, b"connected", offset]
     master = master_of_this_node(session, router)
     if master is not None:
         endpoint = endpoints.of(master, session)
@@ -56,6 +61,9 @@ def role(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
 
 def role_fields(session: Session, router: SlotRouter, endpoints: Endpoints) -> dict[str, Any]:
     """Returns the fields of INFO replication that depend on the role."""
+    # ioredis checks a node that Sentinel has named with INFO instead of ROLE, and otherwise ignores the role.
+    if session.lib_name.startswith(b"ioredis") and (address := endpoints.sentinel_master(session)) is not None:
+        return {"role": "slave", "master_host": address.host, "master_port": address.port, "master_link_status": "up"}
     master = master_of_this_node(session, router)
     if master is None:
         replicas = _replicas(session, router)

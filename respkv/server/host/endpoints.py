@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 
 from respkv import errors
+from respkv.address import HostPort
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.config.values import ANNOUNCED_LENGTH_MAX, ANNOUNCED_PATTERN
@@ -72,6 +73,8 @@ class Endpoints:
         self._topology = topology
         self._node = node
         self._broadcast = broadcast
+        # The master's address if the Sentinel port lists this node as a replica. The Sentinel service sets it.
+        self.sentinel_master: Callable[[Session], HostPort | None] = lambda _client: None
         self._announced: dict[str, tuple[str, int, str]] = {}
         self._preferred_type = "ip"
         self._tls_port_offset: int | None = None  # TLS port minus plain cluster port, assumed equal on all nodes

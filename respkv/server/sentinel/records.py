@@ -54,8 +54,8 @@ class Records:
         self.down_since_ms = {each: self.down_since_ms.get(each) or wall_ms() for each in down}
 
     def replica_of(self, client: Session) -> HostPort | None:
-        """Returns the master's address if the records list this node as a replica, and otherwise None."""
-        if self.master is None or self.master.node == self._router.node:
+        """Returns the master's address if `client` uses a listed replica, and otherwise None."""
+        if client.cluster_view or self.master is None or self.master.node == self._router.node:
             return None
         return self.master_address(client)
 

@@ -37,11 +37,7 @@ log = structlog.get_logger()
 
 
 class Sentinel:
-    """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports.
-
-    Attributes:
-        records: the cluster as Sentinel clients see it.
-    """
+    """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports."""
 
     def __init__(
         self,
@@ -67,7 +63,8 @@ class Sentinel:
         self._user = user.with_password(settings.sentinel_password)
         tls_port = 0 if settings.tls_port == settings.port else settings.tls_port
         self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
-        self.records = Records(settings.sentinel_master_name, router, endpoints, self._selection)
+        self._records = Records(settings.sentinel_master_name, router, endpoints, self._selection)
+        endpoints.sentinel_master = self._records.replica_of
         self._connections: set[SentinelConnection] = set()
         self._sent: dict[str, Status] = {}  # by peer: the last status sent on the current link
         self._published: object = None  # the state of the cluster when subscribers were last notified
@@ -79,7 +76,7 @@ class Sentinel:
     def connect(self) -> SentinelConnection:
         """Returns the protocol object for a client that the Sentinel listener has accepted."""
         session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
-        return SentinelConnection(self, SentinelClient(session, self.records))
+        return SentinelConnection(self, SentinelClient(session, self._records))
 
     def admit(self, connection: SentinelConnection) -> RespError | None:
         """Registers a client, or returns the error to reject it with. `maxclients` and `protected-mode` apply."""
@@ -130,12 +127,12 @@ class Sentinel:
                 peers.send(peer, status.wire())
 
     def _set_master(self, master: Candidate | None) -> None:
-        if master != self.records.master:
+        if master != self._records.master:
             log.info("sentinel_master_changed", master=master.node if master is not None else None)
-            self.records.master = master
-        self.records.update_down_times()
+            self._records.master = master
+        self._records.update_down_times()
         # A new topology may give the nodes other addresses.
-        state = (master, self._router.topology.epoch, len(self._selection.peers), set(self.records.down_since_ms))
+        state = (master, self._router.topology.epoch, len(self._selection.peers), set(self._records.down_since_ms))
         if state != self._published:
             self._published = state
             for connection in list(self._connections):
@@ -179,7 +176,7 @@ class Sentinel:
             return
         self._is_running = False
         self._update_status(is_ready=False)
-        if self.records.master is not None:
+        if self._records.master is not None:
             self._set_master(self._selection.master)
         for connection in list(self._connections):
             connection.transport.close()
