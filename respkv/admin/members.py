@@ -8,7 +8,6 @@ shards, unless its INFO can be read and shows otherwise.
 from __future__ import annotations
 
 import socket
-import ssl
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -53,20 +52,26 @@ class Answer:
         return leads or self.status.info.get("ready") == "1"
 
 
-def find_running(members: Sequence[Node], password: str, tls: ssl.SSLContext | None) -> list[Answer]:
-    """Returns the `members` that answer. A member may be listed with several addresses."""
+def find_running(members: Sequence[Node], access: Address) -> list[Answer]:
+    """Returns the `members` that answer. A member may be listed with several addresses.
+
+    `access` has the password and the TLS context for the members that need them; its host and port are ignored.
+    """
     with ThreadPoolExecutor(_PROBES_IN_FLIGHT) as pool:
-        answers = pool.map(partial(_probe, password=password, tls=tls), members)
+        answers = pool.map(partial(_probe, access=access), members)
         return list({answer.node: answer for answer in answers if answer is not None}.values())
 
 
-def _probe(member: Node, password: str, tls: ssl.SSLContext | None) -> Answer | None:
+def _probe(member: Node, access: Address) -> Answer | None:
     if not any(_accepts(member.host, port) for port in (member.peer_port, member.port)):
         return None
-    address = Address(member.host, member.port, tls=tls)
+    address = Address(member.host, member.port)
     status = query_node(address)
-    if status.refuses and password:  # sent only now, so that it never goes to a TLS port in plain text
-        status = query_node(replace(address, password=password))
+    if status.error and not status.refuses and access.tls is not None:
+        address = replace(access, host=member.host, port=member.port, password="")
+        status = query_node(address)
+    if status.refuses and access.password:  # sent only now, so that it never goes to a TLS port in plain text
+        status = query_node(replace(address, password=access.password))
     return Answer(member.id, member.address, status)
 
 

@@ -415,6 +415,7 @@ def _recover(
     ] = False,
     yes: Annotated[bool, Parameter(negative="", help="Do not ask for confirmation.")] = False,
     force: Annotated[bool, Parameter(negative="", help="Recover even if a majority still answers.")] = False,
+    tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import recover
 
@@ -424,6 +425,7 @@ def _recover(
         recreate_lost_shards=recreate_lost_shards,
         yes=yes,
         force=force,
+        tls=tls.options(),
     )
     return recover.run([resolve_path_argument("DIR", path) for path in paths], flags)
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
 from respkv import log
+from respkv.admin.tls import TlsOptions
 from respkv.cli.output import ask, print_error, say
 from respkv.cli.process import require_data_directory
 from respkv.cli.recover_check import check_other_members
@@ -47,6 +48,7 @@ class Flags:
         recreate_lost_shards: let slots start empty if their shard has no surviving replica, instead of refusing.
         yes: do not ask for confirmation.
         force: recover even if the other members still have a majority.
+        tls: for querying the other members.
     """
 
     save_summary: Path | None
@@ -54,6 +56,7 @@ class Flags:
     recreate_lost_shards: bool
     yes: bool
     force: bool = False
+    tls: TlsOptions = field(default_factory=TlsOptions)
 
 
 def run(paths: Sequence[Path], flags: Flags) -> int:
@@ -125,7 +128,7 @@ def _recover(configs: dict[Path, Config], flags: Flags) -> int:
         say("Already recovered; nothing was changed.")
         return 0
     outdated = _compare_with_summaries(remaining, survivors)
-    answering = check_other_members(survivors, next(iter(configs.values())), force=flags.force)
+    answering = check_other_members(survivors, next(iter(configs.values())), flags.tls, force=flags.force)
     say(*report.findings(survivors), "", "Plan:", *(f"  {line}" for line in report.actions(plan, survivors)))
     say(*(f"warning: {line}" for line in (*report.warnings(plan, survivors), *outdated, *answering)))
     if not flags.recreate_lost_shards:

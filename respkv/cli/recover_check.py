@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import ssl
 from collections.abc import Sequence
 
+from respkv.admin.client import Address
 from respkv.admin.members import Answer, find_running
+from respkv.admin.tls import TlsOptions
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cluster.planner import Refused
 from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
-from respkv.net import tls
 from respkv.node.recovery.plan import newest_map
 from respkv.node.recovery.survey import Survivor
 
 
-def check_other_members(survivors: Sequence[Survivor], config: Config, *, force: bool) -> list[str]:
+def check_other_members(survivors: Sequence[Survivor], config: Config, tls: TlsOptions, *, force: bool) -> list[str]:
     """Probes the members that are not among `survivors`, and returns a warning for each one that answers.
 
     `config` is that of a survivor. Unless `force` is true, raises Refused if the members that answer serve a shard, or
     would once the survivors are started.
     """
-    password = os.environ.get(AUTH_VARIABLE) or ("" if config.tls_port else config.requirepass)
-    answers = find_running(_other_members(survivors, config), password, _tls_context(config))
+    answers = find_running(_other_members(survivors, config), _access(config, tls))
     cluster = max(each.cluster for each in survivors)
     running = [each for each in answers if each.belongs_to(cluster)]
     if not force and has_majority(survivors, running):
@@ -72,8 +72,12 @@ def _other_members(survivors: Sequence[Survivor], config: Config) -> list[Node]:
     return [node for node in dict.fromkeys((*configured, *cluster_map.topology.nodes)) if node.id in others]
 
 
-def _tls_context(config: Config) -> ssl.SSLContext | None:
-    try:
-        return tls.for_tools(config)
-    except ConfigError:  # a backup need not include the certificates
-        return None
+def _access(config: Config, tls: TlsOptions) -> Address:
+    """Returns the password and TLS context for reading a member's INFO. Raises ConfigError if `tls` is invalid."""
+    password = os.environ.get(AUTH_VARIABLE) or ("" if config.tls_port not in {0, config.port} else config.requirepass)
+    access = Address("", 0, password, tls_options=tls)
+    if tls != TlsOptions():
+        return access.with_node_tls(config)
+    with contextlib.suppress(ConfigError):  # a backup need not include the node's certificates
+        return access.with_node_tls(config) if config.tls_port == config.port else access
+    return access

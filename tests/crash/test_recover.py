@@ -9,6 +9,7 @@ from typing import Any
 
 from tests.crash.test_operator_mistakes import replace_directory, save, startup_error, wipe
 from tests.released.version import CURRENT, single
+from tests.support.certificates import Authority
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.support.recovery import KEYS, read_keys, recover, wait_fenced, write_keys
 
@@ -91,6 +92,23 @@ def test_a_serving_majority_is_spared_and_a_forced_recovery_can_be_undone(tmp_pa
         start(n1, n2)
         assert read_keys(n2) == {"later"}
         write_keys(n2, ["again"])
+
+
+def test_a_majority_with_mutual_tls_and_no_default_user_is_spared(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    users = tmp_path / "users.acl"
+    users.write_text("user default off\nuser admin on >password ~* &* +@all\n")
+    options = authority.node_options() | {"TLS_CLUSTER": "yes", "TLS_AUTH_CLIENTS": "yes", "ACLFILE": str(users)}
+    with running_cluster(tmp_path / "cluster", shards=1, start=False, **options) as cluster:
+        for node in cluster.nodes:
+            node.options |= {"TLS_PORT": str(node.port), "TLS_CLUSTER_PORT": str(node.cluster_port)}
+            node.start()
+        n3 = cluster["n3"]
+        wait_until(lambda: all("map_adopted" in node.log() for node in cluster.nodes), "the cluster is founded")
+        n3.stop()
+        for flags in ([], authority.tool_flags()):
+            assert "still has a majority" in recover(n3.directory, "--yes", *flags, status=1)
+        assert "--cacert" in recover(n3.directory, "--yes", "--cacert", users, status=2)
 
 
 def test_members_that_run_without_their_data_do_not_prevent_a_recovery(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from respkv.admin import members
 from respkv.admin.overview import NodeStatus
+from respkv.admin.tls import TlsOptions
 from respkv.cli.recover_check import check_other_members
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.planner import Refused
@@ -39,7 +40,7 @@ class Members:
 
     def check(self, *, force: bool = False) -> list[str]:
         survivors = [survivor("n1", map=ClusterMap.initial(self.topology))]
-        return check_other_members(survivors, load(environ={}), force=force)
+        return check_other_members(survivors, load(environ={}), TlsOptions(), force=force)
 
 
 @pytest.fixture
