@@ -52,9 +52,11 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
         clock_ms: a lower bound for the shard's clock: the source's time at the last handover to this shard.
         attempt: the open import attempt or, if `importing` is empty, the lowest one that may still be opened.
         importing: the slots that the open attempt stages.
-        parts: the number of parts that it has staged.
+        parts: the number of parts that it has staged, or its bitwise complement if `flushed` is not empty. A leader
+            that ignores `flushed`, as release 0.2 does, then finds parts missing and refuses the attempt.
         dropping: the slots whose keys must be deleted.
         drop_id: increases whenever slots are added to `dropping`.
+        flushed: the databases whose staged keys a flush has deleted, and that the source has not purged since.
     """
 
     epoch: int = 0
@@ -65,6 +67,15 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
     parts: int = 0
     dropping: frozenset[int] = frozenset()
     drop_id: int = 0
+    flushed: frozenset[int] = frozenset()
+
+    @property
+    def part_count(self) -> int:
+        """The number of staged parts. It is negative if a leader has rewritten the record without `flushed`."""
+        return ~self.parts if self.flushed else self.parts
+
+    def with_progress(self, part_count: int, flushed: frozenset[int]) -> SlotRecord:
+        return replace(self, parts=~part_count if flushed else part_count, flushed=flushed)
 
     @property
     def hidden(self) -> frozenset[int]:
@@ -76,7 +87,8 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
 
     def with_import_aborted(self, lowest: Attempt) -> SlotRecord:
         """Returns the record that drops the staged keys, if any, and refuses the attempts below `lowest`."""
-        return replace(self.with_dropping(self.importing), attempt=lowest, importing=frozenset(), parts=0)
+        record = replace(self.with_dropping(self.importing), attempt=lowest, importing=frozenset())
+        return record.with_progress(0, frozenset())
 
 
 UNREADABLE: Final = SlotRecord(epoch=-1, importing=frozenset(range(SLOTS)))
@@ -155,19 +167,26 @@ class SlotSet:
     def buckets_in(self, database: int) -> Buckets:
         return self._by_database[database]
 
+    def ranges_in(self, databases: Iterable[int]) -> list[range]:
+        """Returns the buckets that hold the slots' keys in `databases`, in ascending order."""
+        found = (each for database in databases for ranges in self._by_database[database] for each in ranges)
+        return sorted(found, key=lambda each: each.start)
+
     def estimate_keys(self, engine: Engine) -> int:
         """Counts the stored keys of the slots. Buckets that hold other slots too are assumed to be half theirs."""
         shared = sum(map(engine.bucket_size, self.shared_buckets - {TIMERS_BUCKET}))
         return sum(map(engine.bucket_size, self.whole_buckets)) + shared // 2
 
-    def scan(self, engine: Engine) -> Iterator[list[bytes]]:
+    def scan(self, engine: Engine, databases: Iterable[int] | None = None) -> Iterator[list[bytes]]:
         """Yields the stored keys and timers of the slots, in lists that may be empty and take a bounded time to find.
 
-        Writes are allowed between two lists. A key that is stored throughout is yielded exactly once.
+        Writes are allowed between two lists. A key that is stored throughout is yielded exactly once. With
+        `databases`, only their keys are yielded, and no timers.
         """
         found: list[bytes] = []
         examined = 0
-        for buckets in _ranges(self.whole_buckets | self.shared_buckets):
+        ranges = _ranges(self.whole_buckets | self.shared_buckets) if databases is None else self.ranges_in(databases)
+        for buckets in ranges:
             for bucket, keys in engine.scan(buckets):
                 found += keys if bucket in self.whole_buckets else filter(self.covers, keys)
                 examined += len(keys)

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from msgspec.structs import replace
-
 from respkv.keyspace.chains import ChainBatch
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.memory import Pages
@@ -20,6 +18,7 @@ from respkv.keyspace.events import Observer
 from respkv.keyspace.slots import SlotRecord, encode_slot_record
 from respkv.keyspace.strings import RawStrings
 from respkv.keyspace.system import (
+    DATABASES_MAX,
     RECORDS_BUCKET,
     SLOT_RECORD_KEY,
     TIMERS_BUCKET,
@@ -260,21 +259,19 @@ class WriteTxn(ReadView):
     def flush(self, number: int = 0) -> None:
         """Removes all keys of one database."""
         batch = self._begin_write().batch
-        if batch.key_count() == batch.key_count(buckets_of(number)):
+        if batch.key_count() == batch.key_count(buckets_of(number)) and not self.read_slot_record().importing:
             self.flush_all()
-            return
-        if self.observer is not None:
-            self.observer.flushing()
-        self.ready.update(dict.fromkeys(key for key in self.awaited if client_key(key)[0] == number))
-        self._abort_import()
-        batch.clear(prefix_of(number) or b"0")
+        else:
+            self._clear_databases(frozenset((number,)))
 
     def flush_all(self) -> None:
         """Removes all keys of all databases. System records, such as the ACL users, are kept."""
+        if self.read_slot_record().importing:  # the source of a slot migration does not send staged pages again
+            self._clear_databases(frozenset(range(DATABASES_MAX)))
+            return
         if self.observer is not None:
             self.observer.flushing()
         self.ready.update(dict.fromkeys(self.awaited))
-        self._abort_import()
         batch = self._begin_write().batch
         kept = [(key, batch.get(key)) for key in batch.keys_in(RECORDS_BUCKET)]
         batch.clear()
@@ -282,9 +279,17 @@ class WriteTxn(ReadView):
             assert record is not None
             batch.put(key, record.value, record.type)
 
-    def _abort_import(self) -> None:
-        """Ends the slot migration attempt that stages keys on this shard, if any, because a flush deletes them too."""
+    def _clear_databases(self, numbers: frozenset[int]) -> None:
+        """Removes the keys of some databases. Their pages become orphans, and their timers end when they fire."""
+        if self.observer is not None:
+            self.observer.flushing()
+        self.ready.update(dict.fromkeys(key for key in self.awaited if client_key(key)[0] in numbers))
+        self._record_flush(numbers)
+        for number in sorted(numbers):
+            self.written.clear(prefix_of(number) or b"0")
+
+    def _record_flush(self, numbers: frozenset[int]) -> None:
+        """Records for the slot migration that stages keys on this shard, if any, that a flush deletes them too."""
         record = self.read_slot_record()
-        if record.importing:
-            following = replace(record.attempt, counter=record.attempt.counter + 1)
-            self.set_slot_record(record.with_import_aborted(following))
+        if record.importing and record.part_count >= 0:  # otherwise the attempt is refused already
+            self.set_slot_record(record.with_progress(record.part_count, record.flushed | numbers))

@@ -25,6 +25,7 @@ from respkv.shard.pipeline.forward_server import ForwardServer
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Reads
+from respkv.shard.protocol.migration import PURGED
 from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops
 from respkv.shard.state.locks import Locks
@@ -64,14 +65,24 @@ def attempt_begins_before_drop(replace: Replace) -> None:
     replace(ops, "_may_open", lambda _record: True)
 
 
-@found_in(scripts.flush_of_the_source, "rule 7: an attempt continues after a flush of the source")
+@found_in(scripts.flush_of_the_source, "rule 7: a flush of the source is not noticed")
 def source_flush_ignored(replace: Replace) -> None:
-    replace(SlotCopy, "_on_flush", lambda _self: None)
+    replace(SlotCopy, "_on_flush", lambda _self, _databases: None)
 
 
-@found_in(scripts.flush_of_the_target, "rule 8: an attempt continues after a flush of the target")
+@found_in(scripts.flush_of_the_source, "rule 7: the target keeps the staged keys of a flushed database")
+def flushed_database_not_purged(replace: Replace) -> None:
+    replace(ops.MigrationOps, "_purge", lambda *_: PURGED)
+
+
+@found_in(scripts.flush_of_the_target, "rule 8: a flush of the target is not recorded")
 def target_flush_ignored(replace: Replace) -> None:
-    replace(WriteTxn, "_abort_import", lambda _self: None)
+    replace(WriteTxn, "_record_flush", lambda _self, _numbers: None)
+
+
+@found_in(scripts.flush_of_the_target, "rule 8: the handover does not wait for the copy of a flushed database")
+def handover_lacks_flushed_database(replace: Replace) -> None:
+    replace(ops, "_lacks_databases", lambda _record: False)
 
 
 @found_in(scripts.collection_leaves_and_returns, "rule 14: staged pages without a root are swept")

@@ -27,8 +27,8 @@ The replicated state is in `respkv.keyspace.slots`, and the operations on it are
 | 4    | A part is written only once.                                   | `ops._is_duplicate`          |
 | 5    | A part, or the handover, needs all earlier parts.              | `ops._lacks_parts`           |
 | 6    | Keys, timers and pages that are written are copied again.      | `SlotCopy._mark_dirty`       |
-| 7    | A flush on the source ends the attempt.                        | `SlotCopy._on_flush`         |
-| 8    | A flush on the target ends the attempt, in the same entry.     | `WriteTxn._abort_import`     |
+| 7    | A database that the source flushes is purged and copied again. | `SlotCopy._on_flush`         |
+| 8    | So is one that the target flushes, before the handover.        | `WriteTxn._record_flush`     |
 | 9    | The handover carries all that the target has not acknowledged. | `SlotCopy.final_rows`        |
 | 10   | The handover shares its round with no other write.             | `ExclusiveRound.advance`     |
 | 11   | The handover commits only with the update of the map.          | `handover._update_map`       |

@@ -2,19 +2,22 @@
 
 The slots are scanned once. Then the *dirty* keys, which were written after the attempt began, are copied in passes. The
 pages of a large collection are copied, and tracked, from the moment when its root is first read.
+
+A database is *stale* once it has been flushed on either shard, and its keys are then skipped. The next pass begins with
+a *purge*, in which the target deletes its staged keys of the stale databases, and scans those databases again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from itertools import compress
 from typing import Final
 
 from respkv.keyspace.slots import Attempt, slot_set
-from respkv.keyspace.system import PARTS_BUCKET, is_name, part_key, part_of
+from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, client_key, is_name, part_key, part_of
 from respkv.shard.migration.rows import RowReader, StringStream
-from respkv.shard.protocol.migration import Row, Stage
+from respkv.shard.protocol.migration import PURGED, Purge, Row, Stage
 from respkv.shard.state.migration import SLOW_PART_BYTES
 from respkv.storage.engine import Engine
 from respkv.storage.record import CLEAR_FIELD, Columns
@@ -27,7 +30,7 @@ FINAL_ROWS = 4096
 FINAL_BYTES = 4 << 20
 """A handover is refused if more than about this much remains to be copied."""
 PASSES_MAX: Final = 10
-"""After this many passes, an attempt is ready even if writes outpace it. It catches up when they are paused."""
+"""After this many passes, an attempt is ready even if writes or flushes outpace it. It catches up in their pause."""
 PROBED_PAGES_MAX = 1024
 """Page numbers up to this one are looked up one by one. Collections with higher ones need a scan of all pages."""
 
@@ -40,7 +43,7 @@ class SlotCopy:
     Attributes:
         parts: the number of parts that the target has acknowledged.
         copied_keys, copied_bytes: what has been read, including pages and keys that were read again.
-        is_ready: the copy has caught up with the writes at least once.
+        is_ready: the copy has caught up with the writes since the last flush, or they have outpaced it.
         is_void: the attempt cannot be completed.
     """
 
@@ -60,7 +63,9 @@ class SlotCopy:
         self._unscanned: set[bytes] = set()  # ids of collections whose pages need a scan
         self._queue: dict[bytes, None] = {}  # the keys of the current scan step or pass
         self._dirty: dict[bytes, None] = {}  # the keys of the next pass
-        self._passes = 0
+        self._passes = self._purges = 0
+        self._stale: set[int] = set()
+        self._purge: Purge | None = None  # what the next part deletes
         self._large: bytes | None = None  # the key that the next parts copy
         self._is_stall_announced = False
         self._stream: StringStream | None = None
@@ -76,14 +81,19 @@ class SlotCopy:
     def note(self, columns: Columns) -> None:
         """Takes the records of an entry that was just applied."""
         if columns.fields and columns.fields[0] == CLEAR_FIELD:
-            self._on_flush()
+            for key in columns.keys[: columns.fields.count(CLEAR_FIELD)]:
+                self._on_flush([client_key(key)[0]] if key else range(DATABASES_MAX))
         is_relevant = map(self._buckets.__contains__, columns.buckets)
         for bucket, key in compress(zip(columns.buckets, columns.keys, strict=True), is_relevant):
             self._mark_dirty(bucket, key)
 
-    def _on_flush(self) -> None:
-        """Rule 7: a flush does not name the keys that it deletes."""
-        self.is_void = True
+    def _on_flush(self, databases: Iterable[int]) -> None:
+        """Rule 7: a flush does not name the keys that it deletes, so its databases are copied again."""
+        self._mark_stale(databases)
+
+    def _mark_stale(self, databases: Iterable[int]) -> None:
+        self._stale.update(databases)
+        self.is_ready = self._purges >= PASSES_MAX
 
     def _mark_dirty(self, bucket: int, key: bytes) -> None:
         """Rule 6: a written key, timer or page is copied again."""
@@ -97,7 +107,7 @@ class SlotCopy:
     @property
     def is_scanning(self) -> bool:
         """Whether keys or pages remain that the attempt has yet to find."""
-        return self._scan is not None or bool(self._unscanned)
+        return self._scan is not None or bool(self._unscanned or self._stale)
 
     @property
     def has_backlog(self) -> bool:
@@ -120,17 +130,28 @@ class SlotCopy:
         if self._large is not None:
             self._read_large(self._large, part)
         else:
-            if len(self._queue) < PART_ROWS:
+            if len(self._queue) < PART_ROWS and self._purge is None:
                 self._refill()
-            part.rows = self._read_queue(PART_ROWS, PART_BYTES, LARGE_BYTES)
+            part.purge = self._purge
+            if part.purge is None:
+                part.rows = self._read_queue(PART_ROWS, PART_BYTES, LARGE_BYTES)
         if not self.is_scanning and (not self.has_backlog or self._passes >= PASSES_MAX):
             self.is_ready = True
         self._unacknowledged = part.rows
         return part
 
-    def acknowledge(self) -> None:
-        """Records that the target has written the last part."""
+    @property
+    def is_purging(self) -> bool:
+        """Whether the last part has a purge."""
+        return self._purge is not None
+
+    def acknowledge(self, bucket: int = PURGED, *flushed: int) -> None:
+        """Records that the target has written the last part. The arguments are its reply, as described in `Stage`."""
         self.parts, self._unacknowledged = self.parts + 1, []
+        if self._purge is not None:
+            self._purge = None if bucket == PURGED else Purge(self._purge.databases, bucket)
+        if flushed:
+            self._mark_stale(flushed)
         stream = self._stream
         if stream is not None and stream.is_exhausted:
             stream.close()
@@ -165,6 +186,14 @@ class SlotCopy:
         self._dirty.update(self._queue)
         self._queue, self._dirty = self._dirty, {}
         self._passes += 1
+        if self._stale:
+            self._begin_purge(frozenset(self._stale))
+
+    def _begin_purge(self, databases: frozenset[int]) -> None:
+        """Makes the next parts delete the staged keys of `databases`, and the following ones copy them again."""
+        self._stale, self._purge, self._purges = set(), Purge(databases), self._purges + 1
+        self._reader.forget_streamed(databases)
+        self._scan = self._slot_set.scan(self._engine, databases)
 
     def _scan_pages(self, families: set[bytes]) -> Iterator[list[bytes]]:
         for _, keys in self._engine.scan(range(PARTS_BUCKET, PARTS_BUCKET + 1)):
@@ -176,6 +205,8 @@ class SlotCopy:
         queue, size_of, until_bytes = self._queue, self._reader.size_of, self.copied_bytes + bytes_max
         while queue and len(rows) < rows_max and self.copied_bytes < until_bytes:
             key = queue.popitem()[0]
+            if self._stale and client_key(key)[0] in self._stale:
+                continue
             if size_of(key) > large_bytes:
                 self._large = key
                 break

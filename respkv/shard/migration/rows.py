@@ -11,7 +11,7 @@ from hashlib import blake2b
 
 from respkv.keyspace.collections.tree import family_and_last, with_family
 from respkv.keyspace.slots import Attempt
-from respkv.keyspace.system import FAMILY_BYTES, PARTS_BUCKET, TYPE, part_key, part_of
+from respkv.keyspace.system import FAMILY_BYTES, PARTS_BUCKET, TYPE, client_key, part_key, part_of
 from respkv.keyspace.values import STRING, TREE_FLAG
 from respkv.shard.protocol.migration import Chunk, Row
 from respkv.storage import delta
@@ -116,6 +116,10 @@ class RowReader:
     def note_streamed(self, stream: StringStream) -> None:
         """Records that the target has written the string. The next `read` returns its expiry and later changes."""
         self._streamed[stream.key] = stream.base_version
+
+    def forget_streamed(self, databases: frozenset[int]) -> None:
+        """Records that the target loses its large strings in `databases`, so that they are sent whole again."""
+        self._streamed = {key: base for key, base in self._streamed.items() if client_key(key)[0] not in databases}
 
     def _is_streamed(self, key: bytes) -> bool:
         """Whether the target has a large string that differs from the current one only by deltas."""

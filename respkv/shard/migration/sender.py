@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from respkv import errors
 from respkv.keyspace.slots import Attempt
-from respkv.reply import Reply, RespError
+from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.copy import SlotCopy
 from respkv.shard.migration.throttle import Throttle
@@ -28,6 +28,8 @@ IDLE_TICKS: Final = 10
 """An idle source sends an empty part this often, to learn whether the target still holds the attempt."""
 BACKOFF_TICKS: Final = 10
 """The delay before another request, after the target has run out of space or the source could not read its data."""
+RESTARTS_REPORTED: Final = 2
+"""From this many restarts on, their cause is reported until an attempt gets further than all earlier ones."""
 
 
 class Sender:
@@ -38,7 +40,6 @@ class Sender:
 
     Attributes:
         copy: the current attempt, if any.
-        problem: why the copy is not advancing; empty if it is.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class Sender:
         throttle: Throttle,
     ) -> None:
         self.copy: SlotCopy | None = None
-        self.problem = ""
+        self._problem = ""  # why the last request failed, or none can be sent
+        self._restarts = self._copied_keys_max = 0  # of the attempts that have failed
+        self._restart_reason = ""
         self._machine = machine
         self._slots = slots
         self._target = target
@@ -65,7 +68,16 @@ class Sender:
     @property
     def is_ready(self) -> bool:
         """Whether a handover is likely to succeed."""
-        return self.copy is not None and self._is_current(self.copy) and self.copy.is_ready and not self.problem
+        return self.copy is not None and self._is_current(self.copy) and self.copy.is_ready and not self._problem
+
+    @property
+    def problem(self) -> str:
+        """Why the copy is not advancing; empty if it is."""
+        copy = self.copy
+        is_ahead = copy is not None and (copy.is_ready or copy.copied_keys > self._copied_keys_max)
+        if self._problem or is_ahead or self._restarts < RESTARTS_REPORTED:
+            return self._problem
+        return f"the copy has started again {self._restarts} times, because {self._restart_reason}"
 
     def _is_current(self, copy: SlotCopy) -> bool:
         return self._machine.migration.copy is copy and not copy.is_void and not self._machine.engine.closed
@@ -95,7 +107,7 @@ class Sender:
     def _send(self, copy: SlotCopy) -> None:
         target = self._target()
         if target is None:
-            self.problem = "the copy is paused until the target shard has room"
+            self._problem = "the copy is paused until the target shard has room"
             return
         if copy.is_scanning and self._throttle.is_resting:
             return
@@ -105,7 +117,7 @@ class Sender:
                 self._request = request_args(copy.next_part())
             except (Damaged, OSError) as error:
                 self.close()
-                self.problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS
+                self._problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS
                 return
         self._is_in_flight, self._idle_ticks = True, 0
         on_outcome = partial(self._on_outcome, copy, self._request[0] == STAGE_OP)
@@ -113,25 +125,31 @@ class Sender:
         caller.size = len(self._request[1])
         target.write(caller, 0, self._request)
 
-    def _on_outcome(self, copy: SlotCopy, is_part: bool, reply: Reply) -> None:
+    def _on_outcome(self, copy: SlotCopy, is_part: bool, reply: Any) -> None:
         if not self._is_current(copy):
             return
         self._throttle.end_request()
-        self._is_in_flight, self.problem = False, ""
+        self._is_in_flight, self._problem = False, ""
         if isinstance(reply, RespError):
             self._on_error(reply)
-        elif reply == ACCEPTED:
+        elif reply == ACCEPTED and copy.is_purging:
+            self._restart(copy, "a database was flushed, and the target shard's leader runs an earlier release")
+        elif reply == ACCEPTED or isinstance(reply, list):
             self._request = None
             if is_part:
-                copy.acknowledge()
+                copy.acknowledge(*(reply if isinstance(reply, list) else ()))
             if copy.has_backlog:
                 self._send(copy)
         elif reply != NOT_YET:
-            self.close()
-            self.problem = "the target shard has ended the attempt, so the copy starts again"
+            self._restart(copy, "the target shard has lost parts of it, or was flushed under an earlier release")
+
+    def _restart(self, copy: SlotCopy, reason: str) -> None:
+        self.close()
+        self._restarts, self._restart_reason = self._restarts + 1, reason
+        self._copied_keys_max = max(self._copied_keys_max, copy.copied_keys)
 
     def _on_error(self, error: RespError) -> None:
         if errors.is_misconf(error) or error.text.startswith("OOM "):
-            self.problem, self._backoff_ticks = f"the target shard has no room: {error.text}", BACKOFF_TICKS
+            self._problem, self._backoff_ticks = f"the target shard has no room: {error.text}", BACKOFF_TICKS
         else:
-            self.problem = f"the target shard is unavailable: {error.text}"
+            self._problem = f"the target shard is unavailable: {error.text}"

@@ -14,6 +14,7 @@ import msgspec
 from respkv import errors
 from respkv.cluster.slots import SLOTS
 from respkv.keyspace.slots import Attempt
+from respkv.keyspace.system import DATABASES_MAX
 from respkv.reply import RespError
 
 STAGE_OP: Final = b"\0stage"
@@ -24,6 +25,8 @@ NOT_YET: Final = 0
 """The reply to `Import` while the target is dropping keys. The source repeats the request."""
 REFUSED: Final = -1
 """The reply to `Import` or `Stage` if the attempt cannot continue. The source starts a new one."""
+PURGED: Final = -1
+"""In the reply to `Stage`: no bucket remains to be purged."""
 
 Slots = frozenset[Annotated[int, msgspec.Meta(ge=0, lt=SLOTS)]]
 Row = tuple[bytes, int, int, bytes]
@@ -43,13 +46,26 @@ class Chunk(_Struct):
     data: bytes
 
 
+class Purge(_Struct):
+    """Deletes some of the staged keys of `databases`, in the buckets from `bucket` on."""
+
+    databases: frozenset[Annotated[int, msgspec.Meta(ge=0, lt=DATABASES_MAX)]]
+    bucket: int = 0
+
+
 class Stage(_Struct):
-    """To the target: writes the part `number`, counted from 0, of the attempt. A part has `rows` or a `chunk`."""
+    """To the target: writes the part `number`, counted from 0, of the attempt. It has `rows`, a `chunk` or a `purge`.
+
+    If the part has a `purge` or the target has been flushed, the reply is a list instead of `ACCEPTED`: the bucket at
+    which the purge must continue or `PURGED`, followed by the flushed databases. Release 0.2 ignores `purge` as a
+    target, and takes a list for `REFUSED` as a source.
+    """
 
     attempt: Attempt
     number: int
     rows: list[Row]
     chunk: Chunk | None = None
+    purge: Purge | None = None
 
 
 class Import(_Struct):

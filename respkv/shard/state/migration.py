@@ -13,13 +13,14 @@ from msgspec.structs import replace
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.keyspace.db import Db
-from respkv.keyspace.slots import Attempt, SlotRecord, slot_of_stored
-from respkv.keyspace.system import DATABASES_MAX, TYPE, library_key, script_key
+from respkv.keyspace.slots import Attempt, SlotRecord, slot_of_stored, slot_set
+from respkv.keyspace.system import DATABASES_MAX, TYPE, client_key, library_key, script_key
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.shard.protocol.migration import (
     ACCEPTED,
     NOT_YET,
+    PURGED,
     REFUSED,
     Acquire,
     AdoptEpoch,
@@ -28,8 +29,10 @@ from respkv.shard.protocol.migration import (
     DropKeys,
     FinishDrop,
     Import,
+    Purge,
     Release,
     Row,
+    Stage,
     decode_request,
     decode_stage,
     encode_request,
@@ -43,6 +46,8 @@ CLOCK_SKEW_MS_MAX: Final = 1000
 """A handover waits while it would make keys expire earlier by more than this."""
 SLOW_PART_BYTES: Final = 16 << 20
 """Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
+PURGE_KEYS = 512
+"""A part with a purge deletes or examines about this many keys."""
 
 
 class OutgoingCopy(Protocol):
@@ -76,12 +81,26 @@ def _is_open(record: SlotRecord, attempt: Attempt) -> bool:
 
 def _is_duplicate(record: SlotRecord, number: int) -> bool:
     """Rule 4: a part is written only once."""
-    return number < record.parts
+    return number < record.part_count
 
 
 def _lacks_parts(record: SlotRecord, count: int) -> bool:
     """Rule 5: a part, or the handover, needs all `count` earlier parts."""
-    return record.parts < count
+    return record.part_count < count
+
+
+def _lacks_databases(record: SlotRecord) -> bool:
+    """Rule 8: the handover waits until the databases that were flushed on the target have been copied again."""
+    return bool(record.flushed)
+
+
+def _without_flushed(record: SlotRecord, rows: list[Row]) -> list[Row]:
+    """Leaves out the rows of flushed databases, because a delta among them may have lost its base record."""
+    return [row for row in rows if client_key(row[0])[0] not in record.flushed] if record.flushed else rows
+
+
+def _stage_reply(record: SlotRecord, part: Stage, bucket: int) -> Reply:
+    return ACCEPTED if part.purge is None and not record.flushed else [bucket, *sorted(record.flushed)]
 
 
 def _cancels(record: SlotRecord, migration: int) -> bool:
@@ -172,16 +191,35 @@ class MigrationOps:
         record, part = self._db.read_slot_record(), decode_stage(encoded)
         if not _is_open(record, part.attempt) or _lacks_parts(record, part.number):
             return REFUSED
-        if _is_duplicate(record, part.number):
-            return ACCEPTED
+        if _is_duplicate(record, part.number):  # how far its purge got is unknown, so the next part repeats it
+            return _stage_reply(record, part, PURGED if part.purge is None else part.purge.bucket)
         restriction = self._settings.restriction()
         if restriction is not None and restriction.least <= Growth.ADDS and (part.rows or part.chunk):
             return RespError(restriction.error.text)
         if part.chunk is not None and not self._add_chunk(part.chunk, (part.attempt, part.number - part.chunk.index)):
             return REFUSED
-        self._write_rows(part.rows)
-        self._db.set_slot_record(replace(record, parts=record.parts + 1))
-        return ACCEPTED
+        self._write_rows(_without_flushed(record, part.rows))
+        bucket, flushed = PURGED, record.flushed
+        if part.purge is not None:
+            bucket, flushed = self._purge(record.importing, part.purge), flushed - part.purge.databases
+        record = record.with_progress(record.part_count + 1, flushed)
+        self._db.set_slot_record(record)
+        return _stage_reply(record, part, bucket)
+
+    def _purge(self, importing: frozenset[int], purge: Purge) -> int:
+        """Deletes the next staged keys of flushed databases. Returns the bucket at which to continue, or `PURGED`."""
+        db, staged = self._db, slot_set(importing)
+        deleted = examined = 0
+        for buckets in staged.ranges_in(purge.databases):
+            if buckets.stop <= purge.bucket:
+                continue
+            for bucket, keys in db.engine.scan(range(max(buckets.start, purge.bucket), buckets.stop)):
+                if deleted >= PURGE_KEYS or (examined >= PURGE_KEYS and bucket > purge.bucket):
+                    return bucket
+                deleted += sum(map(db.written.delete, filter(staged.covers, keys)))
+                examined += len(keys)
+                db.suspender.check()
+        return PURGED
 
     def _write_rows(self, rows: list[Row]) -> None:
         batch = self._db.written
@@ -208,6 +246,8 @@ class MigrationOps:
     def _acquire(self, record: SlotRecord, request: Acquire) -> None:
         if not _is_open(record, request.attempt) or _lacks_parts(record, request.parts):
             raise _abort("the target shard does not hold the keys that the source has copied")
+        if _lacks_databases(record):
+            raise Ended(not_caught_up())
         _check_epoch(record, request.epoch)
         self._check_clocks(request)
         self._write_rows(request.rows)

@@ -230,23 +230,6 @@ def test_a_cancelled_migration_leaves_nothing_and_cannot_be_handed_over(world: S
     assert world("SCARD {a}s") == 40
 
 
-@pytest.mark.parametrize("shard", [1, 2])
-@pytest.mark.parametrize("flush", ["FLUSHALL", "FLUSHDB"])
-def test_a_flush_of_either_shard_starts_a_new_attempt(world: ShardWorld, shard: int, flush: str) -> None:
-    world("SET {a}k v")
-    world("SET {a}other v", 3)
-    staged(world)
-    world.are_movers_running = False
-    world.on(shard, flush)
-    assert world.try_handover() is not None
-    world.are_movers_running = True
-    world.wait_for(Phase.COPYING)
-    world.wait_for(Phase.READY)
-    assert world.try_handover() is None
-    assert world("GET {a}k") == (None if shard == 1 else b"v")
-    assert world("GET {a}other", 3) == (None if (shard, flush) == (1, "FLUSHALL") else b"v")
-
-
 def test_transactions_on_all_shards_skip_a_drained_shard(world: ShardWorld) -> None:
     world.on(1, "SET {own}left v")
     world("SET {own}k v")
