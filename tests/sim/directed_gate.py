@@ -11,9 +11,12 @@ from functools import partial
 from respkv.raft.messages import PREVOTE, REPLICA_KIND_MAX
 from respkv.server.membership import reports
 from respkv.server.migration.messages import GateDrained, OpenGate
+from respkv.shard.protocol.messages import ForwardResponse
 from tests.sim.directed_cross_shard import STEP_S
 from tests.sim.invariants import Broken
 from tests.sim.migration_controls import GATE_TIMEOUT_S, Migrations, RawClient, script
+
+_OVERDUE_S = 1.5  # longer than the timeout of a command
 
 # -- closing and opening
 
@@ -222,6 +225,46 @@ def undelivered_element(controls: Migrations) -> None:
     controls.finish()
     if other.execute("LRANGE q{m} 0 -1") != [b"element"]:
         raise Broken("an undelivered element is lost")
+
+
+@script
+def push_back_times_out(controls: Migrations) -> None:
+    """The push that returns an element gets no response in time. Once it is lost, and once it arrives late."""
+    other = controls.connect("b")
+    for is_lost in (True, False):
+        client = controls.connect("d")
+        client.send("BLPOP q{m} 0")
+        controls.world.run(STEP_S)
+        controls.hold("bd")
+        other.execute("RPUSH q{m} element")
+        client.close()
+        controls.world.run(STEP_S)
+        controls.hold("db")
+        controls.release("bd")
+        controls.world.run(_OVERDUE_S)
+        if is_lost:
+            controls.reconnect("db")
+        controls.release("db")
+        _expect_one_element(controls, other, "q{m}")
+
+
+@script
+def pop_times_out(controls: Migrations) -> None:
+    """A pop on one shard, on the leading key of several shards, and in a transaction is answered too late."""
+    client, other = controls.connect("d"), controls.connect("b")
+    for link, keys in (("bd", "q{m}"), ("bd", "q{m} q{t}"), ("ad", "q{t} q{m}")):
+        other.execute("RPUSH q{m} element")
+        controls.hold(link, ForwardResponse)
+        if not str(client.execute(f"BLPOP {keys} 0")).startswith("TIMEOUT"):
+            raise Broken("the pop has not timed out")
+        controls.release(link)
+        _expect_one_element(controls, other, "q{m}")
+
+
+def _expect_one_element(controls: Migrations, client: RawClient, key: str) -> None:
+    controls.world.run(_OVERDUE_S)
+    if (elements := client.execute(f"LPOP {key} 2")) != [b"element"]:
+        raise Broken(f"an undelivered element is lost or duplicated: {elements}")
 
 
 # -- transactions with a keyspace-wide command

@@ -22,6 +22,7 @@ from respkv.server.migration.gate import Gate
 from respkv.server.migration.messages import GateDrained, OpenGate
 from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
+from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.protocol.runs import command_of
 from tests.sim import directed_gate as scripts
 from tests.sim.membership_mutations import Replace
@@ -189,6 +190,16 @@ def push_back_not_rerouted(replace: Replace) -> None:
         own_gate.run(partial(router.handle_of(command_of(command)[1][1]).blocked.push_back, command))
 
     replace(server, "route_restore", route_restore)
+
+
+@found_in(scripts.push_back_times_out, "the push that returns an element is given up at its deadline")
+def overdue_push_forgotten(replace: Replace) -> None:
+    replace(ClientBatch, "is_tracked", property(lambda _self: False))
+
+
+@found_in(scripts.pop_times_out, "an element that is popped after the client's -TIMEOUT is not returned")
+def overdue_pop_forgotten(replace: Replace) -> None:
+    replace(ClientBatch, "is_tracked", property(lambda _self: False))
 
 
 # --- transactions with a keyspace-wide command ---

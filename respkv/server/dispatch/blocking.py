@@ -90,7 +90,14 @@ class ShardWait:
 
 def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
     """Sends `command`, which pushes back an element that no client has received, to the current owner of its key."""
-    gate.run(lambda: router.handle_of(command_of(command)[1][1]).blocked.push_back(command))
+    key = command_of(command)[1][1]
+    release = router.handle_of(key).blocked.undelivered.hold(command)
+
+    def submit() -> None:
+        release()
+        router.handle_of(key).blocked.push_back(command)
+
+    gate.run(submit)
 
 
 class BlockedCall:

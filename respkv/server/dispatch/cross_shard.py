@@ -38,7 +38,7 @@ from respkv.shard.cross_shard.messages import BYTES_PER_TICK, TICK_S
 from respkv.shard.cross_shard.ownership import changes_data
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import SingleCaller, finish
+from respkv.shard.pipeline.batcher import SingleCaller, TrackedCaller, finish
 from respkv.shard.protocol.cross_shard import (
     COORDINATOR_SHARD,
     CROSS_OP,
@@ -58,6 +58,8 @@ _INSPECTING: Final = frozenset(
 
 Done = Callable[[Any], None]
 """Receives the list of a transaction's replies, a null array if a watched key has changed, or one error for all."""
+Overdue = Callable[[RespError], None]
+"""Receives the `-TIMEOUT` of a transaction in flight, whose outcome then still goes to its `Done` (`TrackedCaller`)."""
 
 
 class CrossShardRoute:
@@ -139,13 +141,21 @@ class CrossShardRoute:
         self.submit_one(call.connection, call.args, done)
         return LATER
 
-    def submit_one(self, connection: Connection, args: list[bytes], done: Callable[[Reply], None]) -> None:
+    def submit_one(
+        self,
+        connection: Connection,
+        args: list[bytes],
+        done: Callable[[Reply], None],
+        *,
+        on_overdue: Overdue | None = None,
+    ) -> None:
         """Executes one command atomically in the client's database. `done` gets its reply, possibly at once."""
 
         def unpack(result: Any) -> None:
             done(result[0] if type(result) is list else result)
 
-        self.submit(connection, [sent_by(connection.session.database, b"", args)], (), unpack, is_exec=False)
+        commands = [sent_by(connection.session.database, b"", args)]
+        self.submit(connection, commands, (), unpack, is_exec=False, on_overdue=on_overdue)
 
     def submit(
         self,
@@ -155,6 +165,7 @@ class CrossShardRoute:
         done: Done,
         *,
         is_exec: bool = True,
+        on_overdue: Overdue | None = None,
     ) -> None:
         """Executes `commands` atomically unless a `watched` key has changed. `done` may be called at once.
 
@@ -162,11 +173,13 @@ class CrossShardRoute:
         false for a single command outside MULTI.
         """
         if self.gate.is_closed:
-            self.gate.run(partial(self.submit, connection, commands, watched, done, is_exec=is_exec))
+            self.gate.run(
+                partial(self.submit, connection, commands, watched, done, is_exec=is_exec, on_overdue=on_overdue)
+            )
             return
         if mark := noloop_mark(connection.session):
             commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
-        submission = _Submission(self, connection, commands, watched, done)
+        submission = _Submission(self, connection, commands, watched, done, on_overdue)
         split = None if watched else SplitRead.of(self.router, commands)
         if split is not None and self.is_upgraded():
             OptimisticRead(
@@ -186,12 +199,14 @@ class _Submission:
         commands: list[list[bytes]],
         watched: Collection[Watched],
         done: Done,
+        on_overdue: Overdue | None,
     ) -> None:
         self._route = route
         self._connection = connection
         self._commands = commands
         self._watched = watched
         self._done = done
+        self._on_overdue = on_overdue
         self._coordinator = route.router.handles[COORDINATOR_SHARD]
         self._deadline = Clock.now() + self._coordinator.timeout_s
         self._operation: list[bytes] = []
@@ -269,7 +284,10 @@ class _Submission:
     def _caller(self, handle: ShardHandle, operation: list[bytes], on_reply: Done) -> SingleCaller:
         """Returns the receiver of the reply to `operation`, and adds the commands to the shard's statistics."""
         handle.command_counts[self._connection.session.cluster_view] += len(self._commands)
-        caller = SingleCaller(self._connection, on_reply, self._done)
+        if self._on_overdue is None:
+            caller = SingleCaller(self._connection, on_reply, self._done)
+        else:
+            caller = TrackedCaller(self._connection, on_reply, self._done, self._on_overdue)
         caller.size = sum(map(len, operation))
         return caller
 

@@ -17,6 +17,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
+from respkv import errors
 from respkv.commands.streams.streams import reading_of
 from respkv.commands.waiting import Wait, undo_pop_command, with_keys, with_streams
 from respkv.reply import NULL_ARRAY, Reply, RespError
@@ -25,7 +26,7 @@ from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard
 from respkv.shard.cross_shard.steps import StreamStart, step_args
-from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.pipeline.undelivered import log_undelivered
 from respkv.shard.protocol.blocking import PEEK_OP
 from respkv.shard.protocol.operations import can_run
 from respkv.shard.protocol.runs import sent_by
@@ -67,8 +68,8 @@ class CrossShardWait:
 
     def _start(self) -> None:
         if self._leading:
-            caller = SingleCaller(self._connection, self._on_first_pop, self._on_first_pop)
-            self._router.handle_of(self._leading[0]).write(caller, 0, self._pop_command())
+            handle, pop, done = self._router.handle_of(self._leading[0]), self._pop_command(), self._on_first_pop
+            handle.write(handle.blocked.undelivered.track_pop(self._connection, pop, done, done, self._fail), 0, pop)
         elif self._name == "xread" and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):
             steps = [step_args(StreamStart(*stream)) for stream in self._streams()]
             commands = [sent_by(self._database, b"", step) for step in steps]
@@ -117,7 +118,23 @@ class CrossShardWait:
 
     def _attempt(self) -> None:
         self._has_attempted = True
-        self._route.submit_one(self._connection, self.args, self._on_attempt)
+        if not self._leading:  # it moves an element or reads streams, so there is nothing to push back
+            self._route.submit_one(self._connection, self.args, self._on_attempt)
+            return
+        release = self._router.handle_of(self._leading[0]).blocked.undelivered.hold(self.args)
+
+        def done(reply: Reply) -> None:
+            release()
+            if isinstance(reply, RespError) and errors.is_outcome_unknown(reply):
+                log_undelivered(sent_by(self._database, b"", self.args), reply)
+            self._on_attempt(reply)
+
+        self._route.submit_one(self._connection, self.args, done, on_overdue=self._fail)
+
+    def _fail(self, error: RespError) -> None:
+        """Ends the wait with the `-TIMEOUT` of a request in flight. What that request pops is pushed back."""
+        self._end(error)
+        self._has_left = True
 
     def _on_attempt(self, reply: Reply) -> None:
         if reply is not None and reply is not NULL_ARRAY:

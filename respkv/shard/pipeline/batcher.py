@@ -14,7 +14,7 @@ sequences of plain SETs, or of other commands.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import repeat
 from typing import Any
 
@@ -125,6 +125,26 @@ class SingleCaller(Caller):
             self._on_failure(self._error)
 
 
+class TrackedCaller(SingleCaller):
+    """A `SingleCaller` that keeps waiting for the outcome of a command that is in flight at its deadline.
+
+    `on_overdue` gets the `-TIMEOUT` that would end another caller. `on_reply` or `on_failure` still follows.
+    The latter gets `-TIMEOUT` only if the outcome cannot be found out any more.
+    """
+
+    __slots__ = ("on_overdue",)
+
+    def __init__(
+        self,
+        client: Any,
+        on_reply: Callable[[Any], None],
+        on_failure: Callable[[RespError], None],
+        on_overdue: Callable[[RespError], None],
+    ) -> None:
+        super().__init__(client, on_reply, on_failure)
+        self.on_overdue = on_overdue
+
+
 Sink = tuple[Caller, int]
 """The destination of a reply: the caller and its token for the command."""
 
@@ -164,6 +184,11 @@ class ClientBatch:
     outcome_only_at_target: bool = False  # this node's log will not show whether it was applied
     must_not_retry: bool = False  # a later batch may have been applied, so a retry would reorder writes
     leaders_lost: int = 0  # how many leaders failed while they held it
+    is_overdue: bool = False  # its deadline has passed in flight, and only its `TrackedCaller`s still wait
+
+    @property
+    def is_tracked(self) -> bool:
+        return any(isinstance(caller, TrackedCaller) for caller in self.callers)
 
     @property
     def is_plain(self) -> bool:
@@ -230,6 +255,20 @@ class ClientBatch:
         ]
         self.runs = [run for run in self.runs if type(run) is not Ops or run.commands]
         return batch
+
+    def time_out(self, error: RespError) -> None:
+        """Fails the callers with `error`, except the `TrackedCaller`s, which are only notified."""
+        tracked = [caller for caller in self.callers if isinstance(caller, TrackedCaller)]
+        others = replace(
+            self,
+            sinks=[sink for sink in self.sinks if sink[0] not in tracked],
+            callers=[caller for caller in self.callers if caller not in tracked],
+        )
+        self.sinks = [sink if sink[0] in tracked else (DiscardingCaller(), 0) for sink in self.sinks]
+        self.callers, self.is_overdue, self.must_not_retry = list(tracked), True, True
+        others.fail(error)
+        for caller in tracked:
+            caller.on_overdue(error)
 
     def applied(self, replies: list[Any]) -> None:
         for (caller, token), reply in zip(self.sinks, replies, strict=True):

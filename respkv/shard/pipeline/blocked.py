@@ -17,6 +17,7 @@ has searched its log (`respkv.shard.pipeline.outcome_client`). It gets `-TIMEOUT
 
 A client that times out is answered once the leader confirms that it was not served. A client that gets an error or
 disconnects is still withdrawn from the wait queues, and any element popped for it is pushed back.
+`respkv.shard.pipeline.undelivered` has the rules for that.
 
 A script that has run past the BUSY threshold can still serve a blocked client. As in Redis, a client that times out
 meanwhile is answered when the script ends.
@@ -26,13 +27,15 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
-from respkv.shard.pipeline.batcher import Batcher, SingleCaller
+from respkv.shard.pipeline.batcher import Batcher, SingleCaller, TrackedCaller
 from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.undelivered import Release, Undelivered, log_undelivered
 from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
@@ -94,6 +97,7 @@ class BlockedClients:
 
     def __init__(self, leadership: LeaderHint, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
         self.unresolved: dict[int, float] = {}
+        self.undelivered = Undelivered()
         self.restore: Callable[[list[bytes]], None] = self.push_back
         self._shard = leadership.shard
         self._leadership = leadership
@@ -105,10 +109,11 @@ class BlockedClients:
         self._number = random.getrandbits(48)  # random, to differ from the numbers used before a restart
         self._changes = 0  # counts the events in which a leader may have lost its waiters
         self._registered_at = 0.0
-        self._refused_restores: list[list[bytes]] = []
+        self._refused_restores: list[tuple[list[bytes], Release]] = []
 
     def __len__(self) -> int:
-        return len(self._clients)
+        """The number of clients, and of pops and pushes that a stopping node must wait for."""
+        return len(self._clients) + len(self.undelivered)
 
     # -- calls from clients
 
@@ -150,11 +155,16 @@ class BlockedClients:
 
     def _register(self, blocked: BlockedClient) -> None:
         changes, known = self._changes, self._known(blocked)
-        request = SingleCaller(
-            blocked.client,
-            lambda reply: self._on_registered(blocked, reply, known, is_stale=changes != self._changes),
-            lambda error: self._on_register_failed(blocked, error),
-        )
+
+        def on_reply(reply: Any) -> None:
+            self._on_registered(blocked, reply, known, is_stale=changes != self._changes)
+
+        on_failure = partial(self._on_register_failed, blocked)
+        request: SingleCaller
+        if known < 0:  # only its reply shows whether it has popped at once, because the client was never queued
+            request = self.undelivered.track_pop(blocked.client, blocked.command, on_reply, on_failure, on_failure)
+        else:
+            request = SingleCaller(blocked.client, on_reply, on_failure)
         block = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command)
         self._batcher.write(request, 0, block.encode())
 
@@ -177,6 +187,8 @@ class BlockedClients:
                 self.unresolved.pop(blocked.number, None)
                 if is_stale:
                     self._register(blocked)
+        elif known < 0 and blocked.number not in self._clients:  # the reply has come after the withdrawal
+            self._undo_pop(blocked, reply)
         elif reply != UNKNOWN:
             self._end(blocked, reply)
         elif not blocked.is_withdrawing and not self._retry_from_log(blocked, known, self._register):
@@ -285,9 +297,14 @@ class BlockedClients:
         if self._clients.pop(blocked.number, None) is None:
             return
         self.unresolved.pop(blocked.number, None)
-        if not blocked.is_abandoned:
+        if blocked.is_abandoned:
+            self._undo_pop(blocked, reply)
+        else:
             blocked.answer(reply)
-            return
+
+    def _undo_pop(self, blocked: BlockedClient, reply: Reply) -> None:
+        if isinstance(reply, RespError) and errors.is_outcome_unknown(reply) and blocked.known >= 0:
+            log_undelivered(blocked.command, reply)
         words = command_of(blocked.command)[1]
         back = None if words[0] == PEEK_OP else undo_pop_command(words, reply)
         if back is not None:
@@ -299,13 +316,19 @@ class BlockedClients:
         The push is retried only if it was certainly not applied.
         """
 
-        def on_failure(error: RespError) -> None:
-            if errors.is_admission_error(error):  # this can last for hours, and retrying at once would be a busy loop
-                self._refused_restores.append(command)
-            elif error.text.startswith("CLUSTERDOWN "):
+        def on_outcome(reply: Reply) -> None:
+            release()
+            if not isinstance(reply, RespError):
+                return
+            if errors.is_admission_error(reply):  # this can last for hours, and retrying at once would be a busy loop
+                self._refused_restores.append((command, self.undelivered.hold(command)))
+            elif reply.text.startswith("CLUSTERDOWN "):
                 self.restore(command)
+            else:
+                log_undelivered(command, reply)
 
-        self._batcher.write(SingleCaller(None, lambda _reply: None, on_failure), 0, command)
+        release = self.undelivered.hold(command)
+        self._batcher.write(TrackedCaller(None, on_outcome, on_outcome, lambda _error: None), 0, command)
 
     def applied(self, result: Result | None) -> None:
         """Answers the blocked clients that an entry proposed by this node has served, once that entry is applied.
@@ -338,7 +361,8 @@ class BlockedClients:
     def retry_restores(self) -> None:
         """Retries the pushes of `push_back` that were refused, such as with OOM or MISCONF. Call it periodically."""
         commands, self._refused_restores = self._refused_restores, []
-        for command in commands:
+        for command, release in commands:
+            release()
             self.restore(command)
 
     def register_again(self) -> None:

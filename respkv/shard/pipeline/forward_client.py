@@ -135,7 +135,7 @@ class ForwardClient:
     def client_of(self, request: int, position: int) -> object:
         """Returns the client that sent command `position` of batch number `request`; None unless that is in flight."""
         batch = self._inflight.forwards.get(request)
-        if batch is None or position >= len(batch.sinks):
+        if batch is None or batch.is_overdue or position >= len(batch.sinks):
             return None
         caller, token = batch.sinks[position]
         return caller.client_of(token)
@@ -152,6 +152,10 @@ class ForwardClient:
             require_count(content, len(batch.sinks))
             if batch.link_lost and batch.is_queryable and request != next(iter(inflight.forwards)):
                 return  # an earlier response was lost; the outcome query completes both batches in order
+        elif status != REFUSED and errors.is_outcome_unknown(content) and inflight.keep_forwarded(batch):
+            inflight.forbid_retries_before(batch)
+            batch.link_lost = True  # as after a broken link, no other response will come
+            return
         del inflight.forwards[request]
         if status != REFUSED:
             inflight.forbid_retries_before(batch)

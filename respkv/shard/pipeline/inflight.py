@@ -4,7 +4,8 @@
 - *Not applied*: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
   retried until its deadline; then its clients get `-CLUSTERDOWN`. They get it at once if slots have moved since the
   batch was routed.
-- *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried.
+- *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If it has a `TrackedCaller`, it
+  stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
 
 On the shard's leader a batch is *proposed* as part of an entry. Any other node *forwards* it to the leader, and learns
 the outcome from the leader's response. If that is lost, a node with a replica reads the outcome from its own log, and
@@ -35,6 +36,8 @@ from respkv.storage.batch import Columns
 IN_FLIGHT_MAX = 3
 LEADERS_MAX = 4
 """A batch's deadline is not extended after this many leaders failed while holding it, since it may be the cause."""
+OVERDUE_S_MAX = 3600.0
+"""How long the outcome of an overdue batch is awaited."""
 
 
 def protect_next_leader(batch: ClientBatch) -> None:
@@ -217,7 +220,7 @@ class InFlightBatches:
 
         For a batch that was forwarded here, the forwarding node retries them when it receives the error.
         """
-        if (internal := batch.extract(NEVER_REFUSED)) is not None:
+        if not batch.is_overdue and (internal := batch.extract(NEVER_REFUSED)) is not None:
             self.requeue([internal])
         self.fail(batch, outdated_routing())
 
@@ -266,14 +269,35 @@ class InFlightBatches:
             self.queue.remove(batch)
             self.fail(batch, not_applied())
         for request in [r for r, batch in self.forwards.items() if batch.deadline <= now]:
-            batch = self.forwards.pop(request)
+            batch = self.forwards[request]
             self.forbid_retries_before(batch)
-            self.fail(batch, errors.timeout())
+            if batch.is_overdue or not self.keep_forwarded(batch):
+                self.fail(self.forwards.pop(request), errors.timeout())
         for proposal in self.proposals.values():
             if proposal.batches and proposal.batches[0].deadline <= now:
-                batches, proposal.batches = proposal.batches, []
+                batches = proposal.batches
+                proposal.batches = [batch for batch in batches if batch.is_tracked and not batch.is_overdue]
                 for batch in batches:
-                    self.fail(batch, errors.timeout())
+                    (self._keep if batch in proposal.batches else self.fail)(batch, errors.timeout())
+
+    def keep_forwarded(self, batch: ClientBatch) -> bool:
+        """Keeps a forwarded batch that has timed out in flight, and returns True, if a caller tracks its outcome.
+
+        The replicas must be able to tell that outcome, because the leader's response may never come.
+        """
+        sent_after = max(batch.sent_after, batch.applied_when_sent)
+        if not batch.is_tracked or sent_after < 0:
+            return False
+        batch.sent_after = sent_after
+        if not batch.is_overdue:
+            batch.is_delayed = batch.outcome_only_at_target = True
+            self._keep(batch, errors.timeout())
+        return True
+
+    def _keep(self, batch: ClientBatch, error: RespError) -> None:
+        self.pending_bytes -= batch.size
+        batch.size, batch.deadline = 0, batch.deadline + OVERDUE_S_MAX
+        batch.time_out(error)
 
     def proposal_at(self, index: int, term: int) -> Proposal | None:
         """Removes and returns this node's proposal for the entry being applied, or None if another leader wrote it."""

@@ -166,10 +166,11 @@ class OutcomeClient:
         recipients = list(filter(self.can_query, connected))
         for name in recipients:
             self._send(name, query.wire())
-        if connected and not recipients:  # only older releases are reachable
-            for batch in self._queryable_batches().values():
-                if batch.link_lost:
-                    self._give_up_soon(batch)
+        has_only_older = bool(connected) and not recipients  # only older releases are reachable
+        for batch in self._queryable_batches().values():
+            if batch.link_lost and (has_only_older or 0 < self._hooks.peer_version(batch.target) < MEMBERSHIP_VERSION):
+                self._give_up_soon(batch)
+        if has_only_older:
             for number in self._blocked.unresolved:
                 self._blocked.limit_search(number, self._now())
         self._resolve(self._query_locally(query))

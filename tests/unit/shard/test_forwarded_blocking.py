@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
@@ -88,6 +89,31 @@ def test_an_element_popped_for_a_disconnected_client_is_restored_once_writes_are
     batch.applied([1])
     follower.blocked.retry_restores()
     assert not follower.callers
+
+
+def test_a_stopping_node_waits_for_a_push_and_logs_it_if_it_has_no_outcome() -> None:
+    follower = Follower()
+    follower.blocked.push_back(sent_by(2, b"", [b"RPUSH", b"jobs", b"job"]))
+    assert follower.blocked
+    follower.seal().fail(FULL)
+    assert follower.blocked
+    with capture_logs() as logs:
+        follower.blocked.undelivered.log_pending()
+    assert [(log["event"], log["database"], log["keys"]) for log in logs] == [("undelivered_element", 2, ["jobs"])]
+    follower.blocked.retry_restores()
+    follower.seal().applied([1])
+    assert not follower.blocked
+
+
+@pytest.mark.parametrize("error", [errors.wrong_type(), errors.timeout("its outcome was lost with a link")])
+def test_a_push_that_must_not_be_repeated_is_logged(error: RespError) -> None:
+    follower = Follower()
+    follower.blocked.push_back([b"RPUSH", b"jobs", b"job"])
+    with capture_logs() as logs:
+        follower.seal().fail(error)
+    follower.blocked.retry_restores()
+    assert [(log["event"], log["reason"]) for log in logs] == [("undelivered_element", error.text)]
+    assert not follower.blocked
 
 
 @pytest.mark.parametrize(

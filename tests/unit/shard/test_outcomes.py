@@ -16,9 +16,10 @@ from respkv.cluster.topology import Shard
 from respkv.net.schema import BadMessage
 from respkv.raft import chunking, group
 from respkv.raft.group import Clock
-from respkv.raft.messages import ACK, APPEND
+from respkv.raft.messages import ACK, APPEND, REPLICA_KIND_MAX
 from respkv.reply import Reply, Simple
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import TrackedCaller
 from respkv.shard.pipeline.forward_client import SCRIPTS_MAX
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol import entry
@@ -138,6 +139,63 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fix
 def trim(*nodes: WorldNode) -> None:
     for node in nodes:
         node.group.log.trim(node.group.applied)
+
+
+# --- overdue batches ---
+
+
+def tracked(handle: ShardHandle, key: bytes) -> list[tuple[str, Any]]:
+    """Writes `key` with a `TrackedCaller`, and returns the list that receives its callbacks' names and arguments."""
+    calls: list[tuple[str, Any]] = []
+    callbacks = [lambda value, name=name: calls.append((name, value)) for name in ("reply", "failure", "overdue")]
+    handle.write(TrackedCaller(None, *callbacks), 0, [b"ADD", key])
+    return calls
+
+
+@pytest.mark.parametrize("through", ["a", "b", "x"])
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_a_tracked_caller_learns_the_outcome_of_an_entry_that_is_not_committed_in_time(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, through: str, is_applied: bool
+) -> None:
+    for node in cluster.nodes.values():
+        node.handle.timeout_s = 0.1
+        node.handle.hooks.peer_version = lambda _peer: NEWEST_VERSION
+    handle = cluster.x if through == "x" else cluster.nodes[through].handle
+    post, other = cluster.post, Client(through, [b"other"])
+
+    def post_without_entries(source: str, target: str, message: Any) -> None:
+        if source != "a" or message[0] > REPLICA_KIND_MAX or message[0] == FORWARDED:
+            post(source, target, message)
+
+    monkeypatch.setattr(cluster, "post", post_without_entries)
+    calls = tracked(handle, b"1")
+    handle.write(other, 0, [b"ADD", b"other"])
+    cluster.run_until(lambda: other.ended)
+    assert (calls, other.answers[0]) == ([("overdue", errors.timeout())], errors.timeout())
+    if not is_applied:
+        cluster.run_until(lambda: any(node.name != "a" for node in cluster.leaders_now()))
+    monkeypatch.setattr(cluster, "post", post)
+    cluster.run_until(lambda: len(calls) == 2)
+    cluster.settle(0.5)
+    assert calls[1][0] == ("reply" if is_applied else "failure")
+    assert is_applied or calls[1][1].text.startswith("CLUSTERDOWN")
+    assert cluster.leader().machine.ops.count(b"1") == is_applied
+    assert (handle.pending_bytes, handle.inflight.forwards) == (0, {})
+
+
+@pytest.mark.parametrize("version", [NEWEST_VERSION, FIRST_VERSION])
+def test_a_follower_asks_its_leader_for_an_overdue_batch_that_was_lost_with_the_link(
+    cluster: Cluster, version: int
+) -> None:
+    handle = cluster.nodes["b"].handle
+    handle.timeout_s = 0.1
+    handle.hooks.peer_version = lambda peer: version if peer == "a" else NEWEST_VERSION
+    calls = tracked(handle, b"1")
+    cluster.run_until(lambda: bool(handle.inflight.forwards) or handle.pump())
+    cluster.relink("a", "b")
+    cluster.run_until(lambda: len(calls) == 2)
+    assert calls[1][1].text.startswith("CLUSTERDOWN" if version == NEWEST_VERSION else "TIMEOUT")
+    assert (cluster.leader().name, cluster.leader().machine.ops, handle.inflight.forwards) == ("a", [], {})
 
 
 # --- batches ---
