@@ -7,6 +7,7 @@ little memory until then. A reply is *undelivered* from when it is produced unti
 - Commands that load many values count them with a `Meter`, so that they stop loading at the limit.
 - `respkv.shard.state.reply_budget` measures each finished reply on the shard, and rolls back a write whose reply is
 refused.
+- A shard announces the size of a large part of a cross-shard reply, and sends it only if all parts fit together.
 - `overflows` applies the same limit to all replies that a node holds for one client.
 - `respkv.server.clients.reply_memory` limits the replies of all clients together.
 """
@@ -31,6 +32,8 @@ The limit on a client's commands in flight already bounds the total of such smal
 """
 BACKLOG_BYTES = 16 << 20
 """A client whose undelivered replies total at most this many bytes can get a reply of any permitted size."""
+PART_BYTES_MAX = 16 << 20
+"""A shard sends its part of a cross-shard reply unannounced if it has at most this size."""
 ALLOWANCE_BYTES: Final = 1 << 20
 """The bytes of undelivered replies that a client may have even if the node's limit for all clients is reached."""
 
@@ -129,6 +132,10 @@ class Meter:
 
     def __init__(self) -> None:
         self._size = 0
+
+    @property
+    def size(self) -> int:
+        return self._size
 
     def add(self, part: T) -> T:
         """Adds the size of `part`, a reply value of any type, and returns `part`."""

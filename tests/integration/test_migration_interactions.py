@@ -156,7 +156,7 @@ def test_a_removed_shard_gets_no_more_withdrawals_or_probes(
             assert len(node.handles[1].blocked) == 0
 
             coordinator = node.server.cross_shard.coordinator
-            coordinator._unavailable.add(1)
+            coordinator._unavailable[1] = "has not responded"
             coordinator.tick()
             assert not coordinator._unavailable
 

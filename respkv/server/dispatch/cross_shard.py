@@ -43,7 +43,7 @@ from respkv.shard.protocol.cross_shard import (
     COORDINATOR_SHARD,
     CROSS_OP,
     asks_for_coordinator,
-    shard_unavailable,
+    unavailable_cause,
 )
 from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import TENTATIVE, command_of, sent_by
@@ -79,12 +79,17 @@ class CrossShardRoute:
         self.spanning_scripts = SpanningScripts()
 
     def takes_command(self, session: Session, request: Request) -> bool:
-        """Whether a command outside MULTI needs cross-shard execution. KEYS, SCAN, DBSIZE and the like do not."""
+        """Whether a command outside MULTI needs cross-shard execution. SCAN, DBSIZE and the like do not.
+
+        KEYS takes this route only so that its parts are measured before they are transferred.
+        """
         spec = request.spec
         if spec.first == spec.last > 0 and spec.keys_of is None and spec.name not in SORTS:  # it uses exactly one key
             return False
         is_keyless_read = spec.fan_out is not None and not spec.key_specs and not changes_data(spec)
-        return not is_keyless_read and self.takes_transaction(session, [request], ())
+        if is_keyless_read and not (spec.name == "keys" and self.is_upgraded()):
+            return False
+        return self.takes_transaction(session, [request], ())
 
     def takes_transaction(self, session: Session, requests: Iterable[Request], watched: Iterable[Watched]) -> bool:
         """Whether a transaction needs cross-shard execution, because it may use more than one shard."""
@@ -180,7 +185,11 @@ class CrossShardRoute:
         if mark := noloop_mark(connection.session):
             commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
         submission = _Submission(self, connection, commands, watched, done, on_overdue)
-        split = None if watched else SplitRead.of(self.router, commands)
+        split: SplitRead | None
+        if not is_exec and command_of(commands[0])[1][0] == b"KEYS":
+            split = SplitRead.of_keyspace(self.router, commands[0])
+        else:
+            split = None if watched else SplitRead.of(self.router, commands)
         if split is not None and self.is_upgraded():
             OptimisticRead(
                 self.router, self.gate, self.stats, connection, split, done, fall_back=submission.start
@@ -209,6 +218,7 @@ class _Submission:
         self._on_overdue = on_overdue
         self._coordinator = route.router.handles[COORDINATOR_SHARD]
         self._deadline = Clock.now() + self._coordinator.timeout_s
+        self._is_retried = False
         self._operation: list[bytes] = []
         self._scripts: list[int] = []  # their hashes
         self._declared: set[int] = set()  # the shards that a transaction with scripts is known to use
@@ -267,7 +277,7 @@ class _Submission:
 
     def _coordinate(self) -> None:
         """Encodes the transaction for shard 0, and makes the first attempt."""
-        operation = exec_args(list(self._watched), self._commands, CROSS_OP)
+        operation = exec_args(list(self._watched), self._commands, CROSS_OP, explains_refusal=True)
         self._operation = for_shard(self._connection.session, operation, 0)
         self._deadline += len(operation[1]) / BYTES_PER_TICK * TICK_S
         self._send()
@@ -296,8 +306,11 @@ class _Submission:
             used, result = reply
             self._note_shards(used)
             self._done(result)
-        elif reply == shard_unavailable():
-            self._retry_later("a shard of this transaction is unavailable")
+        elif (cause := unavailable_cause(reply)) is not None:
+            if not self._is_retried and Clock.now() >= self._deadline:  # the time has gone into executing it
+                self._deadline = Clock.now() + self._coordinator.timeout_s
+            self._is_retried = True
+            self._retry_later(cause or "a shard of this transaction is unavailable")
         else:
             self._done(reply)
 

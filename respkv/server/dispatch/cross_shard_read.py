@@ -2,7 +2,9 @@
 
 Each shard returns its values with the log index and time at which it read them. When all have replied, each is asked
 whether any of those keys has been written or has expired since. If none has, there was an instant at which all the
-values were current, so the read is atomic.
+values were current, so the read is atomic. KEYS promises no such instant, and skips that check.
+
+A shard with a large part replies only with its size at first. The read is repeated if all parts fit into one reply.
 """
 
 from __future__ import annotations
@@ -40,9 +42,11 @@ class SplitRead:
 
     Attributes:
         parts: the commands for each shard.
+        is_atomic: all shards must be read at the same instant.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_atomic: bool = True) -> None:
+        self.is_atomic = is_atomic
         self.parts: dict[int, list[list[bytes]]] = {}
         self._commands: list[tuple[Spec, list[bytes], list[Part], list[int]]] = []  # with each part's index
 
@@ -67,6 +71,16 @@ class SplitRead:
             else:
                 return None
             split._commands.append((spec, args, parts, [split._add(*part, command) for part in parts]))
+        return split
+
+    @classmethod
+    def of_keyspace(cls, router: SlotRouter, command: list[bytes]) -> SplitRead:
+        """Splits a command that reads every shard at a moment of its own, as KEYS does."""
+        split, args = cls(is_atomic=False), command_of(command)[1]
+        spec = resolve(args)
+        assert spec.fan_out is not None
+        parts = router.split(spec.fan_out, args, router.owning_handles)
+        split._commands.append((spec, args, parts, [split._add(*part, command) for part in parts]))
         return split
 
     def _add(self, shard: int, args: list[bytes], command: list[bytes]) -> int:
@@ -156,13 +170,15 @@ class OptimisticRead:
         self._done = done
         self._fall_back = fall_back
         self._attempts = 0
-        self._replies: dict[int, list[Reply]] = {}
+        self._is_measured = False  # the parts are known to fit into one reply
+        self._replies: dict[int, Any] = {}
         self._gather: _Gather
 
     def attempt(self) -> None:
         self._attempts += 1
         self._gather = _Gather(self._connection, self._on_read)
-        reads = {shard: exec_args([], own, STAMPED_OP) for shard, own in self._split.parts.items()}
+        parts, announces_size = self._split.parts, not self._is_measured and len(self._split.parts) > 1
+        reads = {shard: exec_args([], own, STAMPED_OP, announces_size=announces_size) for shard, own in parts.items()}
         self._gather.read(self._handles, reads)
 
     def _on_read(self, results: dict[int, Any]) -> None:
@@ -172,10 +188,24 @@ class OptimisticRead:
                 self._done(failure)
                 return
         self._replies = {shard: replies for shard, (_, _, replies) in results.items()}
-        if self._gather.is_submitting:  # this node leads all the shards, and has read them at the same instant
-            self._succeed()
-            return
-        self._continue(partial(self._validate, results))
+        if int in map(type, self._replies.values()):
+            self._on_sizes()
+        elif self._gather.is_submitting or not self._split.is_atomic:
+            self._succeed()  # while submitting, this node leads all the shards and has read them at the same instant
+        else:
+            self._continue(partial(self._validate, results))
+
+    def _on_sizes(self) -> None:
+        """Refuses the read if its parts are too large together, and otherwise fetches them."""
+        parts, self._replies = self._replies.values(), {}
+        if (
+            sum(part if type(part) is int else reply_limit.size_of(part) for part in parts)
+            > reply_limit.REPLY_BYTES_MAX
+        ):
+            self._done(reply_limit.too_large())
+        else:
+            self._is_measured, self._attempts = True, self._attempts - 1
+            self._continue(self.attempt)
 
     def _continue(self, step: Callable[[], None]) -> None:
         """Takes the next step once the gate is open, or falls back if the reads may be split wrongly by then."""
@@ -202,5 +232,5 @@ class OptimisticRead:
 
     def _succeed(self) -> None:
         replies = self._split.join(self._replies)
-        self._stats.commands += len(replies)
+        self._stats.commands += len(replies) * self._split.is_atomic
         self._done(reply_limit.too_large() if reply_limit.size_of(replies) > reply_limit.REPLY_BYTES_MAX else replies)

@@ -24,6 +24,7 @@ from respkv.commands.keys.sort import indirect_key_option
 from respkv.commands.keys.transfer import check_swappable
 from respkv.commands.streams.streams import read_reply, reading_of
 from respkv.commands.waiting import with_streams
+from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import LIST, SET
 from respkv.reply import OK, PairMap, Reply, RespError
 from respkv.scripting import Ended
@@ -62,6 +63,9 @@ class Shards(Protocol):
     def wait(self) -> None:
         """Waits until every submitted command has its reply."""
 
+    def check(self) -> None:
+        """Lets the event loop run if the command has used up its time slice."""
+
 
 def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
     """Executes the command `args`, whose key arguments `keys` may be on several shards. Raises RespError."""
@@ -86,8 +90,9 @@ def _checked(deferred: Deferred) -> Any:
 
 def _by_shard(shards: Shards, keys: Iterable[bytes]) -> dict[int, list[bytes]]:
     found: dict[int, list[bytes]] = {}
-    for key in dict.fromkeys(keys):
-        found.setdefault(shards.shard_of(key), []).append(key)
+    for chunk in in_chunks(dict.fromkeys(keys), shards.check):
+        for key in chunk:
+            found.setdefault(shards.shard_of(key), []).append(key)
     return found
 
 
@@ -119,7 +124,8 @@ def _with_copies(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[b
 def _execute_on(shards: Shards, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Copy]) -> Deferred:
     """Executes a command on the shard `home`, where its `keys` of other shards are absent unless they have a copy."""
     copied = {key for key, _, _ in copies}
-    absent = [key for key in dict.fromkeys(keys) if key not in copied and shards.shard_of(key) != home]
+    others = _by_shard(shards, (key for key in keys if key not in copied))
+    absent = [key for shard, own in others.items() if shard != home for key in own]
     return shards.submit(home, step_args(WithCopies(copies, absent), args))
 
 

@@ -18,6 +18,7 @@ Raising `Ended` aborts a transaction with an error reply.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -35,15 +36,16 @@ from respkv.shard.cross_shard.messages import (
     Failed,
     ParticipantAlive,
     Probe,
+    ReplySizes,
     Send,
     ToCoordinator,
     Unavailable,
 )
 from respkv.shard.cross_shard.pacer import RoundPacer
-from respkv.shard.cross_shard.round import Branch, Deferred, Round
+from respkv.shard.cross_shard.round import DISCONNECTED, Branch, Deferred, Member, Round
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
-from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, shard_unavailable
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.migration import SLOTS_OP
 from respkv.shard.protocol.operations import can_run, growth_of
 
@@ -52,12 +54,20 @@ log = structlog.get_logger()
 UNREACHABLE_TICKS: Final = 20  # longer than an ordinary failover
 TRANSFER_BACKOFF_TICKS: Final = 100  # between two such transfers from one node, because the shard may simply be down
 
+_DEPOSED: Final = "has changed its leader during the transaction"
+_DECLINED: Final = (
+    "is busy with a slow command, an earlier transaction or a handover, or has stopped waiting for shard 0"
+)
+
 
 class Coordinator:
     """The coordinator's state on one node, which is idle unless that node leads shard 0.
 
     `handles` has this node's interface to each shard, by shard number. `send` sends a message to a node. `is_reachable`
     returns whether a node is this one or is connected to it.
+
+    Attributes:
+        members: the transactions of the current run, by position. Those of earlier runs remain until they are replaced.
     """
 
     def __init__(
@@ -74,7 +84,8 @@ class Coordinator:
         self._slot_epochs: dict[int, int] = {}  # by shard, as of the start of the round's first transaction
         self._decided: Round | None = None  # its entry may have been proposed, and has not been applied
         self._decided_in = -1  # the term
-        self._unavailable: set[int] = set()
+        self.members: defaultdict[int, Member] = defaultdict(Member)
+        self._unavailable: dict[int, str] = {}  # with the cause
         self._unreachable_since: dict[int, int] = {}  # the tick at which a transaction first found no leader
         self._ticks = 0
         self._may_transfer_at = 0
@@ -97,6 +108,11 @@ class Coordinator:
     def is_available(self, shard: int) -> bool:
         """Whether a transaction that needs `shard` should be attempted now."""
         return self._participant_for(shard) is not None
+
+    def refusal(self, shard: int, position: int) -> RespError:
+        """Returns the error for the transaction at `position`, which needs the unavailable `shard`."""
+        cause = self._unavailable.get(shard) if self._leader_of(shard) is not None else None
+        return self.members[position].refusal(shard, cause or "has no reachable leader")
 
     def _participant_for(self, shard: int) -> str | None:
         """Returns the node to which a transaction's commands for `shard` go, or None if the shard is unavailable."""
@@ -126,12 +142,12 @@ class Coordinator:
             raise ValueError(f"invalid command {args[0]!r} for shard {shard}")
         if self._round is None:
             # The handle's `wake` can be reassigned, so it is looked up at each call.
-            self._round = Round(db.suspender, self._send, lambda: self._home.wake())  # noqa: PLW0108
+            self._round = Round(db.suspender, self.members, self._send, lambda: self._home.wake())  # noqa: PLW0108
         branch = self._round.branches.get(shard)
         if branch is None:
             node = self._participant_for(shard)
             if node is None:
-                raise Ended(shard_unavailable())
+                raise Ended(self.refusal(shard, position))
             branch = self._round.branches[shard] = Branch(shard, node, self._slot_epoch_for(shard, args))
         return self._round.submit(branch, args, position)
 
@@ -194,7 +210,7 @@ class Coordinator:
         """Handles a participant's message from the node `peer`. Raises BadMessage if it violates the protocol."""
         shard = message.shard
         if isinstance(message, Available):
-            self._unavailable.discard(shard)
+            self._unavailable.pop(shard, None)
             self.pacer.on_settled(shard)
             return
         if isinstance(message, Unavailable) and (message.leader is None or message.leader[0] != peer):
@@ -209,14 +225,16 @@ class Coordinator:
             case Failed():
                 error = RespError(message.error.decode("utf-8", "surrogateescape"))
                 current.fail(branch.position_of(message.index), error)
+            case ReplySizes():
+                current.on_sizes(branch, message.sizes)
             case Unavailable():
-                self._lose(current, branch)
+                self._lose(current, branch, _DECLINED if message.leader and message.leader[0] == peer else _DEPOSED)
             case ParticipantAlive():
                 current.on_alive(branch, message.patience)
 
-    def _lose(self, current: Round, branch: Branch) -> None:
-        current.lose(branch)
-        self._unavailable.add(branch.shard)
+    def _lose(self, current: Round, branch: Branch, cause: str) -> None:
+        current.lose(branch, cause)
+        self._unavailable[branch.shard] = cause
         self._probe(branch.shard)
 
     def _probe(self, shard: int) -> None:
@@ -229,7 +247,7 @@ class Coordinator:
         if (current := self._round) is not None:
             for branch in current.branches.values():
                 if branch.node == peer and branch.is_open:
-                    self._lose(current, branch)
+                    self._lose(current, branch, DISCONNECTED)
 
     def tick(self) -> None:
         """Sends keepalives and probes, and aborts the round if a participant is silent or no longer leads."""
@@ -256,15 +274,15 @@ class Coordinator:
         is_working = not writer.suspender.is_waiting and writer.scripts.running is None
         for branch in current.tick(self._home.timeout_s, is_working=is_working):
             self._handles[branch.shard].leadership.no_leader_at(branch.node)
-            self._lose(current, branch)
+            self._lose(current, branch, f"has not responded in time; its leader {branch.node} may be overloaded")
         for branch in current.branches.values():
             if branch.awaited is not None and self._leader_of(branch.shard) != branch.node:
-                self._lose(current, branch)
+                self._lose(current, branch, _DEPOSED)
 
     def _forget_removed_shards(self) -> None:
-        for shard in self._unavailable | self._unreachable_since.keys():
+        for shard in self._unavailable.keys() | self._unreachable_since.keys():
             if self._handles[shard].leadership.is_shard_removed:
-                self._unavailable.discard(shard)
+                self._unavailable.pop(shard, None)
                 self._unreachable_since.pop(shard, None)
 
     def _review_unreachable(self) -> None:

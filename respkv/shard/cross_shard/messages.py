@@ -28,6 +28,8 @@ SLOW_TICKS: Final = round(ELECTION_EXTENSION_S / TICK_S)  # the same, while it e
 BYTES_PER_TICK: Final = 100 << 10  # each timeout grows by one tick for this many bytes that the round has transferred
 SLOW_BYTES: Final = 4 << 20  # processing this much at once may block the event loop for longer than a heartbeat
 CHUNK_ARGUMENTS: Final = 4000  # how many arguments of a large MSET or DEL are processed without a suspension
+ANNOUNCING_ROUNDS_FROM: Final = (1 << 61) + 1
+"""A round with at least this id has a coordinator that understands `ReplySizes`. Release 0.2 uses lower ids."""
 
 Send = Callable[[str, Message], bool]
 """Sends a message to the named node, which may be this one. Returns False if there is no link to it."""
@@ -114,8 +116,18 @@ class ParticipantAlive(Message, tag=108):
     patience: Count
 
 
+class ReplySizes(Message, tag=109):
+    """The sizes of the replies to an `Execute`, which are too large to be sent unannounced.
+
+    The participant holds the replies, and does not prepare, until the coordinator repeats the request without commands.
+    """
+
+    round: Count
+    sizes: list[Count]
+
+
 ToParticipant = Execute | Outcome | CoordinatorAlive | Probe
-ToCoordinator = Executed | Failed | Unavailable | Available | ParticipantAlive
+ToCoordinator = Executed | Failed | Unavailable | Available | ParticipantAlive | ReplySizes
 SHAPES: Final[dict[Any, type[Message]]] = {
     shape.__struct_config__.tag: shape for shape in (*ToParticipant.__args__, *ToCoordinator.__args__)
 }

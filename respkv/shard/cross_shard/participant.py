@@ -21,7 +21,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from respkv import errors
+from respkv import errors, reply_limit
 from respkv.cluster import codec
 from respkv.keyspace.suspension import Abandoned
 from respkv.keyspace.system import INTENT_KEY, PARTS_BUCKET, RECORDS_BUCKET, RESERVED, TYPE, is_name
@@ -29,6 +29,7 @@ from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.scripting import Ended
 from respkv.shard.cross_shard.messages import (
+    ANNOUNCING_ROUNDS_FROM,
     CHUNK_ARGUMENTS,
     SILENT_TICKS,
     SLOW_BYTES,
@@ -41,13 +42,14 @@ from respkv.shard.cross_shard.messages import (
     Outcome,
     ParticipantAlive,
     Probe,
+    ReplySizes,
     Send,
     ToParticipant,
     Unavailable,
     decode_commands,
 )
 from respkv.shard.cross_shard.stats import CrossShardStats
-from respkv.shard.cross_shard.steps import metered, note_use
+from respkv.shard.cross_shard.steps import metered, names_many_keys, note_use
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.pipeline.leader import LeaderRole, served_origins
@@ -288,21 +290,31 @@ class Participant:
 
         The run calls this with `local`, which executes commands on this shard.
         """
-        part, suspender, meter = self._part, local.db.suspender, Meter()
+        part, meter = self._part, Meter()
         assert part is not None
         while True:
-            while part.request is None and part.is_committed is None:
-                suspender.wait()
-            request, part.request = part.request, None
-            if request is None or part.is_committed is not None:
-                raise Ended(shard_unavailable())
-            if request.size >= SLOW_BYTES:
+            request, size_before = self._next_request(part), meter.size
+            if request.size >= SLOW_BYTES or names_many_keys(request.commands, request.size):
                 self._before_large_step(part)
-            replies = codec.encode([self._execute(part, local, args, meter) for args in request.commands])
+            replies = [self._execute(part, local, args, meter) for args in request.commands]
+            if meter.size - size_before > reply_limit.PART_BYTES_MAX and part.round >= ANNOUNCING_ROUNDS_FROM:
+                sizes = list(map(reply_limit.size_of, replies))
+                self._send(part.coordinator, ReplySizes(self._shard, part.round, sizes))
+                self._next_request(part)
+                self._before_large_step(part)
             if request.is_last:
-                part.last_replies = replies
+                part.last_replies = codec.encode(replies)
                 return
-            self._send(part.coordinator, Executed(self._shard, part.round, replies))
+            self._send(part.coordinator, Executed(self._shard, part.round, codec.encode(replies)))
+
+    def _next_request(self, part: _Part) -> _Request:
+        """Suspends the run until a request arrives. Raises `Ended` if the round ends first."""
+        while part.request is None and part.is_committed is None:
+            self._machine.suspender.wait()
+        request, part.request = part.request, None
+        if request is None or part.is_committed is not None:
+            raise Ended(shard_unavailable())
+        return request
 
     def _before_large_step(self, part: _Part) -> None:
         part.is_large = True

@@ -13,16 +13,18 @@ Timeouts are counted in *ticks* of the node's timer.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from respkv import errors
+from respkv import errors, reply_limit
 from respkv.cluster import codec
 from respkv.keyspace.suspension import Suspender
 from respkv.net.schema import BadMessage
 from respkv.reply import Reply, RespError
 from respkv.shard.cross_shard.messages import (
+    ANNOUNCING_ROUNDS_FROM,
     BYTES_PER_TICK,
     SILENT_TICKS,
     SLOW_BYTES,
@@ -34,6 +36,7 @@ from respkv.shard.cross_shard.messages import (
     Send,
     decode_replies,
 )
+from respkv.shard.cross_shard.steps import names_many_keys
 from respkv.shard.protocol.cross_shard import shard_unavailable
 from respkv.shard.state.cross_shard_hooks import EarlierCommandFailed
 
@@ -42,6 +45,24 @@ Deferred = Callable[[], Reply]
 
 HOLD_S_MAX: Final = 60.0
 """How long a round that makes progress may hold other shards, unless `cluster-timeout-ms` is longer."""
+DISCONNECTED: Final = "has lost its connection to shard 0"
+
+
+@dataclass(slots=True)
+class Member:
+    """What a round needs to know about one of its transactions.
+
+    Attributes:
+        explains_refusal: as in `Transaction`.
+        local_bytes: the size of its replies from shard 0 since it last waited for the other shards.
+    """
+
+    explains_refusal: bool = False
+    local_bytes: int = 0
+
+    def refusal(self, shard: int, cause: str) -> RespError:
+        """Returns the reply if `shard` cannot take part. `cause` is a predicate of that shard."""
+        return shard_unavailable(f"shard {shard} {cause}" if self.explains_refusal else "")
 
 
 @dataclass(slots=True, eq=False)
@@ -55,6 +76,7 @@ class Branch:
         replies: the replies received so far.
         is_open: the participant has been sent a request.
         awaited: the number of commands in the request in flight, or None if there is none.
+        sizes: the sizes of that request's replies, if the participant has announced them and waits.
         patience: the number of further silent ticks after which the participant is presumed dead.
     """
 
@@ -66,7 +88,13 @@ class Branch:
     replies: list[Any] = field(default_factory=list)
     is_open: bool = False
     awaited: int | None = None
+    sizes: list[int] | None = None
     patience: int = 0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the participant has yet to respond to the request in flight."""
+        return self.awaited is not None and self.sizes is None
 
     def position_of(self, index: int) -> int:
         """Returns the transaction position of this branch's command at `index`, or of its last if there are fewer."""
@@ -77,7 +105,7 @@ class Round:
     """Sends the requests of one round to its participants, and collects their responses.
 
     `suspender` suspends the execution of the log entry's commands while responses are outstanding, and `wake` schedules
-    its resumption.
+    its resumption. `members` has the transactions by position.
 
     Attributes:
         id: random, so that it is unique across coordinators, restarts and restored backups.
@@ -85,15 +113,19 @@ class Round:
         is_aborted: the participants have been told that the round will not commit.
     """
 
-    def __init__(self, suspender: Suspender, send: Send, wake: Callable[[], None]) -> None:
-        self.id = random.getrandbits(61) + 1
+    def __init__(
+        self, suspender: Suspender, members: Mapping[int, Member], send: Send, wake: Callable[[], None]
+    ) -> None:
+        self.id = ANNOUNCING_ROUNDS_FROM + (random.getrandbits(61) >> 1)
         self.branches: dict[int, Branch] = {}
         self._suspender = suspender
+        self._members = members
         self._send = send
         self._wake = wake
         self._failure: tuple[int, RespError] | None = None
         self.is_aborted = False
         self._bytes = 0
+        self._has_many_keys = False
         self._ticks = 0  # since the first request
         self._idle_ticks = 0  # since the last sign of progress
 
@@ -118,22 +150,42 @@ class Round:
         self._exchange(list(self.branches.values()), is_last=True)
 
     def _exchange(self, branches: list[Branch], *, is_last: bool) -> None:
+        answered = [len(branch.replies) for branch in branches]
+        self._request_all(branches, is_last)
+        if announcing := [branch for branch in branches if branch.sizes is not None]:
+            self._check_sizes(branches, answered)
+            self._request_all(announcing, is_last)
+
+    def _request_all(self, branches: list[Branch], is_last: bool) -> None:
         for branch in branches:
             if self._failure is None:
                 self._request(branch, is_last)
-        while self._failure is None and any(branch.awaited is not None for branch in branches):
+        while self._failure is None and any(branch.is_due for branch in branches):
             self._suspender.wait()
         if self._failure is not None:
             raise EarlierCommandFailed(*self._failure)
 
+    def _check_sizes(self, branches: list[Branch], answered: list[int]) -> None:
+        """Fails a transaction whose replies, after the first `answered` of each branch, exceed the limit together."""
+        totals: Counter[int] = Counter()
+        for branch, start in zip(branches, answered, strict=True):
+            sizes = map(reply_limit.size_of, branch.replies[start:]) if branch.sizes is None else branch.sizes
+            for position, size in zip(branch.positions[start:], sizes, strict=True):
+                totals[position] += size
+        for position, size in totals.items():
+            if size + self._members[position].local_bytes > reply_limit.REPLY_BYTES_MAX:
+                self.fail(position, RespError(reply_limit.too_large().text))
+
     def _request(self, branch: Branch, is_last: bool) -> None:
         commands, is_first = codec.encode(branch.buffered), not branch.is_open
         self._bytes += len(commands)
-        branch.is_open, branch.awaited, branch.buffered = True, len(branch.buffered), []
+        self._has_many_keys = self._has_many_keys or names_many_keys(branch.buffered, len(commands))
+        branch.is_open, branch.awaited = True, len(branch.positions) - len(branch.replies)
+        branch.buffered, branch.sizes = [], None
         branch.patience = self._patience(SILENT_TICKS)
         request = Execute(branch.shard, self.id, is_first, is_last, branch.patience, commands, branch.slot_epoch)
         if not self._send(branch.node, request):
-            self.lose(branch)
+            self.lose(branch, DISCONNECTED)
 
     def _patience(self, ticks: int) -> int:
         return ticks + self._bytes // BYTES_PER_TICK
@@ -162,20 +214,32 @@ class Round:
             self.abort()
             self._wake()
 
-    def lose(self, branch: Branch) -> None:
-        """Aborts the round because a participant has failed."""
-        self.fail(branch.position_of(len(branch.replies)), shard_unavailable())
+    def lose(self, branch: Branch, cause: str) -> None:
+        """Aborts the round because a participant has failed. `cause` is as in `Member.refusal`."""
+        position = branch.position_of(len(branch.replies))
+        self.fail(position, self._members[position].refusal(branch.shard, cause))
 
     # -- events
 
     def on_replies(self, branch: Branch, encoded: bytes) -> None:
         """Accepts the response to the request in flight. Raises BadMessage."""
-        if branch.awaited is None:
+        if branch.awaited is None or not branch.is_due:
             raise BadMessage("Executed: no request is in flight")
         branch.replies += decode_replies(encoded, branch.awaited)
         branch.awaited, self._idle_ticks = None, 0
         self._bytes += len(encoded)
-        if all(each.awaited is None for each in self.branches.values()):
+        self._wake_unless_due()
+
+    def on_sizes(self, branch: Branch, sizes: list[int]) -> None:
+        """Accepts the announcement of the replies to the request in flight. Raises BadMessage."""
+        if not branch.is_due or len(sizes) != branch.awaited:
+            raise BadMessage("ReplySizes: no request with as many commands is in flight")
+        branch.sizes, self._idle_ticks = sizes, 0
+        self._bytes += sum(sizes)  # the timeouts must allow for encoding and sending them
+        self._wake_unless_due()
+
+    def _wake_unless_due(self) -> None:
+        if not any(each.is_due for each in self.branches.values()):
             self._wake()
 
     def on_alive(self, branch: Branch, patience: int) -> None:
@@ -185,12 +249,12 @@ class Round:
 
     @property
     def is_large(self) -> bool:
-        """Whether the round has transferred so much that processing it may block the event loop."""
-        return self._bytes >= SLOW_BYTES
+        """Whether the round has transferred so many bytes or keys that processing them may block the event loop."""
+        return self._bytes >= SLOW_BYTES or self._has_many_keys
 
     def keep_alive(self, *, is_slow: bool) -> None:
         """Sends keepalives to the participants, with a longer timeout if a command may block this node (`is_slow`)."""
-        patience = self._patience(SLOW_TICKS if is_slow else SILENT_TICKS)
+        patience = self._patience(SLOW_TICKS if is_slow or self._has_many_keys else SILENT_TICKS)
         for branch in self.branches.values():
             if branch.is_open and not self.is_aborted:
                 self._send(branch.node, CoordinatorAlive(branch.shard, self.id, patience))

@@ -25,10 +25,12 @@ from respkv.commands.streams.stream_ids import format_id
 from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace import rdb
 from respkv.keyspace.db import NO_EXPIRY, Db
+from respkv.keyspace.suspension import map_in_chunks
 from respkv.keyspace.values import STRING
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
 from respkv.scripting import Ended
+from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.protocol.cross_shard import STEP_OP
 from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of, sent_by
@@ -36,6 +38,7 @@ from respkv.shard.state.cross_shard_hooks import LocalShard
 
 COPIED_BYTES_MAX = 64 << 20
 """The limit on the values that one command may copy from other shards."""
+_MANY_KEYS_BYTES: Final = 32 << 10  # a smaller request is not examined by `names_many_keys`
 
 Copy = tuple[bytes, bytes, int]
 """A key, its DUMP payload, and its expiry in Unix milliseconds or `NO_EXPIRY`."""
@@ -112,6 +115,18 @@ def step_of(args: list[bytes]) -> Step:
     return _decode(args[1])
 
 
+def names_many_keys(commands: list[list[bytes]], size: int) -> bool:
+    """Whether a request of `size` bytes has a step with so many keys that handling them may block the event loop."""
+    for command in commands if size >= _MANY_KEYS_BYTES else ():
+        args = command_of(command)[1]
+        match step_of(args) if args[0] == STEP_OP else None:
+            case CopyOut(keys) | Types(keys) if len(keys) >= CHUNK_ARGUMENTS:
+                return True
+            case WithCopies(copies, absent) if len(copies) + len(absent) >= CHUNK_ARGUMENTS:
+                return True
+    return False
+
+
 def metered(reply: Reply, meter: Meter) -> Reply:
     """Adds the size of `reply` to the total in `meter`, and returns `reply`. Raises `Ended` at the reply size limit."""
     if type(reply) in SCALARS:
@@ -146,7 +161,7 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callab
     try:
         match step := step_of(args):
             case Types():
-                return list(map(db.type_of, step.keys))
+                return map_in_chunks(db.type_of, step.keys, db.suspender.check)
             case CopyOut():
                 return _copy_out(db, step.keys)
             case WithCopies():
@@ -175,8 +190,10 @@ def check_copied(size: int) -> None:
 def _copy_out(db: Db, keys: list[bytes]) -> list[Reply]:
     copies: list[Reply] = []
     size = 0
-    for key in filter(db.exists, keys):
+    for key in keys:
         db.suspender.check()
+        if not db.exists(key):
+            continue
         if db.type_of(key) == STRING:
             check_copied(size + (db.string_length(key) or 0))
         elif (value := db.any_collection(key)) is not None and value.is_larger_than(COPIED_BYTES_MAX - size):
@@ -191,7 +208,7 @@ def _copy_out(db: Db, keys: list[bytes]) -> list[Reply]:
 def _with_copies(local: LocalShard, db: Db, step: WithCopies, command: list[bytes]) -> Reply:
     """Executes `command` while the step's copies exist. They cause no keyspace events."""
     root = local.db
-    with root.masking([db.stored(key) for key in (*step.absent, *(copy[0] for copy in step.copies))]):
+    with root.masking(map_in_chunks(db.stored, [*step.absent, *(copy[0] for copy in step.copies)], db.suspender.check)):
         observer, root.observer = root.observer, None
         try:
             for copy in step.copies:

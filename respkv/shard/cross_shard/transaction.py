@@ -24,9 +24,9 @@ from respkv.shard.cross_shard import commands
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.cross_shard.ownership import Ownership, changes_data
-from respkv.shard.cross_shard.round import Deferred
+from respkv.shard.cross_shard.round import Deferred, Member
 from respkv.shard.cross_shard.steps import StreamStart, metered, step_of
-from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, STEP_OP, shard_unavailable
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, STEP_OP
 from respkv.shard.protocol.runs import BY_OP, command_of, sent_by
 from respkv.shard.protocol.transaction import Transaction, Watched, exec_args
 from respkv.shard.state.cross_shard_hooks import LocalShard
@@ -53,6 +53,7 @@ class CrossShardTransaction:
         self._coordinator = coordinator
         self._position = position
         self._meter = Meter()
+        self._member = coordinator.members[position] = Member()
         coordinator.begin_transaction()
 
     @property
@@ -67,8 +68,10 @@ class CrossShardTransaction:
             RespError: a shard is unavailable, and nothing has been executed.
             Ended: the transaction has failed, and what it has executed must be discarded.
         """
-        if not all(map(self._coordinator.is_available, self._others(transaction))):
-            raise shard_unavailable()
+        self._member.explains_refusal = transaction.explains_refusal
+        for shard in self._others(transaction):
+            if not self._coordinator.is_available(shard):
+                raise self._coordinator.refusal(shard, self._position)
         if transaction.watched and not self._are_unchanged(transaction.watched):
             return lambda: NULL_ARRAY
         started = list(map(self._start, transaction.commands))
@@ -129,13 +132,16 @@ class CrossShardTransaction:
                 self._coordinator.check_memory(shard, args)
 
     def _run_here(self, args: list[bytes]) -> Deferred:
-        reply = metered(self._local.run(args), self._meter)
+        reply, size_before = self._local.run(args), self._meter.size
+        metered(reply, self._meter)
+        self._member.local_bytes += self._meter.size - size_before
         return lambda: reply
 
     def wait(self) -> None:
         """Waits until every submitted command has its reply. Raises `Ended` if the two-phase commit is aborted."""
         if self.is_remote:
             self._coordinator.wait()
+        self._member.local_bytes = 0
 
 
 def _in_chunks(args: list[bytes]) -> Iterator[list[bytes]]:
@@ -177,6 +183,9 @@ class _ClientShards:
 
     def wait(self) -> None:
         self.transaction.wait()
+
+    def check(self) -> None:
+        self.transaction.suspender.check()
 
     def start(self, args: list[bytes]) -> Deferred:
         """Starts a command that reads or writes keys, other than a script, and returns its deferred reply.

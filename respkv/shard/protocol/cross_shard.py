@@ -11,7 +11,7 @@ holds the writes that a shard has prepared. A `Transaction` is the watched keys 
 | `STEP_OP`        | an encoded step, a command       | the step's result (`respkv.shard.cross_shard.steps`)           |
 | `PARTICIPATE_OP` | none                             | none; it executes what the coordinator sends during a round    |
 | `OUTCOME_OP`     | a shard's number                 | the id of the last committed round with that shard, or null    |
-| `STAMPED_OP`     | a read-only `Transaction`        | `[applied log index, shard's time in ms, replies]`             |
+| `STAMPED_OP`     | a read-only `Transaction`        | `[applied log index, shard's time in ms, replies or size]`     |
 | `VALIDATE_OP`    | that index and time, stored keys | 1 if no key has been written or has expired since, otherwise 0 |
 """
 
@@ -49,9 +49,15 @@ def asks_for_coordinator(reply: object) -> bool:
     return type(reply) is RespError and reply.text == NEEDS_COORDINATOR
 
 
-def shard_unavailable() -> RespError:
+def shard_unavailable(cause: str = "") -> RespError:
     """The reply of a coordinator that has not applied a transaction because one of its shards cannot take part now."""
-    return RespError(SHARD_UNAVAILABLE)
+    return RespError(f"{SHARD_UNAVAILABLE}: {cause}" if cause else SHARD_UNAVAILABLE)
+
+
+def unavailable_cause(error: RespError) -> str | None:
+    """Returns the cause in an error from `shard_unavailable`, which may be empty. None for any other error."""
+    text, _, cause = error.text.partition(": ")
+    return cause if text == SHARD_UNAVAILABLE else None
 
 
 class Intent(msgspec.Struct, array_like=True, gc=False):

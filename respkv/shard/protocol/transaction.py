@@ -34,20 +34,31 @@ class Watched(msgspec.Struct, array_like=True, gc=False, frozen=True):
     version: int
 
 
-class Transaction(msgspec.Struct, array_like=True, gc=False):
-    """The commands to execute if no watched key has changed. Command names are upper case."""
+class Transaction(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+    """The commands to execute if no watched key has changed. Command names are upper case.
+
+    Release 0.2 ignores the remaining fields, so the sender must accept the usual reply too.
+
+    Attributes:
+        announces_size: a read replies with its size in place of replies above `reply_limit.PART_BYTES_MAX`.
+        explains_refusal: the reply to a cross-shard transaction whose shard is unavailable includes the cause.
+    """
 
     watched: list[Watched]
     commands: list[list[bytes]]
+    announces_size: bool = False
+    explains_refusal: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Transaction).decode
 
 
-def exec_args(watched: Sequence[Watched], commands: list[list[bytes]], operation: bytes = EXEC_OP) -> list[bytes]:
+def exec_args(
+    watched: Sequence[Watched], commands: list[list[bytes]], operation: bytes = EXEC_OP, **options: bool
+) -> list[bytes]:
     """Builds the `EXEC_OP`, or another `operation` with the same argument, for a transaction."""
-    return [operation, _encode(Transaction(list(watched), commands))]
+    return [operation, _encode(Transaction(list(watched), commands, **options))]
 
 
 def transaction_of(args: Sequence[bytes]) -> Transaction:

@@ -51,7 +51,7 @@ from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transa
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
 from respkv.shard.state.migration import MigrationOps
 from respkv.shard.state.recent_writes import RecentWrites
-from respkv.shard.state.reply_budget import Admit, bounded
+from respkv.shard.state.reply_budget import Admit, bounded, replies_or_size
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.wait_queues import Served, WaitQueues
@@ -410,6 +410,8 @@ class Executor:
 
     def _exec(self, args: list[bytes], _db: Db) -> Reply:
         transaction = transaction_of(args)
+        if transaction.announces_size:
+            return replies_or_size(self._db, transaction.commands, self.run_command)
         if not all(map(self._is_untouched, transaction.watched)):
             return NULL_ARRAY
         replies: list[Reply] = []
