@@ -189,8 +189,9 @@ def test_a_follower_asks_its_leader_for_an_overdue_batch_that_was_lost_with_the_
 ) -> None:
     handle = cluster.nodes["b"].handle
     handle.timeout_s = 0.1
-    handle.hooks.peer_version = lambda peer: version if peer == "a" else NEWEST_VERSION
     calls = tracked(handle, b"1")
+    # The leader counts as disconnected until the batch is overdue.
+    handle.hooks.peer_version = lambda peer: version * bool(calls) if peer == "a" else NEWEST_VERSION
     cluster.run_until(lambda: bool(handle.inflight.forwards) or handle.pump())
     cluster.relink("a", "b")
     cluster.run_until(lambda: len(calls) == 2)
