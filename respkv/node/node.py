@@ -362,6 +362,8 @@ class Node:
         for connection in list(server.clients.values()):
             connection.close_now()
         await core.peers.stop()
+        for handle in core.handles:
+            handle.blocked.undelivered.log_pending()
         self._stop_metrics()
         core.close()
         self._worker.stop()
