@@ -312,20 +312,25 @@ def low_disk_space(trial: Trial) -> Iterator[Nodes]:
     before = victim.call("CONFIG", "GET", "disk-headroom-bytes")[1]
     victim.call("CONFIG", "SET", "disk-headroom-bytes", str(1 << 49))
     try:
-        wait_until(lambda: _has_stepped_aside(victim), f"{victim.name} leaves its shards to healthy nodes")
-        for node in trial.cluster.nodes:
-            for shard in victim.shards():
-                (key,) = trial.cluster.keys_of_shard(shard, 1, "degraded")
-                node.call("SET", key, "written")
-                node.call("DEL", key)
+        if trial.replicas >= 3:
+            _check_writable_despite(trial, victim)
         yield []
     finally:
         victim.call("CONFIG", "SET", "disk-headroom-bytes", before)
         wait_until(lambda: victim.info()["writes_refused"] == "0", f"{victim.name} accepts writes again")
 
 
-def _has_stepped_aside(node: NodeProcess) -> bool:
-    return all(fields["role"] != "leader" and fields["rejects"] == "" for fields in node.shards().values())
+def _check_writable_despite(trial: Trial, victim: NodeProcess) -> None:
+    wait_until(lambda: victim.info()["degraded"] == "disk", f"{victim.name} is degraded")
+    wait_until(
+        lambda: all(fields["role"] != "leader" and not fields["rejects"] for fields in victim.shards().values()),
+        f"{victim.name} leaves its shards to healthy nodes",
+    )
+    for shard in victim.shards():
+        (key,) = trial.cluster.keys_of_shard(shard, 1, "degraded")
+        for node in trial.cluster.nodes:
+            assert node.call("SET", key, node.name) == b"OK"
+        victim.call("DEL", key)
 
 
 # -- clocks
