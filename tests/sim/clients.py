@@ -150,7 +150,7 @@ class Client:
         for operation in self.waiting:
             if (database := world.workload.database_of(operation.args)) != self._database:
                 self._database = self._selects[operation] = database
-        self._unsent = _chunks(self.waiting, self._selects)
+        self._unsent = _chunks(self.waiting, self._selects, RUN_ALL_OR_NONE if world.scenario.degrades else RUN_ALL)
         self._send_next()
         timeout_s = world.timeout_ms / 1000 + TIMEOUT_MARGIN_S + sum(map(_wait_s, commands))
         if timeout_s < FOREVER:
@@ -258,6 +258,14 @@ RUN_ALL = b"""
     end
     return replies
 """
+# The model has no partly rejected script. A script is rejected only before its first write, so it can stop there.
+RUN_ALL_OR_NONE = RUN_ALL.replace(
+    b"command = {}\n",
+    b"""command = {}
+        local last = replies[#replies]
+        if type(last) == 'table' and last.err and last.err:find('^MISCONF') then return last end
+""",
+)
 
 
 def _wait_s(args: Sequence[bytes]) -> float:
@@ -269,24 +277,24 @@ def _watches(args: Sequence[bytes]) -> bool:
     return args[0] == b"TRANSACTION" and args[1] != b""
 
 
-def _chunks(operations: list[Operation], selects: dict[Operation, int]) -> list[bytes]:
+def _chunks(operations: list[Operation], selects: dict[Operation, int], script: bytes) -> list[bytes]:
     """Encodes the commands, split wherever the client must wait for WATCH and GET before it sends a transaction."""
     chunks = [b""]
     for operation in operations:
         if operation in selects:
             chunks[-1] += encoded([b"SELECT", b"%d" % selects[operation]])
-        for number, words in enumerate(_sent(operation.args)):
+        for number, words in enumerate(_sent(operation.args, script)):
             if number == WATCH_AND_GET and _watches(operation.args):
                 chunks.append(b"")
             chunks[-1] += encoded(words)
     return chunks
 
 
-def _sent(args: Sequence[bytes]) -> list[Sequence[bytes]]:
+def _sent(args: Sequence[bytes], script: bytes = RUN_ALL) -> list[Sequence[bytes]]:
     """Returns the commands that one operation consists of."""
     if args[0] in SCRIPTS:
         keys = keys_of(args)[: SCRIPTS[args[0]]]
-        return [[b"EVAL_RO" if args[0] == b"SCRIPT_RO" else b"EVAL", RUN_ALL, b"%d" % len(keys), *keys, *args[2:]]]
+        return [[b"EVAL_RO" if args[0] == b"SCRIPT_RO" else b"EVAL", script, b"%d" % len(keys), *keys, *args[2:]]]
     if args[0] != b"TRANSACTION":
         return [args]
     watch: list[Sequence[bytes]] = [[b"WATCH", args[1]], [b"GET", args[1]]] if args[1] else []
