@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 
-from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.client import Address
 from respkv.cluster.status import ClusterStatus
 
 
@@ -26,12 +25,3 @@ def standalone_addresses(status: ClusterStatus, first: Address, first_host: str)
         if 0 < port < 1 << 16:
             found[node.id] = replace(first, host=first.host if node.host == first_host else node.host, port=port)
     return found
-
-
-def lacks_tls_cluster_port(client: Client) -> bool:
-    """Whether the node announces only unencrypted ports of the cluster view."""
-    with suppress(ClientError):
-        for shard in client.call("CLUSTER", "SHARDS"):
-            for node in shard[shard.index(b"nodes") + 1]:
-                return b"tls-port" not in node[::2]
-    return False

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Final
 
-from respkv.admin.addresses import lacks_tls_cluster_port, standalone_addresses
+from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.probe import readiness_problem
 from respkv.cluster.status import ClusterStatus
@@ -37,7 +37,6 @@ class NodeStatus:
     shards: dict[int, dict[str, str]] = field(default_factory=dict)
     slow: list[Any] = field(default_factory=list)  # SLOWLOG GET entries
     cluster_nodes: list[str] = field(default_factory=list)  # the lines of CLUSTER NODES, if requested
-    lacks_tls_cluster_port: bool = False  # it was queried over TLS, which the ports in `cluster_nodes` do not accept
     commands_sent: list[str] = field(default_factory=list)  # the commands of this query
     endpoint: Address | None = None  # where it was queried
 
@@ -166,7 +165,11 @@ def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
 
 
 def _addresses_of(line: str, seed: NodeStatus, first: Address) -> list[Address]:
-    """Returns the addresses to try for the node in a line of CLUSTER NODES: its cluster view, then its `tls-port`."""
+    """Returns the addresses to try for the node in a line of CLUSTER NODES.
+
+    Without `tls-cluster-port`, the line has a plain port even for a TLS client. The node's `tls-port` therefore comes
+    first, unless the line has a separate TLS port or an announced address.
+    """
     listed, view = _address_in(line, first), seed.membership
     if first.tls is None or view is None:
         return [listed]
@@ -174,16 +177,19 @@ def _addresses_of(line: str, seed: NodeStatus, first: Address) -> list[Address]:
     secure = standalone_addresses(view, first, own_host)
     for node in view.nodes:
         if node.id in secure and line.startswith(redis_id(seed.info.get("cluster_id", ""), node.id)):
-            if seed.lacks_tls_cluster_port:
-                return [secure[node.id]]
-            return [listed, secure[node.id]] if node.is_alive else [listed]
+            is_default = (listed.host, listed.port) == (node.host, node.cluster_port)
+            found = [secure[node.id], listed] if is_default else [listed, secure[node.id]]
+            return found if node.is_alive else found[:1]
     return [listed]
 
 
 def _query_any(addresses: list[Address], slow: int) -> NodeStatus:
     """Queries one node at the first of its addresses that responds."""
     status = query_node(addresses[0], slow)
-    return _query_any(addresses[1:], slow) if status.error and not status.refuses and addresses[1:] else status
+    if not status.error or status.refuses or not addresses[1:]:
+        return status
+    other = _query_any(addresses[1:], slow)
+    return status if other.error and not other.refuses else other
 
 
 def _address_in(line: str, first: Address) -> Address:
@@ -209,9 +215,6 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
                 status.commands_sent.append("cluster nodes")
                 with suppress(ClientError):
                     status.cluster_nodes = client.text("CLUSTER", "NODES").splitlines()
-                if address.tls is not None and len(status.cluster_nodes) > 1:
-                    status.commands_sent.append("cluster shards")
-                    status.lacks_tls_cluster_port = lacks_tls_cluster_port(client)
             if slow:
                 status.commands_sent.append("slowlog get")
                 with suppress(ClientError):

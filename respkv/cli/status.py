@@ -84,7 +84,8 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
 def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> Table:
     from rich.table import Column, Table
 
-    address = "cluster view" if len(nodes) > 1 else "address"  # the addresses come from CLUSTER NODES
+    uses_tls = any(node.endpoint and node.endpoint.tls for node in nodes)  # then the port may belong to either view
+    address = "cluster view" if len(nodes) > 1 and not uses_tls else "address"
     names = (Column("node", no_wrap=True), Column(address, no_wrap=True))
     columns = ("state", "leads", "replicas", "keys", "size", "free", "clients")
     table = Table(*names, *columns, title="Nodes", title_justify="left")

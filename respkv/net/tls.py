@@ -61,24 +61,6 @@ def for_peers(config: Config, *, dials: bool) -> ssl.SSLContext:
     return context
 
 
-def for_tools(config: Config) -> ssl.SSLContext | None:
-    """Returns the context with which local tools, such as the health check, connect to the node's client `port`.
-
-    Returns None if that port does not use TLS.
-
-    Raises ConfigError.
-    """
-    if config.tls_port != config.port:
-        return None
-    context = _context(ssl.PROTOCOL_TLS_CLIENT, config)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    if config.tls_ca_cert_file is not None or config.tls_ca_cert_dir is not None:
-        context.verify_mode = ssl.CERT_REQUIRED
-        _trust(context, config)
-    return context
-
-
 class PeerTls(NamedTuple):
     """The value of `tls-cluster`, and unless that is `no`, the contexts for outgoing and incoming peer links."""
 

@@ -34,6 +34,15 @@ def start_cluster(directory: Path, release: str = "") -> Site:
     return site
 
 
+def corrupt_a_replica(site: Site) -> None:
+    """Changes a value in the files of n3, in a way that no checksum of its own detects."""
+    site.run("any", "until respkv verify --url 10.0.0.1:6379; do sleep 1; done")  # n3 has applied the writes
+    site.run("n3", "systemctl stop respkv")
+    stopped = NodeProcess(site["n3"].root / "var/lib/private", "n3", 6379, {})
+    alter(stopped, lambda _: b"key:0", replacing(b"v", b"w"))
+    site.run("n3", f"systemctl start respkv; {WAIT_FOR_STATUS}")
+
+
 def tutorial(directory: Path) -> None:
     site = Site(directory)
     site.follow("2. Configure")
@@ -107,11 +116,7 @@ def repair(directory: Path) -> None:
     site.follow("Lost directories")
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
-    wait_until(lambda: b"keys=51," in site["n3"].call("INFO", "raft"), "n3 has applied the writes")
-    site.run("n3", "systemctl stop respkv")
-    stopped = NodeProcess(site["n3"].root / "var/lib/private", "n3", 6379, {})
-    alter(stopped, lambda _: b"key:0", replacing(b"v", b"w"))
-    site.run("n3", f"systemctl start respkv; {WAIT_FOR_STATUS}")
+    corrupt_a_replica(site)
     output = site.follow("Replicas differ")
     assert "n3 differs from the majority" in output
     assert "n1, n2, n3 match" in output.splitlines()[-1]
@@ -208,7 +213,7 @@ def test_upgrade_runbooks(scenario: Callable[[Path], None], release: str, tmp_pa
 
 
 def test_every_section_with_commands_is_in_a_scenario() -> None:
-    source = Path(__file__).read_text()
+    source = "".join(file.read_text() for file in Path(__file__).parent.glob("test_*runbooks.py"))
     found = sections("operations.md") | sections("tutorial.md")
     del found["1. Install"]
     assert [title for title in found if f'site.follow("{title}"' not in source] == []

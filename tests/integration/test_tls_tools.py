@@ -131,6 +131,26 @@ def test_the_environment_replaces_the_flags(secured: Secured, tool: Tool, words:
     assert (status, expected in output, "cannot connect" in output) == (0, True, False), output
 
 
+def test_health_needs_no_login_and_fails_without_a_ready_node(secured: Secured, tool: Tool) -> None:
+    del os.environ["RESPKVCLI_AUTH"]
+    wait_until(lambda: tool("health", "--url", secured.url(), *secured.flags) == (0, "ok\n"), "the node is ready")
+    status, output = tool("health", "--url", f"127.0.0.1:{free_ports(1)}")
+    assert (status, "Connection refused" in output) == (1, True)
+
+
+def test_config_changes_one_node_and_reports_a_refusal(secured: Secured, tool: Tool) -> None:
+    def config(index: int, *words: str) -> tuple[int, str]:
+        return tool("config", *words, "--url", secured.url(index), *secured.flags)
+
+    assert config(1, "set", "slowlog-log-slower-than", "-1", "slowlog-max-len", "7", "--rewrite") == (0, "OK\n")
+    assert config(1, "get", "slowlog-*") == (0, "slowlog-log-slower-than -1\nslowlog-max-len 7\n")
+    assert "slowlog-max-len = 7" in (secured.cluster.nodes[1].directory / "respkv.toml").read_text()
+    assert config(2, "get", "slowlog-max-len") == (0, "slowlog-max-len 128\n")
+    assert config(1, "set", "slowlog-max-len", "many")[0] == 1
+    assert config(1, "get", "no-such-option")[0] == 1
+    assert config(1, "set", "slowlog-max-len")[0] == 2
+
+
 def test_export_import_and_compare(secured: Secured, tool: Tool, tmp_path: Path) -> None:
     connection = ("--url", secured.url(1), *secured.flags)
     done = run_process("export", tmp_path / "backup.rdb", *connection)

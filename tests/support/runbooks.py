@@ -11,7 +11,7 @@ import os
 import pty
 import re
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from tests.support.cluster import ROOT, START_S, wait_until
 from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, write_script
 
 NEW_SECRET = "a7" * 32
+_PAGES = ("configuration.md", "security.md", "tutorial.md", "operations.md")
 _PATHS = ("/etc/respkv", "/etc/systemd", "/opt/respkv", "/usr/src", "/var/lib/respkv", "/var/lib/private")
 
 # Like systemd with DynamicUser, this keeps the state in /var/lib/private and leaves a symbolic link to it.
@@ -31,7 +32,7 @@ start() {
         mkdir -p $STATE_DIRECTORY /var/lib/private
         mv $STATE_DIRECTORY /var/lib/private/ && ln -s private/respkv $STATE_DIRECTORY
     fi
-    env -u RESPKVCLI_AUTH EXEC_START < /dev/null >> respkv.log 2>&1 &
+    env $(printf -- "-u %s " ${!RESPKVCLI_@}) EXEC_START < /dev/null >> respkv.log 2>&1 &
     echo $! > service.pid
 }
 stop() {
@@ -43,6 +44,7 @@ case "$*" in
     "start respkv" | "enable --now respkv") start ;;
     "stop respkv" | "disable --now respkv") stop ;;
     "restart respkv") stop; start ;;
+    "reload respkv") kill -HUP $(cat service.pid) ;;
     daemon-reload) ;;
     *) exit 2 ;;
 esac
@@ -76,13 +78,20 @@ def steps(block: str) -> list[Step]:
 
 
 class Site:
-    """Machines n1, n2 ... at 10.0.0.1, 10.0.0.2 ..., on which respkv is installed. Each is created at its first use."""
+    """Machines n1, n2 ... at 10.0.0.1, 10.0.0.2 ..., on which respkv is installed. Each is created at its first use.
+
+    Attributes:
+        followed: the headings of the sections that have been run.
+    """
+
+    machine_type = Machine
 
     def __init__(self, directory: Path) -> None:
         create_bridge()
         self.directory = directory
         self._machines: dict[str, Machine] = {}
-        self._sections = sections("tutorial.md") | sections("operations.md")
+        self._sections = {title: blocks for page in _PAGES for title, blocks in sections(page).items()}
+        self.followed: set[str] = set()
         (directory / "src").mkdir(exist_ok=True)
         (directory / f"src/respkv-{__version__}").symlink_to(ROOT)
         self._terminal, self._input = pty.openpty()
@@ -93,7 +102,7 @@ class Site:
         return self._machines[name]
 
     def _install(self, name: str) -> Machine:
-        machine = Machine(self.directory, name, 100 if name == "any" else int(name[1:]), _PATHS)
+        machine = self.machine_type(self.directory, name, 100 if name == "any" else int(name[1:]), _PATHS)
         [exec_start] = re.findall(r"^ExecStart=(.*)$", (ROOT / "conf/respkv.service").read_text(), re.M)
         write_script(machine.bin / "systemctl", machine.localize(_SYSTEMCTL.replace("EXEC_START", exec_start)))
         write_script(machine.bin / "pip", machine.localize(_PIP))
@@ -103,11 +112,14 @@ class Site:
         (machine.root / "conf").symlink_to(ROOT / "conf")
         return machine
 
+    def variables(self, machine: Machine) -> dict[str, str]:
+        """Returns the variables that the manual asks the operator to set."""
+        variables = {"NODE": machine.name, "HOST": machine.host, "SECRET": SECRET, "NEW_SECRET": NEW_SECRET}
+        return variables | dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH", "REDISCLI_AUTH"), PASSWORD)
+
     def run(self, name: str, script: str) -> str:
         """Runs a script on a machine and returns its output."""
         machine = self[name]
-        variables = {"NODE": name, "HOST": machine.host, "SECRET": SECRET, "NEW_SECRET": NEW_SECRET}
-        variables |= dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH", "REDISCLI_AUTH"), PASSWORD)
         print(f"{name}$ {script}")
         os.write(self._terminal, b"y\n")
         output = machine.root / "output"
@@ -119,7 +131,7 @@ class Site:
                     stdout=file,
                     stderr=file,
                     cwd=machine.root,
-                    env=machine.environment() | variables,
+                    env=machine.environment() | self.variables(machine),
                     timeout=START_S,
                 )
         finally:
@@ -127,16 +139,25 @@ class Site:
         assert status == 0, f"exit status {status}"
         return text
 
-    def follow(self, title: str, *, on: str = "", meanwhile: Callable[[], object] = lambda: None) -> str:
+    def follow(
+        self,
+        title: str,
+        *,
+        on: str = "",
+        meanwhile: Callable[[], object] = lambda: None,
+        renamed: Mapping[str, str] | None = None,
+    ) -> str:
         """Runs the commands of a section and returns their output.
 
         Args:
             on: the machine to use instead of the one that the page names.
             meanwhile: what the prose asks for after the first block.
+            renamed: the node ids to use instead of those that the page names.
         """
+        self.followed.add(title)
         output = ""
         for number, block in enumerate(self._sections[title]):
-            for step in steps(block):
+            for step in steps(re.sub(r"\bn\d\b", lambda found: (renamed or {}).get(found[0], found[0]), block)):
                 names = ("n1", "n2", "n3") if step.place == "each" else (step.place,)
                 output += "".join(self.run(name, step.script) for name in ((on,) if on else names))
             if number == 0:

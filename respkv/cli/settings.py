@@ -1,0 +1,45 @@
+"""`respkv config get` and `set`: read and change the options of one running node."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from respkv.admin.client import Client, ClientError
+from respkv.cli.credentials import with_login_hint
+from respkv.cli.output import print_error, say
+from respkv.cli.status import address_of
+from respkv.config import ConfigError
+
+TIMEOUT_S: Final = 30.0
+
+
+def run_get(url: str, pattern: str) -> int:
+    try:
+        with Client(address_of(url), TIMEOUT_S) as client:
+            reply = [word.decode(errors="replace") for word in client.call("CONFIG", "GET", pattern)]
+    except ClientError as error:
+        print_error(with_login_hint(str(error)))
+        return 1
+    if not reply:
+        print_error(f"no option matches {pattern}")
+        return 1
+    say(*(f"{name} {value}" for name, value in sorted(zip(reply[::2], reply[1::2], strict=True))))
+    return 0
+
+
+def run_set(url: str, pairs: Sequence[str], *, rewrite: bool) -> int:
+    if not pairs or len(pairs) % 2:
+        raise ConfigError("config set", "takes pairs of NAME and VALUE")
+    context = ""
+    try:
+        with Client(address_of(url), TIMEOUT_S) as client:
+            client.call("CONFIG", "SET", *pairs)
+            if rewrite:
+                context = "the options are set, but only until the node restarts: "
+                client.call("CONFIG", "REWRITE")
+    except ClientError as error:
+        print_error(context + with_login_hint(str(error)))
+        return 1
+    say("OK")
+    return 0
