@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import signal
+import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -99,3 +100,20 @@ def test_tls_is_enabled_rotated_and_disabled_under_writes(tmp_path: Path) -> Non
                 for node in cluster.nodes:
                     node.call("CONFIG", "SET", "tls-cluster", mode)
             wait_for_links(cluster, tls=0)
+
+
+def test_tls_is_enabled_by_rolling_restarts_under_writes(tmp_path: Path) -> None:
+    [block] = sections("configuration.md")["Enable TLS by rolling restarts"]
+    authority = trustme.CA()
+    with stable_cluster(tmp_path, shards=1) as cluster:
+        for step in steps(block):
+            edit, _ = step.script.split("systemctl restart respkv")
+            for node in cluster.nodes:
+                install(node, authority, authority)
+                subprocess.run(["sh", "-ec", edit.replace("/etc/respkv", str(node.directory))], check=True)
+                with writes_through([other for other in cluster.nodes if other is not node]):
+                    node.stop()
+                    node.start()
+                    wait_until(lambda node=node: node.info()["peers_connected"] == "2", "it has reconnected")
+        wait_for_links(cluster, tls=2)
+        assert {node.call("CONFIG", "GET", "tls-cluster")[1] for node in cluster.nodes} == {b"yes"}
