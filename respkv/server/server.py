@@ -250,9 +250,8 @@ class Server:
         run_id = self.process.run_id
         self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
         self.feed = Feed(self.node, handles, messages, self.tracking)
-        self.notifier = Notifier(
-            handles, self.channels, messages, self.feed, partial(clients.set_slow_path, slow_path.MISS_EVENTS)
-        )
+        misses = partial(clients.set_slow_path, slow_path.MISS_EVENTS)
+        self.notifier = Notifier(handles, self.channels, messages, self.feed, misses, self.cluster_view.is_replica_of)
         self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED))
         self.script_flushes = ScriptFlushLog(self.node, handles, self.peers)
         self.pause = Pause(messages, self._pause_changed)

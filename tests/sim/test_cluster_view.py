@@ -118,6 +118,13 @@ def test_a_command_that_must_not_cover_a_shard_twice_is_refused_once(cluster: Cl
     assert [lost.execute("DBSIZE"), unchanged.execute("DBSIZE")] == [10, 5]
 
 
+def test_a_former_master_does_not_count_keys_for_a_client_that_may_take_it_for_a_master(cluster: Cluster) -> None:
+    client = cluster.view("a")
+    cluster.lead("b", 0)
+    assert [code(client.execute("DBSIZE")) for _ in range(2)] == ["CLUSTERDOWN"] * 2
+    assert client.execute("READONLY", "DBSIZE") == len(KEYS)
+
+
 def test_a_connection_that_was_given_an_outdated_map_is_refused_until_it_reloads(cluster: Cluster) -> None:
     cluster.lead("b", 0)
     client = cluster.view("c", "CLUSTER SLOTS")
@@ -210,6 +217,13 @@ def test_a_replica_serves_shard_channels(cluster: Cluster) -> None:
         assert cluster.view(name).execute(f"SPUBLISH news{{z}} {name}") == 1
         assert subscriber.receive()[2] == name.encode()
     assert code(cluster.view("c").execute("SSUBSCRIBE news{z}")) == "MOVED"
+
+
+def test_a_former_master_keeps_sending_keyspace_notifications(cluster: Cluster) -> None:
+    subscriber = cluster.view("a", "CONFIG SET notify-keyspace-events E$", "SUBSCRIBE __keyevent@0__:set")
+    cluster.lead("b", 0)
+    cluster.view("b", "SET notified{z} 1")
+    assert subscriber.receive()[2].startswith(b"notified")
 
 
 def test_after_readonly_a_replica_serves_blocking_reads_and_transactions(cluster: Cluster) -> None:

@@ -12,13 +12,17 @@ from collections.abc import Sequence
 from respkv import errors
 from respkv.commands.core.table import spec_keys
 from respkv.reply import Reply
-from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cluster_view import ClusterView
 from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.hooks import for_shard, is_restricted_script
+from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
-from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import SingleCaller, finish
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
+from respkv.shard.protocol.runs import TENTATIVE
 from respkv.shard.state.scripts import runs_scripts
 
 
@@ -63,9 +67,21 @@ class ClusterScripts:
         self._cross_shard.spanning_scripts.note_spanning([hash(request.args[1])])
         return errors.try_again("the script needs another shard this time, and was rolled back")
 
-    def caller_for(self, call: Call) -> SingleCaller:
-        """Returns the receiver for the reply to a script that is pipelined, and defers the call's reply."""
+    def try_on(self, call: Call, handle: ShardHandle) -> Later:
+        """Pipelines a script to one shard, which rolls it back if it needs another. Raises RespError."""
+        spec, session = call.spec, call.session
+        args = for_shard(session, call.args, flags=TENTATIVE)
+        needs_log = spec.is_write or is_restricted_script(session, spec)
+        if needs_log:
+            check_admission(handle, spec, args)
+        handle.command_counts[session.cluster_view] += 1
         answer = call.later()
         caller = SingleCaller(call.connection, lambda reply: answer(self.checked(call, reply)), answer)
-        caller.handles, caller.size = call.batch.handles, sum(map(len, call.args))
-        return caller
+        caller.handles, caller.size = call.batch.handles, sum(map(len, args))
+        caller.pending += 1  # prevents completion within the submission
+        if needs_log or has_writes_in_flight(call.connection, call.batch, handle):
+            handle.write(caller, 0, args)
+        else:
+            handle.read(caller, 0, args)
+        finish(caller)
+        return LATER

@@ -51,6 +51,7 @@ class ClusterView:
         self._router = router
         self._shard_of_slot = router.shard_of_slot
         self._generation = 0
+        self._replicated: list[int] = []
         self._mastered: set[int] = set()
         self._lost_in: dict[int, int] = {}  # by shard: the last generation in which this node lost some of its slots
 
@@ -68,7 +69,13 @@ class ClusterView:
             elif leader is not None and shard.id in self._mastered:
                 self._mastered.remove(shard.id)
                 self._lose(shard.id)
-        self.has_several_shards = len(router.listed_shards()) > 1
+        listed = router.listed_shards()
+        self.has_several_shards = len(listed) > 1
+        self._replicated = [] if router.node in router.masters() else listed
+
+    def is_replica_of(self, shard: int) -> bool:
+        """Whether this node was listed as a replica of `shard` when `observe` was last called."""
+        return shard in self._replicated
 
     def _observe_moved_slots(self) -> None:
         before, self._shard_of_slot = self._shard_of_slot, self._router.shard_of_slot
@@ -133,7 +140,9 @@ class ClusterView:
     def _is_outdated(self, session: Session, spec: Spec) -> bool:
         """Whether the client may have a map with which the command would miss a shard, or apply to one twice."""
         known, is_once = session.known_masters, spec.name in _ONCE_PER_SHARD
-        has_lost = bool(self.former_shards(session.refused_generation))
+        # A former master would count its new master's keys again, and some clients retry without reloading the map.
+        keeps_refusing = spec.is_readonly and not session.readonly and self._router.node not in self._router.masters()
+        has_lost = bool(self.former_shards(session.map_generation if keeps_refusing else session.refused_generation))
         if known is None or self._router.node not in known:
             return is_once and has_lost
         masters = self._router.masters().keys()

@@ -74,7 +74,6 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_ON, REPLY_SKIP
 from respkv.server.session.transaction import Transaction
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import finish
 from respkv.shard.protocol.runs import TENTATIVE
 
 log = structlog.get_logger()
@@ -372,25 +371,8 @@ class GeneralRoute:
             with suppress(ReadNeedsLog):  # a hash field has expired, and only the leader can remove it
                 reply = handle.machine.read(for_shard(session, call.args, flags=flags), stale=True)
                 return self._scripts.checked(call, reply) if flags else reply
-        return self._try_on(call, handle) if flags else self._run_on(call, handle)
-
-    def _try_on(self, call: Call, handle: ShardHandle) -> Later:
-        """Submits a script to one shard, which rolls it back if it needs another."""
-        spec, session = call.spec, call.session
-        args = for_shard(session, call.args, flags=TENTATIVE)
-        needs_log = spec.is_write or is_restricted_script(session, spec)
-        if needs_log:
-            check_admission(handle, spec, args)
         self._timekeeper.is_remote = not handle.leads
-        handle.command_counts[session.cluster_view] += 1
-        caller = self._scripts.caller_for(call)
-        caller.pending += 1  # prevents completion within the submission
-        if needs_log or has_writes_in_flight(call.connection, call.batch, handle):
-            handle.write(caller, 0, args)
-        else:
-            handle.read(caller, 0, args)
-        finish(caller)
-        return LATER
+        return self._scripts.try_on(call, handle) if flags else self._run_on(call, handle)
 
     def _run_on(self, call: Call, handle: ShardHandle) -> Reply | Later:
         """Executes a command on one shard: through the Raft log, as a local read, or as a read at the leader."""

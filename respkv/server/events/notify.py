@@ -4,7 +4,7 @@ A node's `notify-keyspace-events` selects the events for its own clients, and th
 classes (the option's letters, such as `x` for expired keys) to its peers. A shard's leader sends a Raft log entry's
 events after applying it, and only if the entry was proposed in the current term. An event can therefore be lost in a
 failover, but is never delivered twice. Clients of `cluster-port`, the Redis Cluster listener, receive events for the
-shards that their node leads, as in Redis Cluster; other clients receive them for all keys.
+shards that their node is the master or a replica of, as in Redis Cluster; other clients receive them for all keys.
 
 An *observer* collects the events and the changed keys of one shard while its entries are applied. Observers are
 attached only while some node wants events or has clients that use client-side caching.
@@ -59,6 +59,7 @@ class Notifier:
 
     Args:
         reports_misses: called with whether any node wants key-miss events.
+        is_replica_of: returns whether Redis Cluster clients see this node as a replica of a shard.
     """
 
     def __init__(
@@ -68,7 +69,9 @@ class Notifier:
         peer_messages: PeerMessages,
         feed: Feed,
         reports_misses: Callable[[bool], None],
+        is_replica_of: Callable[[int], bool] = lambda _shard: False,
     ) -> None:
+        self._is_replica_of = is_replica_of
         self._channels = channels
         self._peer_messages = peer_messages
         self._feed = feed
@@ -135,7 +138,7 @@ class Notifier:
                 self._peer_messages.send(peer, Events(shard, matching))
 
     def _on_events(self, peer: str, message: Events) -> None:
-        self._deliver(message.events, standalone_only=True)
+        self._deliver(message.events, standalone_only=not self._is_replica_of(message.shard))
 
     def _deliver(self, events: list[Event], *, standalone_only: bool) -> None:
         mask, deliver = self._mask, self._channels.deliver
