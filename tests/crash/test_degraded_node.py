@@ -7,6 +7,16 @@ import shutil
 from pathlib import Path
 
 from tests.support.cluster import running_cluster, wait_until
+from tests.support.sentinel import agreed_master, enable_sentinel
+
+
+def test_a_degraded_sentinel_master_is_replaced(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, shards=1, start=False, ELECTION_TIMEOUT_MS="1000") as cluster:
+        enable_sentinel(cluster.nodes)
+        cluster.start()
+        master = agreed_master(cluster.nodes)
+        master.call("CONFIG", "SET", "maxmemory", "1")
+        wait_until(lambda: agreed_master(cluster.nodes) is not master, "another node is the master")
 
 
 def test_status_names_the_cause_while_writes_continue_through_every_node(tmp_path: Path) -> None:

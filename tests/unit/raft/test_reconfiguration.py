@@ -82,6 +82,12 @@ def test_the_leader_transfers_leadership_to_a_healthy_voter_instead_of_removing_
     assert step("abcd", "bcd", b=DEAD) == TransferTo("c")
 
 
+def test_a_leader_that_is_removed_prefers_a_successor_that_is_not_degraded() -> None:
+    degraded = HEALTHY._replace(is_degraded=True)
+    assert step("abcd", "bcd", b=degraded) == TransferTo("c")
+    assert step("abcd", "bcd", b=degraded, c=degraded, d=degraded) == TransferTo("b")
+
+
 def test_a_new_epoch_is_recorded_and_an_older_map_changes_nothing() -> None:
     assert step("abc", "abc", epoch=3) == configuration("abc", epoch=3)
     assert isinstance(step("abc", "ab", epoch=1), Wait)
