@@ -56,15 +56,13 @@ def specs() -> list[Spec]:
 
 def extreme_command(rng: Random, spec: Spec) -> list[bytes]:
     """Returns a call of `spec`. Most of its arguments are ordinary, so that the extreme ones get past validation."""
-    while True:
-        rate = rng.choice((0.2, 0.5))
-        words = spec.name.upper().encode().split(b"|")
-        for argument in _arguments(spec):
-            words += _words(rng, spec, argument, rate)
-        if len(words) < abs(spec.arity) or rng.randrange(20) == 0:
-            words += rng.choices(POOLS["string"], k=max(1, abs(spec.arity) - len(words)))
-        if spec.arity_ok(len(words)):
-            return words
+    rate = rng.choice((0.2, 0.5))
+    words = spec.name.upper().encode().split(b"|")
+    for argument in _arguments(spec):
+        words += _words(rng, spec, argument, rate)
+    if len(words) < abs(spec.arity) or rng.randrange(20) == 0:
+        words += rng.choices(POOLS["string"], k=max(1, abs(spec.arity) - len(words)))
+    return words[: spec.arity] if spec.arity > 0 else words
 
 
 @cache
