@@ -7,17 +7,21 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 import redis
 
-from respkv.admin.client import ClientError
+from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import files, restorer, target
+from respkv.admin.transfer.copying import copy_file
 from respkv.admin.transfer.pipeline import Pipeline
+from respkv.admin.transfer.unsupported import Unsupported
 from respkv.cli import transfer
 from respkv.cluster.slots import slot_of
 from respkv.config import ConfigError
 from respkv.keyspace import rdb
+from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING
 from respkv.resp.encoder import encode_commands
@@ -131,6 +135,25 @@ def test_a_key_that_is_created_while_its_pieces_are_sent_is_kept(
     monkeypatch.setattr(Pipeline, "send", send_during_a_write)
     assert run(backup, keeps_existing=True) == (0, "21 keys copied, 1 existing key kept\n")
     assert (client.dbsize(), client.lrange("list", 0, -1)) == (22, [b"own"])
+
+
+def test_a_user_without_read_commands_can_import_large_values(client: redis.Redis, backup: Path, port: int) -> None:
+    client.execute_command("ACL SETUSER writer on >secret ~k* ~list* ~text +@all -@read +dbsize")
+    with backup.open("rb") as file:
+        nodes = [Address.parse(f"redis://writer:secret@{HOST}:{port}")]
+        assert copy_file(file, nodes, Mock(), Unsupported(Mock(), skips=False), replaces=False) == 22
+    assert_complete(client)
+
+
+def test_a_hash_whose_field_expires_too_late_is_unsupported(client: redis.Redis, run: Import, tmp_path: Path) -> None:
+    with (tmp_path / "valkey.rdb").open("wb") as output:
+        writer = files.Writer(output, VALKEY_VERSION)
+        fields = b"\x16\x01\x01f\x01v" + (1 << 50).to_bytes(8, "little")
+        writer.add(0, b"hash", 0, rdb.with_footer([fields], VALKEY_VERSION))
+        writer.add(0, b"a", 0, rdb.dump(STRING, b"1"))
+        writer.close()
+    status, output = run(tmp_path / "valkey.rdb", skips_unsupported=True)
+    assert (status, "skipping 1 key of type hash" in output, client.keys()) == (0, True, [b"a"])
 
 
 def test_an_existing_library_is_kept(client: redis.Redis, backup: Path, run: Import) -> None:

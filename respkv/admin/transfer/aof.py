@@ -61,10 +61,11 @@ def complete_end(data: bytes | mmap, start: int) -> int:
         except _Truncated:
             break
         name = words[0].upper() if words else b""
+        # Redis 6.2 logs a lone EXEC after an XREADGROUP that changes nothing. Only a log without its start begins so.
+        if (name == b"MULTI" and in_transaction) or (name == b"EXEC" and at == start):
+            raise _corrupt(at)
         if name in (b"MULTI", b"EXEC"):
-            if in_transaction == (name == b"MULTI"):
-                raise _corrupt(at)
-            in_transaction = not in_transaction
+            in_transaction = name == b"MULTI"
         at = after
         if not in_transaction:
             end = at

@@ -20,7 +20,7 @@ from typing import IO, Final, NamedTuple, Protocol
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
-from respkv.keyspace.rdb.values import VALKEY_VERSION, skip_value
+from respkv.keyspace.rdb.values import VALKEY_VERSION, ExpiryTooLate, skip_value
 
 MAGIC: Final = b"REDIS"
 _MAGICS: Final = {MAGIC: 4, b"VALKEY": 3}
@@ -202,7 +202,10 @@ def _skip_any_value(code: int, source: Reader) -> str:
         _skip_array(source)
         return "type array"
     source.longest_bytes = 0
-    skip_value(code, source)
+    try:
+        skip_value(code, source)
+    except ExpiryTooLate:
+        return "type hash with a field that expires after the year 4199"
     return (
         f"a size, or with an element, above {VALUE_BYTES_MAX >> 20} MiB"
         if source.longest_bytes > VALUE_BYTES_MAX

@@ -79,17 +79,17 @@ class Restorer:
         return is_new
 
     def _restore_string(self, key: Key, value: bytes) -> None:
-        if len(value) <= _ATOMIC_STRING_BYTES_MAX or self._on_existing == "keep":
-            condition = () if self._on_existing == "replace" else ("NX",)
-            self._submit(key, ("SET", key.name, value, *condition, *(("PXAT", key.expire_ms) if key.expire_ms else ())))
-        elif self._on_existing == "fail" and self._call(key, "EXISTS", key.name):
-            self._finish(key, exists=True)
-        else:
-            self._target.add(key.position.database, ("SET", key.name, value), key.position)
+        replaces, database = self._on_existing == "replace", key.position.database
+        is_huge = len(value) > _ATOMIC_STRING_BYTES_MAX and self._on_existing != "keep"
+        if is_huge and (replaces or self._call(key, "EXISTS", key.name) == 0):
+            self._target.add(database, ("SET", key.name, value), key.position)
             if key.expire_ms:
-                self._target.add(key.position.database, ("PEXPIREAT", key.name, key.expire_ms), key.position)
+                self._target.add(database, ("PEXPIREAT", key.name, key.expire_ms), key.position)
             self._target.flush()
             self._finish(key, exists=False)
+        else:
+            expiry = ("PXAT", key.expire_ms) if key.expire_ms else ()
+            self._submit(key, ("SET", key.name, value, *expiry, *(() if replaces else ("NX",))))
 
     def _restore_collection(self, key: Key) -> None:
         staging, replaces = staging_key(key.name), self._on_existing == "replace"
@@ -107,12 +107,16 @@ class Restorer:
         self._finish(key, exists=exists)
 
     def _call(self, key: Key, *command: Any) -> Any:
-        """Returns the reply to a command in the database of `key`. Any error but a missing key raises ClientError."""
+        """Returns the reply to a command in the database of `key`.
+
+        An error reply raises ClientError, unless it is for a missing key, or for EXISTS, which only saves work and
+        which a user who may only write cannot run.
+        """
         replies = []
 
         def on_reply(reply: Any) -> bool:
             replies.append(reply)
-            return not isinstance(reply, hiredis.ReplyError) or str(reply) == "ERR no such key"
+            return not isinstance(reply, hiredis.ReplyError) or command[0] == "EXISTS" or "no such key" in str(reply)
 
         self._target.add(key.position.database, command, key.position, on_reply=on_reply)
         self._target.flush()

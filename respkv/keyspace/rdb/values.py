@@ -58,6 +58,10 @@ VALKEY_VERSION: Final = 80
 """The first RDB version that belongs to Valkey."""
 
 
+class ExpiryTooLate(BadFormat):
+    """A hash field expires later than Redis and respkv allow; Valkey allows that. The whole value has been read."""
+
+
 class Value(NamedTuple):
     """A decoded value. `content` is `bytes` for a string, a list for a list or set, a dict for a hash or sorted set,
     and `[metadata, entries, consumer group state]` for a stream."""
@@ -172,8 +176,10 @@ def _hash(source: Reader) -> dict[bytes, bytes]:
 def _with_expiries(rows: list[tuple[bytes, bytes, int]]) -> Value:
     """Builds a hash from triples of field, value and expiry. An expiry of 0 or less means none."""
     content = {field: value for field, value, _ in rows}
-    if len(content) != len(rows) or any(at_ms > _EXPIRY_MAX for _, _, at_ms in rows):
+    if len(content) != len(rows):
         raise BadFormat
+    if any(at_ms > _EXPIRY_MAX for _, _, at_ms in rows):
+        raise ExpiryTooLate
     return Value(HASH, content, {field: at_ms for field, _, at_ms in rows if at_ms > 0})
 
 

@@ -59,6 +59,10 @@ def test_commands_that_are_logged_without_being_writes_are_accepted(text: str) -
     assert replay(f"{text}; SET a 1") == {b"a": b"1"}
 
 
+def test_an_exec_without_multi_is_ignored() -> None:
+    assert replay("SET a 1; EXEC; INCR a") == {b"a": b"2"}
+
+
 def test_a_key_with_an_unsupported_name_takes_part_in_the_replay() -> None:
     long = "k" * 70_000
     assert replay(f"SET {long} {long}; APPEND {long} x; RENAME {long} a") == {b"a": f"{long}x".encode()}
