@@ -271,12 +271,12 @@ def _expect_one_element(controls: Migrations, client: RawClient, key: str) -> No
 
 
 def _connect_to_leader_of_two_shards(controls: Migrations, target: int) -> RawClient:
-    """Stages a key of shard 1. Returns a cluster client of `c`, for which KEYS covers the shards 1 and 2."""
+    """Stages a key of shard 1. Returns a cluster client of `c`, for which SCAN covers the shards 1 and 2."""
     controls.call("c", "SET s{m} 0")
     controls.transfer_leadership(1, "c")
     controls.copy(target=target)
     client = controls.connect("c", cluster_view=True)
-    client.execute("MULTI", "INCR c{t}", "KEYS s{m}*")
+    client.execute("MULTI", "INCR c{t}", "SCAN 0 MATCH s{m}* COUNT 100000")
     return client
 
 
@@ -304,9 +304,9 @@ def exec_misses_the_gate(controls: Migrations) -> None:
     network.heal()
     controls.wait_for_map("c")
     controls.heal()
-    _, keys = client.receive()
-    if keys == []:
-        raise Broken("KEYS misses a key that has moved between two of its shards")
+    _, scanned = client.receive()
+    if scanned == [b"0", []]:
+        raise Broken("SCAN misses a key that has moved between two of its shards")
 
 
 # -- blocked clients
