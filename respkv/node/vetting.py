@@ -15,6 +15,7 @@ The checks are pairwise (`respkv.node.claims`), so a restarting node needs no mo
 | a peer has seen a later run of the directory | the node stops; the peer keeps running                            |
 | two histories, either could be the cluster's | the link is blocked; a node that a majority contradicts stops     |
 | the directory is a copy of another node's    | the node waits, and stops unless every node has an identical copy |
+| empty founders have started a second cluster | they stop, even as a majority (`respkv.node.refounding`)          |
 
 *Empty directories.* With one or two replicas per shard, no leader can be elected to *refill* an empty directory with
 the data, and the node would create its shards again, empty. Its replicas are therefore suspended until every peer has

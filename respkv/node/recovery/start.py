@@ -1,4 +1,4 @@
-"""Refuses to start a half-recovered directory, and detaches a copy of a member's directory from its cluster.
+"""Refuses to start an unsuitable or half-recovered directory, and detaches a copy of a member's from its cluster.
 
 `respkv recover` is the offline command that rewrites the surviving data directories of a cluster which has lost its
 majority. A directory is *half-recovered* if that command was interrupted in it.
