@@ -16,7 +16,6 @@ from tests.sim.world import World
 
 SETTLE_S = 30.0
 REPLY_S = 10.0
-VOTERS_MIN = 3  # a smaller shard needs the degraded node for its majority
 
 
 def degrade(node: SimNode, share: float = 0.9) -> None:
@@ -68,11 +67,11 @@ def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
     topology, leader = world.cluster_map.topology, world.leader_of(shard)
     if shard not in {topology.slots[slot] for slot in range(SLOTS)} or name not in world.nodes:
         return True
-    if leader is None:
-        return False
-    if len(leader.group.configuration.voters) < VOTERS_MIN:
+    voters = set(world.cluster_map.placement[shard] if leader is None else leader.group.configuration.voters)
+    healthy = {replica.node for replica in world.replicas_of(shard) if replica.node != victim.name}
+    if 2 * len(voters & healthy) <= len(voters):  # a small shard, or one with a lost machine
         return True
-    if leader.node == victim.name or not is_written(world, world.nodes[name], shard):
+    if leader is None or leader.node == victim.name or not is_written(world, world.nodes[name], shard):
         return False
     world.event_log.counts["writable despite a degraded node"] += 1
     return True
