@@ -121,15 +121,8 @@ def repair(directory: Path) -> None:
     assert "n3 differs from the majority" in output
     assert "n1, n2, n3 match" in output.splitlines()[-1]
 
-    def is_rejected() -> bool:
-        try:
-            site["n1"].call("SET", "key", "value")
-        except ClientError as error:
-            return error.code == "MISCONF"
-        return False
-
     site["n1"].call("CONFIG", "SET", "disk-headroom-bytes", MORE_THAN_ANY_DISK)
-    wait_until(is_rejected, "n1 rejects writes")
+    wait_until(lambda: b"degraded:disk" in site["n1"].call("INFO", "respkv"), "n1 is degraded")
     site.follow("Full disk")
     site["n1"].check_keys()
 
