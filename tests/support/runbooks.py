@@ -114,7 +114,8 @@ class Site:
 
     def variables(self, machine: Machine) -> dict[str, str]:
         """Returns the variables that the manual asks the operator to set."""
-        variables = {"NODE": machine.name, "HOST": machine.host, "SECRET": SECRET, "NEW_SECRET": NEW_SECRET}
+        secret = NEW_SECRET if "Rotate the secret" in self.followed else SECRET
+        variables = {"NODE": machine.name, "HOST": machine.host, "SECRET": secret, "NEW_SECRET": NEW_SECRET}
         return variables | dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH", "REDISCLI_AUTH"), PASSWORD)
 
     def run(self, name: str, script: str) -> str:
