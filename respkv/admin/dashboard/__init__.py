@@ -42,7 +42,7 @@ def _policy(page: str) -> str:
 def with_dashboard(
     metrics: _App,
     node: Address,
-    is_protected: Callable[[], bool],
+    remote_refusal: Callable[[], str | None],
     has_password: Callable[[], bool],
     addresses: Callable[[], list[Address]],
 ) -> _App:
@@ -51,7 +51,7 @@ def with_dashboard(
     Args:
         metrics: the application that serves the metrics.
         node: this node's client address.
-        is_protected: whether protected mode restricts the node to local clients.
+        remote_refusal: returns why only visitors on this machine are served, or None if all are.
         has_password: whether the default user needs a password.
         addresses: returns the addresses at which to query this node, in order of preference.
     """
@@ -76,8 +76,8 @@ def with_dashboard(
             return respond(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
         if is_page:
             return respond(start, "200 OK", "text/html", page)
-        if is_protected() and not is_local:
-            return respond(start, "403 Forbidden", "text/plain", errors.protected_mode().text)
+        if not is_local and (refusal := remote_refusal()):
+            return respond(start, "403 Forbidden", "text/plain", refusal)
         sample = _sample([_as_user(each, environ.get("HTTP_AUTHORIZATION", "")) for each in addresses()])
         error = sample["nodes"][0]["error"]
         if error.startswith(_AUTH_ERRORS):

@@ -7,9 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from respkv import errors
 from respkv.admin.client import Address
 from respkv.admin.dashboard import with_dashboard
 from respkv.config import Config, ConfigError
+from respkv.server.auth.access import Access
 from respkv.server.metrics.gauges import node_metrics
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.probes import with_probes
@@ -32,6 +34,18 @@ def _own_addresses(config: Config) -> list[Address]:
     return [plain]
 
 
+def remote_refusal(access: Access, config: Config) -> str | None:
+    """Returns why the dashboard serves no visitor from another machine, or None if it does.
+
+    It presents the node's own certificate, so it must not admit a visitor whom only a certificate would authenticate.
+    """
+    if access.is_protected:
+        return errors.protected_mode().text
+    if access.without_password and config.tls_port == config.port and config.tls_auth_clients == "yes":
+        return "clients of this node need a certificate, which the dashboard cannot check: set a password"
+    return None
+
+
 async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[], None]:
     """Starts the HTTP server in a thread and returns the function that stops it.
 
@@ -44,7 +58,7 @@ async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[]
         dashboard = with_dashboard(
             metrics,
             Address.local(config.bind_addresses[0], config.port),
-            is_protected=lambda: sources.access.is_protected,
+            remote_refusal=lambda: remote_refusal(sources.access, sources.config.config),
             has_password=lambda: not sources.access.without_password,
             addresses=lambda: _own_addresses(sources.config.config),
         )

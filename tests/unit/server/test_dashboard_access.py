@@ -1,0 +1,31 @@
+"""Which visitors from other machines the dashboard serves."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.admin.client import Address
+from respkv.admin.dashboard import with_dashboard
+from respkv.config import Config, Live
+from respkv.server.auth.access import Access
+from respkv.server.metrics.endpoint import remote_refusal
+
+
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [
+        ({"protected_mode": True}, "403"),
+        ({}, "200"),
+        ({"tls_port": 6379}, "403"),
+        ({"tls_port": 6379, "tls_auth_clients": "optional"}, "200"),
+        ({"tls_port": 6379, "requirepass": "secret"}, "200"),
+        ({"tls_port": 6380}, "200"),
+    ],
+)
+def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, status, monkeypatch) -> None:
+    monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: {"nodes": [{"error": ""}]})
+    config = Config(**{"bind": "0.0.0.0", "protected_mode": False} | options)
+    access, node, statuses = Access(Live(config), {}), Address("127.0.0.1", config.port), []
+    app = with_dashboard(None, node, lambda: remote_refusal(access, config), lambda: False, lambda: [node])
+    app({"PATH_INFO": "/overview", "REMOTE_ADDR": "192.0.2.1"}, lambda line, _headers: statuses.append(line[:3]))
+    assert statuses == [status]
