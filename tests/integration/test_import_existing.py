@@ -17,6 +17,7 @@ from respkv.admin.transfer import files, restorer, target
 from respkv.admin.transfer.copying import copy_file
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.users import restore_users
 from respkv.cli import transfer
 from respkv.cluster.slots import slot_of
 from respkv.config import ConfigError
@@ -25,7 +26,7 @@ from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING
 from respkv.resp.encoder import encode_commands
-from tests.support.running import HOST, respkv_cluster
+from tests.support.running import HOST, Wire, respkv, respkv_cluster
 
 ITEMS = [Random(number).randbytes(50) for number in range(6000)]
 TEXT = b"".join(ITEMS)
@@ -225,3 +226,13 @@ def test_keys_beyond_the_limits_are_unsupported(
     assert (status, output.count("cannot import 1 key"), client.dbsize()) == (1, 3, 0)
     status, output = run(tmp_path / "source", skips_unsupported=True)
     assert (status, output.count("skipping 1 key"), client.keys()) == (0, 3, [b"a"])
+
+
+def test_keeping_existing_users_still_closes_an_open_target(tmp_path: Path) -> None:
+    backup = b"user default off\nuser admin on >secret ~* &* +@all\n"
+    with respkv(tmp_path) as port:
+        assert restore_users(backup, Address(HOST, port), pytest.fail, keeps_existing=True) == 2
+        with Wire(port) as wire:
+            assert str(wire("SET key value")).startswith("NOAUTH")
+        admin = Address(HOST, port, "secret", "admin")
+        assert restore_users(b"user default on >other +@all\n", admin, pytest.fail, keeps_existing=True) == 0

@@ -36,16 +36,18 @@ def stored_users(file: IO[bytes]) -> bytes | None:
 def restore_users(text: bytes, address: Address, warn: Callable[[str], None], *, keeps_existing: bool = False) -> int:
     """Creates or replaces each user of the ACL file `text` at `address`, and returns their number. Raises ClientError.
 
-    Other users stay unchanged, and with `keeps_existing` all existing users do. The user `default` is skipped if
-    restoring it would remove the server's password.
+    Other users stay unchanged, and with `keeps_existing` all existing users do. The user `default` always exists:
+    it is restored if that protects an open server, and never if that would remove the server's password.
     """
     users = {name: rules for _, name, *rules in (line.split(b" ") for line in text.split(b"\n") if line)}
+    is_open = {b"on", b"nopass"} <= set(users.get(DEFAULT, ()))
+    is_target_open = not lacks_password(replace(address, user="", password=""))
     if keeps_existing:
         with Pipeline(address) as server:
             for name in server.call("ACL", "USERS"):
-                users.pop(name, None)
-    anonymous = replace(address, user="", password="")
-    if {b"on", b"nopass"} <= set(users.get(DEFAULT, ())) and lacks_password(anonymous):
+                if name != DEFAULT or is_open or not is_target_open:
+                    users.pop(name, None)
+    if is_open and DEFAULT in users and not is_target_open:
         warn("the user 'default' was not restored, because that would remove the password of the target")
         del users[DEFAULT]
     own_name = address.user.encode() or DEFAULT
