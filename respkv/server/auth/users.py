@@ -6,8 +6,8 @@ propose it as a compare-and-swap; on a conflict they retry from the winning vers
 among themselves, and as durable as any write. With `appendfsync everysec` or `no`, shard 0 can lose a version that a
 node still has. The next change then replaces shard 0's record with a version higher than both.
 
-No reply rests on the local copy alone, which may be outdated: a command that changes nothing here is proposed too, and
-one that fails here is repeated if shard 0 has a newer version.
+No reply rests on the local copy alone, which may be outdated: a command that fails or changes nothing here is repeated
+if shard 0 has a newer version.
 
 Nodes exchange `UsersRecord` and `UsersAck` messages. Both confirm the version that the sender *enforces*, which means
 that it uses those users to authenticate and authorize its clients.
@@ -62,7 +62,7 @@ SHARD: Final = 0
 Edit = Callable[[Users], tuple[Users, Reply]]
 """An ACL command as a function: takes the current users, and returns the new users and the command's reply.
 
-It may raise RespError, and may be called several times.
+It returns the same `Users` object if nothing changes. It may raise RespError, and may be called several times.
 """
 
 
@@ -212,12 +212,17 @@ class SharedUsers:
     async def _try_change(self, edit: Edit) -> Reply:
         access, lost = self._access, None
         while True:
+            users = access.users
             try:
-                changed, reply = edit(access.users)
+                changed, reply = edit(users)
             except RespError:
                 if await self._catch_up():
                     continue
                 raise
+            if changed is users:  # a new record would take precedence over the configured users from now on
+                if await self._catch_up():
+                    continue
+                return reply
             restriction = self._handle.restriction
             if restriction is not None and restriction.least <= Growth.FEW_BYTES:  # the record is small
                 raise RespError(restriction.error.text)

@@ -233,7 +233,7 @@ def acl_deluser(call: Call, shared_users: SharedUsers) -> Later:
 
     def edit(users: Users) -> tuple[Users, Reply]:
         remaining = users.without(names)
-        return remaining, len(users) - len(remaining)
+        return (remaining, len(users) - len(remaining)) if len(remaining) < len(users) else (users, 0)
 
     shared_users.change(edit, call.later_exclusive())
     return LATER

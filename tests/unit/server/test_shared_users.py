@@ -166,6 +166,18 @@ def test_deleting_a_user_that_only_shard_0_knows_deletes_it(tmp_path: Path) -> N
     asyncio.run(scenario())
 
 
+def test_deleting_nobody_leaves_the_configured_users_in_force(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        shard, answers = Shard(), []
+        node = Node(tmp_path, shard, user=("alice on >secret",))
+        call: Any = SimpleNamespace(args=[b"ACL", b"DELUSER", b"bob"], later_exclusive=lambda: answers.append)
+        acl_deluser(call, node.shared_users)
+        await run_loop(40)
+        assert (answers, shard.record.version) == ([0], 0)
+
+    asyncio.run(scenario())
+
+
 def test_a_rule_is_rejected_only_if_it_fails_on_the_current_users(tmp_path: Path) -> None:
     async def scenario() -> None:
         shard, answers = Shard(), []
