@@ -62,6 +62,10 @@ def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
             found.append(_stars(word))
             has_value = True
             continue
+        if is_secret(option := f"--{word.lower()}") and option in secret_flags:  # `respkv config set requirepass ...`
+            found.append(word)
+            flag, has_value = option, False
+            continue
         flags = list(_FLAG.finditer(word))
         match = next((each for each in flags if is_secret(each[1].lower())), flags[0] if flags else None)
         flag, has_value = (match[1].lower(), bool(match[2])) if match else ("", False)

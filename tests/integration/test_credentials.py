@@ -129,6 +129,8 @@ def test_only_secrets_are_masked() -> None:
     words = ["--requirepass pw", "--tls-key-file-pass pw", "--user al", ">pw", "--port 1", "-a", "pw", "file"]
     expected = ["--requirepass **", "--tls-key-file-pass pw", "--user **", "***", "--port 1", "-a", "**", "file"]
     assert masked(words, keep=["--tls-key-file-pass"]) == expected
+    line = "config set timeout 5 requirepass {} --url h:1"
+    assert masked(line.format("abc").split()) == line.format("***").split()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
