@@ -66,6 +66,13 @@ def load(
     values = combine(_from_files(file, includes, values, warnings), values)
     if values.get("port") == 0:
         values |= _tls_only_ports("port", values)
+    host = values.get("host", "")
+    if (
+        is_loopback(host)
+        and host not in ("127.0.0.1", "localhost")
+        and values.keys().isdisjoint(("bind", "join", NODES))
+    ):
+        warnings.append(ConfigWarning("host", "clients of 127.0.0.1 are not served; to keep them, add it to bind"))
     return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings))
 
 
@@ -364,8 +371,8 @@ def _resolve(values: dict[str, Any]) -> Config:
     else:
         if own.get("host") and "bind" not in own:
             own["bind"] = own["host"]
-            # A node that joins at a loopback address shares its machine with a member, which may need 127.0.0.1.
-            own["keeps_loopback"] = not (own.get("join") and is_loopback(own["host"]))
+            # With a loopback address, it may share its machine with a node that needs 127.0.0.1.
+            own["keeps_loopback"] = not is_loopback(own["host"])
         address = Config(bind=own.get("bind", Config.bind)).bind_addresses[0]
         host = own.get("host") or connect_host(address)
         ports = (own.get("port", Config.port), own.get("cluster_port", 0), own.get("peer_port", 0))

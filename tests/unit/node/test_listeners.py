@@ -9,6 +9,7 @@ import os
 import socket
 import ssl
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -75,8 +76,9 @@ def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(
 @pytest.mark.parametrize(
     ("flags", "is_taken", "expected"),
     [
-        ({"host": "127.0.0.2"}, False, {"127.0.0.1", "127.0.0.2"}),
-        ({"host": "127.0.0.2"}, True, {"127.0.0.2"}),
+        ({"host": "192.0.2.1"}, False, {"127.0.0.1", "127.0.0.2"}),
+        ({"host": "192.0.2.1"}, True, {"127.0.0.2"}),
+        ({"host": "127.0.0.2"}, False, {"127.0.0.2"}),
         ({"host": "127.0.0.1"}, False, {"127.0.0.1"}),
         ({"host": "127.0.0.2", "bind": "127.0.0.2"}, False, {"127.0.0.2"}),
         ({"host": "127.0.0.2", "join": "127.0.0.1:1", "cluster-secret": "s"}, False, {"127.0.0.2"}),
@@ -86,6 +88,8 @@ def test_host_without_bind_keeps_the_loopback_listeners(
     flags: dict[str, str], is_taken: bool, expected: set[str]
 ) -> None:
     config = load(environ={}, flags=flags | {"port": str(free_ports(1))})
+    assert any("127.0.0.1" in each.reason for each in config.warnings) == (flags == {"host": "127.0.0.2"})
+    config = replace(config, bind=config.bind.replace("192.0.2.1", "127.0.0.2"))  # an address that this machine has
     ports = config.port, config.cluster_port
 
     async def bound() -> set[tuple[str, int]]:
