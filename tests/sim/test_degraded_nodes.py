@@ -148,6 +148,15 @@ def test_failover_to_a_degraded_node_is_refused(cluster: Cluster) -> None:
     assert cluster.leadership == leadership
 
 
+def test_failover_works_if_all_nodes_are_degraded(cluster: Cluster) -> None:
+    for name in "abc":
+        cluster.run_short(name, "disk")
+    cluster.world.run(HANDOVER_S)
+    assert cluster.call("a", "FAILOVER TO host-b 1") == "+OK"
+    cluster.world.run(0.5)
+    assert cluster.leadership[0] == "b"
+
+
 @pytest.mark.parametrize(("degraded", "healthy"), ["bc", "cb"])
 def test_a_healthy_node_wins_the_election(cluster: Cluster, degraded: str, healthy: str) -> None:
     cluster.run_short(degraded, "disk")

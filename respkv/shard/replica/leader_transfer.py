@@ -85,9 +85,9 @@ class LeaderTransfers:
             group.transfer(target)
 
     def degraded_successor(self, to: str | None = None) -> str | None:
-        """Returns the node to which `start(to)` would transfer leadership if that node is degraded, otherwise None."""
-        target = self._successor(to)
-        return target if target in self._group.degraded else None
+        """Returns the node to which `start(to)` would transfer leadership if only that one is degraded, else None."""
+        target, degraded = self._successor(to), self._group.degraded
+        return target if target in degraded and self._node not in degraded else None
 
     def start(self, to: str | None = None) -> bool:
         """Transfers leadership to node `to`, or else to the group's `successor`. Returns whether it started.
