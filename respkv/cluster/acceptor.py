@@ -59,7 +59,7 @@ class Acceptor:
         if not first:
             return
         context = self.tls.listens if first == TLS_RECORD else None
-        if context is None and not self.tls.allows(is_tls=False):
+        if context is None and not self.tls.allows_plaintext:
             self._failures.refused("the peer does not use TLS, but tls-cluster is yes on this node", address)
             return
         try:

@@ -166,7 +166,7 @@ class Peers:
         """Uses these settings for new links, and replaces the links that differ from them in the use of TLS."""
         self._connector.use_tls(tls)
         for name, link in (self.links | self._blocked).items():
-            if not link.is_tls and not tls.allows(is_tls=False):
+            if not link.is_tls and not tls.allows_plaintext:
                 self.close(name, "tls-cluster has changed to yes")
 
     def latest_failures(self) -> Mapping[str, Failure]:
@@ -308,7 +308,7 @@ class Peers:
         name, version = hello.node, link.greeting.version
         if name == self._node or (version == FIRST_VERSION and link.dialed not in {None, name}):
             return f"unexpected node {name!r}"
-        if not link.is_tls and not self._connector.tls.allows(is_tls=False):
+        if not link.is_tls and not self._connector.tls.allows_plaintext:
             return "tls-cluster has changed to yes during the handshake"
         if self._map.is_standalone and link.greeting.dialed not in {None, self._node}:
             return f"node {name} of another cluster expects its member {link.greeting.dialed} at this address"

@@ -68,9 +68,9 @@ class PeerTls(NamedTuple):
     dials: ssl.SSLContext | None = None
     listens: ssl.SSLContext | None = None
 
-    def allows(self, *, is_tls: bool) -> bool:
-        """Whether a new link may use TLS (`is_tls`) or plaintext."""
-        return self.mode != ("no" if is_tls else "yes")
+    @property
+    def allows_plaintext(self) -> bool:
+        return self.mode != "yes"
 
 
 def peer_contexts(config: Config) -> PeerTls:

@@ -32,7 +32,7 @@ from respkv.server.commands.backup import BackupSnapshots
 from respkv.server.commands.client_lines import client_line
 from respkv.server.dispatch.batched import BatchedRoute
 from respkv.server.dispatch.blocking import route_restore
-from respkv.server.dispatch.cluster_view import ClusterView
+from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.general import GeneralRoute
@@ -129,7 +129,7 @@ class Server:
         self.router = SlotRouter(
             topology, node, self.handles, peers.links, self.endpoints.moved, self._has_transactions
         )
-        self.cluster_view = ClusterView(self.router)
+        self.cluster_view = ViewRouter(self.router)
         self.cross_shard = CrossShard(node, self.handles, self.router.ownership, peers.send, self.router.is_reachable)
         self.acks = Acks(node, self.handles, peers.send)
         self.evictor = Evictor(node, self.handles, self.replicas, self._broadcast, self.timekeeper.latency.note)
@@ -201,7 +201,7 @@ class Server:
             Changes: self.changes,
             Channels: self.channels,
             ClientRegistry: self.clients,
-            ClusterView: self.cluster_view,
+            ViewRouter: self.cluster_view,
             CrossShardRoute: self.cross_shard_route,
             Cuts: self.cross_shard.cuts,
             DebugFlags: self.debug_flags,

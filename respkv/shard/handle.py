@@ -34,7 +34,7 @@ from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Admission, Origin, Resource, Restriction, strictest
+from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
@@ -320,12 +320,12 @@ class ShardHandle:
         """The size of all writes that have no outcome yet, for back-pressure."""
         return self.batcher.size + self.inflight.pending_bytes
 
-    def refuse(self, resource: Resource, restriction: Restriction | None, origin: Origin = "node") -> None:
+    def refuse(self, resource: Resource, restriction: Restriction | None, level: Level = "node") -> None:
         """Sets which commands are rejected because of `resource`, such as a full disk; None lifts the restriction.
 
         If several resources have a restriction, the strictest one applies.
         """
-        if self.admission.record(resource, origin, restriction):
+        if self.admission.record(resource, level, restriction):
             self._update_restrictions(resource)
 
     def waive(self, is_waived: bool) -> None:

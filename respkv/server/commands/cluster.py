@@ -25,7 +25,7 @@ from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, Simple, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
-from respkv.server.dispatch.cluster_view import ClusterView
+from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 
@@ -62,7 +62,7 @@ def _ranges(router: SlotRouter, shards: list[Shard]) -> list[tuple[int, int]]:
     history=("4.0.0 Returns the IDs of nodes", "7.0.0 Returns additional addresses of nodes"),
     deprecated="7.0.0 `CLUSTER SHARDS`",
 )
-def cluster_slots(call: Call, router: SlotRouter, endpoints: Endpoints, view: ClusterView) -> Reply:
+def cluster_slots(call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter) -> Reply:
     view.map_sent(call.session)
     led = router.masters()
     rows: list[list[Any]] = []
@@ -91,7 +91,7 @@ def _slot_node(call: Call, router: SlotRouter, endpoints: Endpoints, name: str) 
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints, view: ClusterView) -> Reply:
+def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter) -> Reply:
     """Returns one entry per shard that owns slots, in order. A node appears in the entry of each of its replicas."""
     view.map_sent(call.session)
     return [
@@ -155,7 +155,7 @@ def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_nodes(call: Call, router: SlotRouter, endpoints: Endpoints, view: ClusterView) -> Reply:
+def cluster_nodes(call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter) -> Reply:
     view.map_sent(call.session)
     led = router.masters()
     return Verbatim(

@@ -17,7 +17,7 @@ from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.call import Call, Later
-from respkv.server.dispatch.cluster_view import ClusterView
+from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.execution import Execution, MultiStepCall
 from respkv.server.dispatch.handlers import Handlers
@@ -78,7 +78,7 @@ def exec_(
     live: Live,
     router: SlotRouter,
     cross_shard: CrossShardRoute,
-    view: ClusterView,
+    view: ViewRouter,
     access: Access,
     hooks: Hooks,
     monitors: Monitors,

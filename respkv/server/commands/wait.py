@@ -22,7 +22,7 @@ from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.dispatch.cluster_view import ClusterView
+from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.host.acks import Acks
 from respkv.server.routing import SlotRouter
@@ -44,7 +44,7 @@ _FOREVER = float("inf")
     summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )
-def wait(call: Call, router: SlotRouter, view: ClusterView, clients: ClientRegistry, acks: Acks) -> Later:
+def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks) -> Later:
     return _start(call, router, view, clients, acks, integer(call.args[1]), call.args[2], lambda count: count)
 
 
@@ -61,9 +61,7 @@ def wait(call: Call, router: SlotRouter, view: ClusterView, clients: ClientRegis
     summary="Wait until leaders and replicas have this connection's writes on disk",
     syntax="numlocal:integer numreplicas:integer timeout:integer",
 )
-def waitaof(
-    call: Call, live: Live, router: SlotRouter, view: ClusterView, clients: ClientRegistry, acks: Acks
-) -> Later:
+def waitaof(call: Call, live: Live, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks) -> Later:
     """Waits as WAIT does. It requires `appendfsync always`, so that a replica acknowledges only what is on disk."""
     integer_between(call.args[1], 0, 1)
     required = at_least(0, call.args[2], "value is out of range, must be positive")
@@ -77,7 +75,7 @@ def waitaof(
 def _start(
     call: Call,
     router: SlotRouter,
-    view: ClusterView,
+    view: ViewRouter,
     clients: ClientRegistry,
     acks: Acks,
     required: int,
@@ -104,7 +102,7 @@ def _start(
     return LATER
 
 
-def _written_shards(call: Call, router: SlotRouter, view: ClusterView) -> list[ShardHandle]:
+def _written_shards(call: Call, router: SlotRouter, view: ViewRouter) -> list[ShardHandle]:
     """Returns the shards that the connection may have written to. Raises RespError if there are none."""
     if not call.session.cluster_view:
         return router.owning_handles

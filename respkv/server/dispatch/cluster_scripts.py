@@ -13,7 +13,7 @@ from respkv import errors
 from respkv.commands.core.table import spec_keys
 from respkv.reply import Reply
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.dispatch.cluster_view import ClusterView
+from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard, is_restricted_script
 from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
@@ -29,7 +29,7 @@ from respkv.shard.state.scripts import runs_scripts
 class ClusterScripts:
     """Chooses the route of the scripts of the cluster view."""
 
-    def __init__(self, view: ClusterView, cross_shard: CrossShardRoute) -> None:
+    def __init__(self, view: ViewRouter, cross_shard: CrossShardRoute) -> None:
         self._view = view
         self._cross_shard = cross_shard
 

@@ -37,7 +37,7 @@ _POSITIONS: Final = 1 << 42  # `respkv.keyspace.cursor` uses the lower bits of a
 _TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaScript number
 
 
-class ClusterView:
+class ViewRouter:
     """Remembers which shards this node has been the master of, and routes keyless commands accordingly.
 
     A *generation* is a number that grows whenever this node ceases to be the master of some slots.

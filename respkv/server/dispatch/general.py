@@ -43,7 +43,7 @@ from respkv.server.clients.slow_path import IN_TRANSACTION, OTHER_DATABASE
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait, Submit
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.cluster_scripts import ClusterScripts
-from respkv.server.dispatch.cluster_view import ClusterView
+from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.cross_shard_wait import CrossShardWait
 from respkv.server.dispatch.fanout import FanOutCall
@@ -100,7 +100,7 @@ class GeneralRoute:
         router: SlotRouter,
         gate: Gate,
         cross_shard: CrossShardRoute,
-        view: ClusterView,
+        view: ViewRouter,
         access: Access,
         hooks: Hooks,
         timekeeper: Timekeeper,

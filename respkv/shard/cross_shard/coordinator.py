@@ -42,7 +42,7 @@ from respkv.shard.cross_shard.messages import (
     Unavailable,
 )
 from respkv.shard.cross_shard.pacer import RoundPacer
-from respkv.shard.cross_shard.round import DISCONNECTED, Branch, Deferred, Member, Round
+from respkv.shard.cross_shard.round import DISCONNECTED, Branch, Deferred, Round, TransactionState
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
@@ -67,7 +67,7 @@ class Coordinator:
     returns whether a node is this one or is connected to it.
 
     Attributes:
-        members: the transactions of the current run, by position. Those of earlier runs remain until they are replaced.
+        states: the transactions of the current run, by position. Those of earlier runs remain until they are replaced.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class Coordinator:
         self._slot_epochs: dict[int, int] = {}  # by shard, as of the start of the round's first transaction
         self._decided: Round | None = None  # its entry may have been proposed, and has not been applied
         self._decided_in = -1  # the term
-        self.members: defaultdict[int, Member] = defaultdict(Member)
+        self.states: defaultdict[int, TransactionState] = defaultdict(TransactionState)
         self._unavailable: dict[int, str] = {}  # with the cause
         self._unreachable_since: dict[int, int] = {}  # the tick at which a transaction first found no leader
         self._ticks = 0
@@ -112,7 +112,7 @@ class Coordinator:
     def refusal(self, shard: int, position: int) -> RespError:
         """Returns the error for the transaction at `position`, which needs the unavailable `shard`."""
         cause = self._unavailable.get(shard) if self._leader_of(shard) is not None else None
-        return self.members[position].refusal(shard, cause or "has no reachable leader")
+        return self.states[position].refusal(shard, cause or "has no reachable leader")
 
     def _participant_for(self, shard: int) -> str | None:
         """Returns the node to which a transaction's commands for `shard` go, or None if the shard is unavailable."""
@@ -142,7 +142,7 @@ class Coordinator:
             raise ValueError(f"invalid command {args[0]!r} for shard {shard}")
         if self._round is None:
             # The handle's `wake` can be reassigned, so it is looked up at each call.
-            self._round = Round(db.suspender, self.members, self._send, lambda: self._home.wake())  # noqa: PLW0108
+            self._round = Round(db.suspender, self.states, self._send, lambda: self._home.wake())  # noqa: PLW0108
         branch = self._round.branches.get(shard)
         if branch is None:
             node = self._participant_for(shard)

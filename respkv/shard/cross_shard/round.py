@@ -49,7 +49,7 @@ DISCONNECTED: Final = "has lost its connection to shard 0"
 
 
 @dataclass(slots=True)
-class Member:
+class TransactionState:
     """What a round needs to know about one of its transactions.
 
     Attributes:
@@ -105,7 +105,7 @@ class Round:
     """Sends the requests of one round to its participants, and collects their responses.
 
     `suspender` suspends the execution of the log entry's commands while responses are outstanding, and `wake` schedules
-    its resumption. `members` has the transactions by position.
+    its resumption. `states` has the transactions by position.
 
     Attributes:
         id: random, so that it is unique across coordinators, restarts and restored backups.
@@ -114,12 +114,12 @@ class Round:
     """
 
     def __init__(
-        self, suspender: Suspender, members: Mapping[int, Member], send: Send, wake: Callable[[], None]
+        self, suspender: Suspender, states: Mapping[int, TransactionState], send: Send, wake: Callable[[], None]
     ) -> None:
         self.id = ANNOUNCING_ROUNDS_FROM + (random.getrandbits(61) >> 1)
         self.branches: dict[int, Branch] = {}
         self._suspender = suspender
-        self._members = members
+        self._states = states
         self._send = send
         self._wake = wake
         self._failure: tuple[int, RespError] | None = None
@@ -173,7 +173,7 @@ class Round:
             for position, size in zip(branch.positions[start:], sizes, strict=True):
                 totals[position] += size
         for position, size in totals.items():
-            if size + self._members[position].local_bytes > reply_limit.REPLY_BYTES_MAX:
+            if size + self._states[position].local_bytes > reply_limit.REPLY_BYTES_MAX:
                 self.fail(position, RespError(reply_limit.too_large().text))
 
     def _request(self, branch: Branch, is_last: bool) -> None:
@@ -215,9 +215,9 @@ class Round:
             self._wake()
 
     def lose(self, branch: Branch, cause: str) -> None:
-        """Aborts the round because a participant has failed. `cause` is as in `Member.refusal`."""
+        """Aborts the round because a participant has failed. `cause` is as in `TransactionState.refusal`."""
         position = branch.position_of(len(branch.replies))
-        self.fail(position, self._members[position].refusal(branch.shard, cause))
+        self.fail(position, self._states[position].refusal(branch.shard, cause))
 
     # -- events
 

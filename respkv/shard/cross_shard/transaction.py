@@ -24,7 +24,7 @@ from respkv.shard.cross_shard import commands
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.cross_shard.ownership import Ownership, changes_data
-from respkv.shard.cross_shard.round import Deferred, Member
+from respkv.shard.cross_shard.round import Deferred, TransactionState
 from respkv.shard.cross_shard.steps import StreamStart, metered, step_of
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, STEP_OP
 from respkv.shard.protocol.runs import BY_OP, command_of, sent_by
@@ -53,7 +53,7 @@ class CrossShardTransaction:
         self._coordinator = coordinator
         self._position = position
         self._meter = Meter()
-        self._member = coordinator.members[position] = Member()
+        self._state = coordinator.states[position] = TransactionState()
         coordinator.begin_transaction()
 
     @property
@@ -68,7 +68,7 @@ class CrossShardTransaction:
             RespError: a shard is unavailable, and nothing has been executed.
             Ended: the transaction has failed, and what it has executed must be discarded.
         """
-        self._member.explains_refusal = transaction.explains_refusal
+        self._state.explains_refusal = transaction.explains_refusal
         for shard in self._others(transaction):
             if not self._coordinator.is_available(shard):
                 raise self._coordinator.refusal(shard, self._position)
@@ -134,14 +134,14 @@ class CrossShardTransaction:
     def _run_here(self, args: list[bytes]) -> Deferred:
         reply, size_before = self._local.run(args), self._meter.size
         metered(reply, self._meter)
-        self._member.local_bytes += self._meter.size - size_before
+        self._state.local_bytes += self._meter.size - size_before
         return lambda: reply
 
     def wait(self) -> None:
         """Waits until every submitted command has its reply. Raises `Ended` if the two-phase commit is aborted."""
         if self.is_remote:
             self._coordinator.wait()
-        self._member.local_bytes = 0
+        self._state.local_bytes = 0
 
 
 def _in_chunks(args: list[bytes]) -> Iterator[list[bytes]]:

@@ -20,14 +20,14 @@ from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import Ops, Run
 from respkv.shard.state.restriction import Restriction
 
-__all__ = ["Admission", "Origin", "Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
+__all__ = ["Admission", "Level", "Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
 
 Resource = Literal["disk", "files", "memory", "shard"]
 """What can cause writes to be refused. "files" means that the data files use too many file descriptors, and "shard"
 that a long script keeps the shard busy (BUSY).
 """
 
-Origin = Literal["node", "leader", "majority"]
+Level = Literal["node", "leader", "majority"]
 """Who lacks a resource: this node, the shard's leader, or so many voters that no majority has it."""
 
 
@@ -40,22 +40,22 @@ class Admission:
 
     def __init__(self) -> None:
         self.is_waived = False
-        self._recorded: dict[tuple[Resource, Origin], Restriction | None] = {}
+        self._recorded: dict[tuple[Resource, Level], Restriction | None] = {}
 
-    def record(self, resource: Resource, origin: Origin, restriction: Restriction | None) -> bool:
+    def record(self, resource: Resource, level: Level, restriction: Restriction | None) -> bool:
         """Sets or, with None, lifts a restriction. Returns whether that changed it."""
-        is_changed = self._recorded.get((resource, origin)) != restriction
-        self._recorded[resource, origin] = restriction
+        is_changed = self._recorded.get((resource, level)) != restriction
+        self._recorded[resource, level] = restriction
         return is_changed
 
     def is_short_of(self, resource: Resource) -> bool:
         """Whether this node itself lacks `resource`, even if the restriction is waived."""
         return self._recorded.get((resource, "node")) is not None
 
-    def in_force(self, resource: Resource, origins: Iterable[Origin] = get_args(Origin)) -> Restriction | None:
-        """Returns the strictest restriction for `resource` that comes from one of `origins` and is not waived."""
+    def in_force(self, resource: Resource, levels: Iterable[Level] = get_args(Level)) -> Restriction | None:
+        """Returns the strictest restriction for `resource` that comes from one of `levels` and is not waived."""
         waived = "node" if self.is_waived and resource != "shard" else None
-        return strictest(self._recorded.get((resource, origin)) for origin in origins if origin != waived)
+        return strictest(self._recorded.get((resource, level)) for level in levels if level != waived)
 
 
 def strictest(restrictions: Iterable[Restriction | None]) -> Restriction | None:
