@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -54,6 +55,7 @@ def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
     def is_secret(flag: str) -> bool:
         return flag not in keep and (flag in secret_flags or bool(_PASSWORD_FLAG.fullmatch(flag)))
 
+    names_options = ("config", "set") in pairwise(words)  # `respkv config set requirepass PASSWORD`
     found, flag, has_value = [], "", False
     for word in words:
         # A secret option takes all words up to the next flag: `--user alice on >password`, or an unquoted password.
@@ -62,7 +64,7 @@ def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
             found.append(_stars(word))
             has_value = True
             continue
-        if is_secret(option := f"--{word.lower()}") and option in secret_flags:  # `respkv config set requirepass ...`
+        if names_options and (option := f"--{word.lower()}") in secret_flags:
             found.append(word)
             flag, has_value = option, False
             continue

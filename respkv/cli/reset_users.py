@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from respkv.cli.output import print_error, say
-from respkv.cli.process import running_pid
+from respkv.cli.process import require_data_directory, running_pid
 from respkv.config import ConfigError
 from respkv.node.reset_users import REQUEST_FILE, TIMEOUT_S, Result
 
@@ -41,13 +41,10 @@ def run(directory: Path) -> int:
 
 def _require_running_node(directory: Path) -> None:
     try:
-        has_journal = any(path.name == "journal" for path in directory.iterdir())
+        next(directory.iterdir(), None)  # raises if it is missing or unreadable
     except OSError as error:
         raise ConfigError(str(directory), (error.strerror or str(error)).lower()) from None
-    if not has_journal:
-        node = min(directory.glob("node-*/"), default=None)
-        hint = "" if node is None else f", but it contains nodes: respkv reset-users {node}"
-        raise ConfigError(str(directory), f"not a node's directory{hint}")
+    require_data_directory(directory, "reset-users")
     if running_pid(directory) is None:
         raise ConfigError(str(directory), "no node runs in this directory; start it, and run this command again")
 

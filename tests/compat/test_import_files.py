@@ -230,8 +230,10 @@ def test_a_backup_can_include_users(sources: Sources, tmp_path: Path) -> None:
         assert full.stat().st_mode & 0o077 == 0
         assert "has no ACL users" in cli("import", plain, "--url", new.url, "--users", status=1)
         assert "were not restored" in cli("import", full, "--url", new.url)
-        assert "1 user restored" in cli("import", full, "--url", new.url, "--users", "--keep-existing")
-        assert "2 users restored" in cli("import", full, "--url", new.url, "--users", "--replace")
+        assert "2 users restored" in cli("import", full, "--url", new.url, "--users", "--keep-existing")
+        url = f"redis://:old@127.0.0.1:{new.port}"
+        assert "0 users restored" in cli("import", full, "--url", url, "--users", "--keep-existing")
+        assert "2 users restored" in cli("import", full, "--url", url, "--users", "--replace")
         assert new.client(password="old").acl_list() == old.client().acl_list()
     for program in PROGRAMS:  # they ignore the users
         loaded = sources.server("--dir", tmp_path, "--dbfilename", full.name, program=program)

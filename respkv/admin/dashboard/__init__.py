@@ -19,7 +19,6 @@ from importlib.resources import files
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from respkv import errors
 from respkv.address import is_loopback
 from respkv.admin.client import Address
 from respkv.admin.overview import Watcher
