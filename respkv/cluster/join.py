@@ -27,6 +27,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
         version: the newest cluster version (of the peer protocol and file formats) that the node supports.
         election_timeout_ms: must be the same on all nodes.
         tls_cluster: the node's option `tls-cluster`; empty from an older release.
+        lacks_credentials: the node's configuration has no `requirepass`, `user` or `aclfile`.
     """
 
     node: Node
@@ -35,6 +36,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     election_timeout_ms: int
     nonce: bytes
     tls_cluster: str = ""
+    lacks_credentials: bool = False
 
 
 def sign_request(secret: str, request: bytes) -> bytes:

@@ -94,6 +94,7 @@ def _ask(config: Config, member: Address) -> ClusterMap:
                 election_timeout_ms=config.election_timeout_ms,
                 nonce=os.urandom(16),
                 tls_cluster=config.tls_cluster,
+                lacks_credentials=not (config.requirepass or config.user or config.aclfile),
             )
         )
         reply = client.call("CLUSTER", "JOIN", request, sign_request(secret, request))

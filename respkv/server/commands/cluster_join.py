@@ -21,6 +21,7 @@ from respkv.config import Config, ConfigError
 from respkv.config.example import is_example_secret
 from respkv.config.live import Live
 from respkv.reply import Reply, RespError
+from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.membership.changes import Changes
 
@@ -37,11 +38,17 @@ log = structlog.get_logger()
     summary="Add a node that knows the cluster secret; sent by respkv server --join",
     syntax="request signature",
 )
-def cluster_join(call: Call, live: Live, changes: Changes, maps: MapStore, peers: Peers) -> Reply | Later:
+def cluster_join(
+    call: Call, live: Live, changes: Changes, maps: MapStore, peers: Peers, access: Access
+) -> Reply | Later:
     data, signature = call.args[2:]
     config = live.config
     secret = _secret_that_signed(call, live, data, signature)
     request = _parse(data, config, maps.current)
+    if request.lacks_credentials and not access.open and not access.is_default_replicated:
+        raise errors.generic(
+            "the new node would admit clients without a password; give it the cluster's requirepass, user or aclfile"
+        )
     try:
         peers.check_listener()
     except ConfigError as error:
