@@ -123,6 +123,8 @@ def test_a_former_master_does_not_count_keys_for_a_client_that_may_take_it_for_a
     cluster.lead("b", 0)
     assert [code(client.execute("DBSIZE")) for _ in range(2)] == ["CLUSTERDOWN"] * 2
     assert client.execute("READONLY", "DBSIZE") == len(KEYS)
+    assert code(cluster.view("a").execute("KEYS *")) == "CLUSTERDOWN"  # a pool opens its connections on first use
+    assert cluster.view("a", "CLUSTER NODES").execute("DBSIZE") == len(KEYS)
 
 
 def test_a_connection_that_was_given_an_outdated_map_is_refused_until_it_reloads(cluster: Cluster) -> None:
@@ -182,7 +184,7 @@ def test_scripts_are_loaded_and_flushed_on_all_shards(cluster: Cluster) -> None:
 def test_a_replica_reads_its_shards_and_refuses_to_flush_them(cluster: Cluster) -> None:
     queued = cluster.view("a", "MULTI", "FLUSHALL")
     cluster.lead("b", 0)
-    replica = cluster.view("a")
+    replica = cluster.view("a", "READONLY")
     assert set(scan(replica)) == set(replica.execute("KEYS *")) == cluster.keys
     assert replica.execute("DBSIZE") == len(KEYS)
     assert replica.execute("RANDOMKEY") in cluster.keys

@@ -10,7 +10,8 @@ opened or last asked for the map. Its client may still expect them here.
 - Either is refused once on a connection that was given a map whose masters no longer suffice.
 - A replica answers reads for the shards that it is listed for, and refuses to flush them with READONLY.
 
-A node cannot tell that a map is outdated if all of the client's connections are newer than the change.
+A node that is still a master cannot tell that a map is outdated if all of the client's connections are newer
+than the change.
 """
 
 from __future__ import annotations
@@ -140,9 +141,11 @@ class ViewRouter:
     def _is_outdated(self, session: Session, spec: Spec) -> bool:
         """Whether the client may have a map with which the command would miss a shard, or apply to one twice."""
         known, is_once = session.known_masters, spec.name in _ONCE_PER_SHARD
-        # A former master would count its new master's keys again, and some clients retry without reloading the map.
+        # A former master would count its new master's keys again. Some clients retry without reloading the map, and
+        # others connect only now, with a map from before the change.
         keeps_refusing = spec.is_readonly and not session.readonly and self._router.node not in self._router.masters()
-        has_lost = bool(self.former_shards(session.map_generation if keeps_refusing else session.refused_generation))
+        map_generation = 0 if known is None else session.map_generation
+        has_lost = bool(self.former_shards(map_generation if keeps_refusing else session.refused_generation))
         if known is None or self._router.node not in known:
             return is_once and has_lost
         masters = self._router.masters().keys()
