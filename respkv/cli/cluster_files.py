@@ -73,7 +73,8 @@ def check_directory(directory: Path) -> None:
         raise ConfigError(
             str(directory),
             f"holds the data of one node, which a cluster here would not serve. Run `respkv server --dir {directory}`."
-            " To use more cores, move it to NEW/node-1 and run `respkv cluster NEW --processes auto`",
+            " To use more cores, move it to NEW/node-1 and run `respkv cluster NEW --processes auto`. Its"
+            " options, such as requirepass, must then be in NEW/machine.toml, which --init-only writes",
         )
 
 

@@ -10,9 +10,9 @@ from respkv.config.tree import Cluster
 
 SECRET_LENGTH_MIN: Final = 32  # 128 bits as hexadecimal digits
 _REMEDIES: Final = {
-    "requirepass": "apply it with `respkv reset-users DIR`, or remove it; a default user in `user` or `aclfile` wins",
-    "user": "apply it with `respkv reset-users DIR`, or update it from ACL LIST",
-    "aclfile": "apply it with ACL LOAD, or update it with ACL SAVE",
+    "requirepass": "apply them with `respkv reset-users DIR` or remove them; `default` in `user` or `aclfile` wins",
+    "user": "apply them with `respkv reset-users DIR`, or update them from ACL LIST",
+    "aclfile": "apply them with ACL LOAD, or update them with ACL SAVE",
 }
 
 

@@ -142,4 +142,6 @@ def _load(option: str, value: object, load: Callable[[], object]) -> None:
         reason = getattr(error, "reason", None) or error.strerror or error.args[0]
         if "PEM lib" in reason:  # OpenSSL gives no details
             reason = "a certificate or key is corrupt, or tls-key-file-pass is not the key's password"
+        elif reason == "KEY_VALUES_MISMATCH":
+            reason = "tls-key-file is not the key of this certificate"
         raise ConfigError(option, f"{value} cannot be used: {reason}") from None
