@@ -12,8 +12,6 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-import tomlkit
-
 from respkv.address import HostPort
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.load import ConfigError, load
@@ -108,6 +106,8 @@ class Machine:
 
     def process_files(self, numbers: Collection[int], memory_bytes: int) -> dict[int, str]:
         """Returns the content of the configuration file of each process in `numbers`. Raises ConfigError."""
+        import tomlkit  # slow to import, and every node imports this module
+
         config = self.config
         check_ports(config, numbers)
         common = dict(self._settings)

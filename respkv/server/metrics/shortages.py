@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 import shutil
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.reports import Report
 from respkv.server.limits.degradation import CAUSES
-from respkv.server.metrics.prometheus import Metrics
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
+
+if TYPE_CHECKING:
+    from respkv.server.metrics.prometheus import Metrics
 
 
 def shortage_fields(sources: MetricSources) -> dict[str, Any]:
