@@ -51,6 +51,7 @@ def test_batched_and_general_routes_give_the_same_replies_and_statistics(
         options = "--cluster-shards", shards, "--slowlog-log-slower-than", slower_than_us
         (tmp_path / slower_than_us).mkdir()
         with respkv(tmp_path / slower_than_us, *options) as port, Wire(port) as wire:
+            assert wire("CONFIG RESETSTAT") == b"OK"  # the launcher has polled the node a varying number of times
             assert wire(f"SELECT {database}") == b"OK"
             if pipelined:
                 wire.send(*CONVERSATION)

@@ -276,7 +276,7 @@ def test_founders_of_a_second_cluster_stop_for_a_later_member_with_data(tmp_path
 @pytest.mark.parametrize(
     ("age_ms", "stray", "met", "has_data"),
     [
-        pytest.param(60_000, {"cluster": dated(0)}, "a", True, id="of a newer cluster"),
+        pytest.param(60_000, {"cluster": dated(-refounding.YOUNG_MS)}, "a", True, id="of a newer cluster"),
         pytest.param(refounding.YOUNG_MS, {}, "a", True, id="after a day"),
         pytest.param(0, {}, "a", False, id="without data"),
         pytest.param(0, {}, "", True, id="that has never met the node"),
