@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import signal
 import subprocess
@@ -49,10 +50,13 @@ def install(node: NodeProcess, issuer: trustme.CA, *trusted: trustme.CA) -> None
     (node.directory / "ca.crt").write_bytes(b"".join(each.cert_pem.bytes() for each in trusted))
 
 
-def run(node: NodeProcess, script: str) -> None:
-    for line in script.replace("\\\n", "").replace("/etc/respkv", str(node.directory)).splitlines():
-        program, *command = shlex.split(line)
-        assert (program, node.call(*command)) == ("redis-cli", b"OK")
+def run(node: NodeProcess, script: str) -> str:
+    """Runs the `respkv` command of a step once, against `node`, and returns its error output."""
+    script = script.replace("\\\n", "").replace("/etc/respkv", str(node.directory))
+    [command] = re.findall(r"\brespkv (.*) --url", script)
+    done = node.operate(*shlex.split(command))
+    assert bool(done.returncode) == bool(done.stderr), done
+    return done.stderr
 
 
 def wait_for_links(cluster: TestCluster, *, tls: int) -> None:
@@ -79,13 +83,12 @@ def test_tls_is_enabled_rotated_and_disabled_under_writes(tmp_path: Path) -> Non
                 n1.call("CONFIG", "SET", "tls-cluster", "optional")
             for node in cluster.nodes:
                 install(node, old, old)
-                run(node, first.script)
+                assert run(node, first.script) == ""
                 if node is not n3:
-                    with pytest.raises(ClientError, match="n3 without TLS"):
-                        run(node, second.script)
+                    assert "n3 without TLS" in run(node, second.script)
             wait_for_links(cluster, tls=2)
             for node in cluster.nodes:
-                run(node, second.script)
+                assert run(node, second.script) == ""
             for issuer, *trusted in ((old, old, new), (new, old, new), (new, new)):
                 for node in cluster.nodes:
                     install(node, issuer, *trusted)
