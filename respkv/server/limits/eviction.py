@@ -279,7 +279,7 @@ class Evictor:
         if isinstance(outcome, int):
             self.evicted += outcome
         self._evicting.discard(replica.shard.id)
-        replica.cleanup.start()
+        replica.cleanup.collect()
 
     # -- admission control
 

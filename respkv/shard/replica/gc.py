@@ -40,12 +40,17 @@ class GarbageCollector(Caller):
         self._handle = handle
         self._worker = worker
         self._fatal = fatal
-        self._is_waiting = False
+        self._is_waiting = self._must_search = False
 
     def start(self) -> None:
         """Starts a round unless one is in progress."""
         if self.round is None or self.round.done():
-            self.is_removing = True
+            self.collect()
+
+    def collect(self) -> None:
+        """Removes the pages of all collections deleted so far. A round in progress searches again."""
+        self.is_removing = self._must_search = True
+        if self.round is None or self.round.done():
             self.round = asyncio.get_running_loop().create_task(self._run_round())
 
     def stop(self) -> None:
@@ -56,12 +61,14 @@ class GarbageCollector(Caller):
 
     async def _run_round(self) -> None:
         try:
-            with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
-                await self._remove_orphans()
-            self.is_removing = False
-            machine = self._handle.state.writer
-            while machine is not None and machine.db.pages.free(SLICE_BYTES):
-                await self._worker.pause()
+            while self._must_search:
+                self._must_search = False
+                with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
+                    await self._remove_orphans()
+                self.is_removing = self._must_search
+                machine = self._handle.state.writer
+                while not self._must_search and machine is not None and machine.db.pages.free(SLICE_BYTES):
+                    await self._worker.pause()
         except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)
 
