@@ -281,8 +281,8 @@ def test_client_list_counts_commands_queued_by_multi(wire: Wire, port: int) -> N
 def test_client_list_counts_a_blocked_command_and_the_replies_queued_after_it(wire: Wire, port: int) -> None:
     sent = pack("WAIT", "5", "0") + pack("ECHO", "x" * 1000)
     with listed(wire, port, sent) as line:
-        wait_until(lambda: line()["argv-mem"] == len(sent))
-        assert (line()["oll"], line()["omem"]) == (1, len("$1000\r\n") + 1000 + len("\r\n"))
+        wait_until(lambda: line()["oll"] == 1)  # ECHO may run in a later time slice than WAIT
+        assert (line()["argv-mem"], line()["omem"]) == (len(sent), len("$1000\r\n") + 1000 + len("\r\n"))
 
 
 def test_client_info_counts_its_own_request_and_earlier_unsent_replies(wire: Wire) -> None:
