@@ -8,7 +8,7 @@
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
 #   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
 #   make libraries  run Celery, BullMQ, Sidekiq and other libraries while nodes are killed
-#   make sim        simulate clusters under faults: make sim SEED=1 SECONDS=300 (see docs/simulation.md)
+#   make sim        simulate clusters under faults: make sim SEED=1 SECONDS=300 (see docs/internals/simulation.md)
 #   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
 #   make fuzz       fuzz with malformed input: make fuzz SECONDS=600;
 #                   ENGINE=atheris is coverage-guided and needs: pip install '.[fuzz]'

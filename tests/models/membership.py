@@ -1,4 +1,4 @@
-"""An explicit-state model of Raft membership changes with disk loss, as `docs/membership-design.md` describes them.
+"""An explicit-state model of Raft membership changes with disk loss, as `docs/internals/membership.md` describes them.
 
 `search` visits every state that a `Scenario` can reach and returns the shortest trace to a violation: two leaders in
 one term, a new leader that lacks a committed entry, or two different committed entries at one index. A scenario bounds

@@ -1,4 +1,4 @@
-"""Planted bugs that each remove one of the gate's rules in `docs/migration-design.md`."""
+"""Planted bugs that each remove one of the gate's rules in `docs/internals/migration.md`."""
 
 from __future__ import annotations
 

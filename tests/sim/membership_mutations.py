@@ -1,4 +1,4 @@
-"""Planted bugs in membership changes, which each remove a rule of `docs/membership-design.md`."""
+"""Planted bugs in membership changes, which each remove a rule of `docs/internals/membership.md`."""
 
 from __future__ import annotations
 

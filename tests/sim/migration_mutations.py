@@ -1,4 +1,4 @@
-"""Planted bugs in slot migration, which each remove a rule of `docs/migration-design.md` other than the gate's."""
+"""Planted bugs in slot migration, which each remove a rule of `docs/internals/migration.md` other than the gate's."""
 
 from __future__ import annotations
 

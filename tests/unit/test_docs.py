@@ -21,7 +21,7 @@ from respkv.config.redis import ALIASES, FIXED, WITHOUT_EFFECT
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-MANUAL = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md")])
+MANUAL = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 PAGE = DOCS / "compatibility.md"
 REMARKS: dict[str, Any] = tomllib.loads((DOCS / "compatibility.toml").read_text())
 ABSENT_PARAMETERS = REMARKS["absent-parameters"]
@@ -143,7 +143,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: str(page.relative_to(ROOT)))
 def test_relative_links_resolve(page: Path) -> None:
     broken = []
     for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
@@ -153,7 +153,7 @@ def test_relative_links_resolve(page: Path) -> None:
     assert not broken
 
 
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: str(page.relative_to(ROOT)))
 def test_named_source_paths_exist(page: Path) -> None:
     paths = re.findall(r"`((?:respkv|tests|conf|docs)/[\w./-]*)`", page.read_text())
     assert not [path for path in paths if not (ROOT / path).exists()]

@@ -11,6 +11,6 @@ is the cross-shard transaction that changes their owner. The *gate* pauses clien
 | `messages`    | the peer messages between the coordinator and the gates                                |
 | `stats`       | the counters for INFO and Prometheus                                                   |
 
-`docs/migration-design.md` lists the gate's rules. Safety does not depend on them: a shard refuses any request that was
-routed by an outdated map. The gate only ensures that no client sees that error.
+`docs/internals/migration.md` lists the gate's rules. Safety does not depend on them: a shard refuses any request that
+was routed by an outdated map. The gate only ensures that no client sees that error.
 """

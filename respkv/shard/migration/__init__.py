@@ -17,7 +17,7 @@
 | `throttle` | slows the copy and the drop down while the shard serves clients        |
 
 The replicated state is in `respkv.keyspace.slots`, and the operations on it are in `respkv.shard.state.migration`
-(`ops` below). `docs/migration-design.md` explains what goes wrong without each of these safety rules:
+(`ops` below). `docs/internals/migration.md` explains what goes wrong without each of these safety rules:
 
 | rule | statement                                                      | place                        |
 | ---- | -------------------------------------------------------------- | ---------------------------- |

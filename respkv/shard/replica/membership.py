@@ -7,7 +7,7 @@ learns of its removal only from a `Dismissal` message. A replica that hears from
 *introducing* itself: it sends its peers its voter status, which says whether it may vote or has lost state.
 
 Nothing here sends a message or writes an entry while the topology has epoch (version number) 1, that is, before the
-cluster's first membership change. See `docs/membership-design.md`.
+cluster's first membership change. See `docs/internals/membership.md`.
 """
 
 from __future__ import annotations
