@@ -21,6 +21,7 @@ FROM python:3.13-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY respkv ./respkv
+COPY conf ./conf
 RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir '.[rocksdb]'
 
 FROM python:3.13-slim

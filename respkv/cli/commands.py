@@ -44,7 +44,7 @@ For example:
 
 Every option can be set by a flag, an environment variable (RESPKV_PORT=7001)
 or the TOML file, in that order of precedence.
-conf/respkv.toml documents all options.
+`respkv example config` prints a file that documents all options.
 
 A redis.conf and the flags of redis-server (--appendonly, --save, --loglevel,
 --logfile and others) are accepted too. Settings without effect are logged, and
@@ -104,7 +104,7 @@ For example:
 The exit status is 0 if every node is ready, every shard has a leader and no
 replicas are known to differ, otherwise 1. A node that is cut off from a
 majority is not ready. Other warnings do not change the exit status.
-docs/status.md describes the JSON document.
+docs/reference/status.md describes the JSON document.
 """
 
 VERIFY = """Compares the checksums of each shard's replicas while the cluster serves.
@@ -240,6 +240,24 @@ For example:
     respkv compare redis://10.0.0.1:6379 --url localhost:7001
 
 The exit status is 0 if they are equal, otherwise 1.
+"""
+
+EXAMPLE = """Prints a configuration or deployment file.
+
+For example:
+
+    respkv example config > respkv.toml
+    respkv example systemd > /etc/systemd/system/respkv.service
+
+NAME is one of:
+
+    config        every option with its default, commented out
+    systemd       a unit that starts this installation of respkv
+    kubernetes    a StatefulSet of three nodes
+    haproxy       one address for all nodes
+    prometheus    a scrape configuration
+    alerts        Prometheus alert rules
+    grafana       a dashboard
 """
 
 _PASSWORD = f"The password can be given in {AUTH_VARIABLE}."
@@ -452,6 +470,13 @@ def _keyslot(
     from respkv.cli import keyslot
 
     return keyslot.run(name, None if url is None else tls.url(url))
+
+
+@app.command(name="example", help=EXAMPLE)
+def _example(name: Annotated[str, Parameter(name="NAME", help="The file to print.")], /) -> int:
+    from respkv.cli import example
+
+    return example.run(name)
 
 
 _SOURCE = (
