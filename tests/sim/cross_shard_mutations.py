@@ -1,4 +1,4 @@
-"""Planted bugs in cross-shard transactions, which each remove a rule of `docs/sharding.md`."""
+"""Planted bugs in cross-shard transactions, which each remove a rule of `docs/internals/cross-shard.md`."""
 
 from __future__ import annotations
 

@@ -12,8 +12,8 @@ they cannot deadlock.
    participant. That entry is the commit point, and clients are answered when it commits.
 4. Each participant *settles*: it commits an entry that applies or drops the intent, and removes it.
 
-A participant that hears no outcome asks shard 0 for the last round that committed with it. `docs/sharding.md` lists the
-rules that make this safe.
+A participant that hears no outcome asks shard 0 for the last round that committed with it.
+`docs/internals/cross-shard.md` lists the rules that make this safe.
 
 | module        | responsibility                                                                |
 | ------------- | ----------------------------------------------------------------------------- |
