@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node reaches a majority of the voters of shard {{ $labels.shard }}.
-          runbook_url: docs/operations.md#lost-majority
+          runbook_url: docs/backup.md#lost-majority
 
       - alert: RespkvNoLeader
         expr: >-
@@ -19,21 +19,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} has no leader, although a majority of its voters is up.
-          runbook_url: docs/operations.md#lost-majority
+          runbook_url: docs/backup.md#lost-majority
 
       - alert: RespkvShardAwaitingOutcome
         expr: max by (job, namespace, shard) (respkv_shard_prepared_seconds and respkv_shard_is_leader == 1) > 60
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} accepts no writes until shard 0 reports the outcome of a transaction.
-          runbook_url: docs/sharding.md#a-shard-awaits-an-outcome
+          runbook_url: docs/troubleshooting.md#a-shard-awaits-an-outcome
 
       - alert: RespkvReplicasDiffer
         expr: max by (job, namespace, shard) (respkv_replica_mismatch) == 1
         labels: {severity: critical}
         annotations:
           summary: The replicas of shard {{ $labels.shard }} hold different data.
-          runbook_url: docs/operations.md#replicas-differ
+          runbook_url: docs/backup.md#replicas-differ
 
       - alert: RespkvWritesRejected
         expr: max by (job, namespace, shard) (respkv_shard_rejects_writes and respkv_shard_is_leader == 1) == 1
@@ -41,7 +41,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} rejects writes, because its nodes lack disk space, memory or descriptors.
-          runbook_url: docs/limits.md#degraded-nodes
+          runbook_url: docs/operations.md#degraded-nodes
 
       - alert: RespkvDiskFull
         expr: respkv_disk_free_bytes < respkv_disk_headroom_bytes
@@ -73,7 +73,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is degraded, because it has reached its limit on {{ $labels.resource }}."
-          runbook_url: docs/limits.md#degraded-nodes
+          runbook_url: docs/operations.md#degraded-nodes
 
       - alert: RespkvNodeDown
         expr: min by (job, namespace, member) (respkv_member_up) == 0
@@ -106,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Shard {{ $labels.shard }} was corrupt on {{ $labels.instance }}. Check the disk.
-          runbook_url: docs/directories.md#corrupt-files
+          runbook_url: docs/backup.md#corrupt-files
 
       - alert: RespkvReplicasNotCompared
         expr: >-
@@ -132,4 +132,4 @@ groups:
         labels: {severity: info}
         annotations:
           summary: Every node is upgraded, but the cluster version has not been raised.
-          runbook_url: docs/operations.md#raise-the-cluster-version
+          runbook_url: docs/upgrading.md#raise-the-cluster-version

@@ -1,7 +1,7 @@
 """Merges what the nodes report into one description of the cluster.
 
-`respkv status --json` prints these structs, so their fields are a stable interface (docs/status.md). A field is
-None if no node reports it: releases without `INFO membership` describe only their own replicas.
+`respkv status --json` prints these structs, so their fields are a stable interface (docs/reference/status.md). A
+field is None if no node reports it: releases without `INFO membership` describe only their own replicas.
 
 The *cluster map* is the replicated record of the members and of replica placement; a *change* is a membership change,
 which has one *step* for each shard that it affects. A *zone* is a failure domain. Shard 0 coordinates cross-shard

@@ -211,7 +211,7 @@ def test_the_json_document_always_has_the_documented_keys(shown: Any) -> None:
     assert (old["cluster"]["version"], old["shards"][0]["voters"], old["healthy"]) == (1, None, True)
     assert (dead["cluster"], dead["healthy"]) == (None, False)
     parts = new, new["cluster"], new["change"], new["nodes"][0], new["shards"][0], new["shards"][0]["replicas"][0]
-    manual = (ROOT / "docs" / "status.md").read_text()
+    manual = (ROOT / "docs/reference/status.md").read_text()
     assert [key for part in parts for key in part if f"`{key}`" not in manual] == []
 
 
