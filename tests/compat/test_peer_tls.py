@@ -73,7 +73,7 @@ def reload_certificates(node: NodeProcess) -> None:
 
 
 def test_tls_is_enabled_rotated_and_disabled_under_writes(tmp_path: Path) -> None:
-    [block] = sections("configuration.md")["Enable TLS between running nodes"]
+    [block] = sections("security.md")["Enable TLS between running nodes"]
     first, second = steps(block)
     old, new = trustme.CA(), trustme.CA()
     with stable_cluster(tmp_path) as cluster:
@@ -106,7 +106,7 @@ def test_tls_is_enabled_rotated_and_disabled_under_writes(tmp_path: Path) -> Non
 
 
 def test_tls_is_enabled_by_rolling_restarts_under_writes(tmp_path: Path) -> None:
-    [block] = sections("configuration.md")["Enable TLS by rolling restarts"]
+    [block] = sections("security.md")["Enable TLS by rolling restarts"]
     authority = trustme.CA()
     with stable_cluster(tmp_path, shards=1) as cluster:
         for step in steps(block):

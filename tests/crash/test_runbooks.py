@@ -1,19 +1,22 @@
-"""Runs the commands of docs/operations.md and docs/tutorial.md against real nodes, and checks their effects."""
+"""Runs the commands of the tutorial and the runbooks against real nodes, and checks their effects."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from respkv.admin.client import ClientError
+from respkv.admin.client import Client, ClientError
 from respkv.version import __version__
 from tests.crash.test_replica_checksums import alter, replacing
 from tests.released.version import Version
-from tests.support.cluster import NodeProcess, wait_until
-from tests.support.machines import SECRET, require, run_isolated
-from tests.support.runbooks import NEW_SECRET, Site, sections, steps
+from tests.support.cluster import ROOT, NodeProcess, wait_until
+from tests.support.machines import SECRET, Machine, require, run_isolated
+from tests.support.runbooks import NEW_SECRET, RUNBOOK_PAGES, UNIT, Site, executed_sections, sections, steps
+from tests.support.tutorial_site import TutorialMachine, TutorialSite
 
 FOUNDERS = "n1 n2 n3"
 WAIT_FOR_STATUS = "until respkv status --url 10.0.0.1:6379; do sleep 1; done"
@@ -23,9 +26,9 @@ WIPE = "systemctl stop respkv; rm -r /var/lib/respkv/*"
 
 
 def start_cluster(directory: Path, release: str = "") -> Site:
-    """Starts the tutorial's cluster as services, and writes the test data."""
+    """Starts three nodes without TLS as services, and writes the test data."""
     site = Site(directory)
-    site.follow("2. Configure")
+    site.configure_founders()
     for name in FOUNDERS.split():
         site.run(name, f"pip install /usr/src/respkv-{release or __version__}; systemctl start respkv")
     site["n1"].write_keys()
@@ -43,19 +46,69 @@ def corrupt_a_replica(site: Site) -> None:
     site.run("n3", f"systemctl start respkv; {WAIT_FOR_STATUS}")
 
 
-def tutorial(directory: Path) -> None:
-    site = Site(directory)
-    site.follow("2. Configure")
-    site.follow("3. Start the nodes")
+def start_tutorial_cluster(directory: Path) -> Site:
+    site = TutorialSite(directory)
+    site.follow("2. Create certificates")
+    site.run("any", "openssl verify -x509_strict -CAfile ca.crt n1.crt app.crt")  # as Python 3.13's clients do
+    site.follow("3. Create passwords")
+    site.follow("4. Configure the nodes")
+    site.follow("5. Start the nodes")
     site["n1"].write_keys()
-    assert site.follow("4. Write and read").split() == ["OK", "hello"]
-    output = site.follow("5. Kill the leader")
+    return site
+
+
+def check_tutorial_security(machine: Machine) -> None:
+    assert isinstance(machine, TutorialMachine)
+    modes = {file.name: file.stat().st_mode & 0o777 for file in (machine.root / "etc/respkv").iterdir()}
+    assert modes == {"ca.crt": 0o644, "node.crt": 0o644, "node.key": 0o600, "respkv.toml": 0o600}
+    wait_until(lambda: b"peers_tls:2" in machine.call("INFO", "respkv"), "both links use TLS")
+    anonymous = machine.address("", "")
+    with Client(anonymous) as client, pytest.raises(ClientError, match="NOAUTH"):
+        client.call("GET", "app:greeting")
+    for port in (6379, 7379):
+        with pytest.raises(ClientError) as refusal, Client(replace(anonymous, port=port, tls=None)) as client:
+            client.call("PING")
+        assert not refusal.value.code, f"port {port} has answered without TLS"
+
+
+def tutorial(directory: Path) -> None:
+    site = start_tutorial_cluster(directory)
+    assert site.follow("6. Write and read").split()[:3] == ["OK", "hello", "NOPERM"]
+    check_tutorial_security(site["n1"])
+    for command in ("FLUSHALL", "CONFIG GET port", "EVAL 'return 1' 0"):
+        assert site.run("any", f"app -h 10.0.0.1 {command}").startswith("NOPERM")
+    output = site.follow("7. Kill the leader")
     assert output.startswith("hello\n1\n")
-    assert output.endswith("ok\n1\n")
-    site.follow("6. Take a backup")
-    site.follow("7. Run the nodes as services")
-    assert site.follow("8. Replace a machine").endswith("hello\n")
+    assert output.endswith("\n1\n")
+    site.follow("8. Take a backup")
+    assert site.follow("9. Replace a machine").endswith("hello\n")
     site.expect(members="n1 n3 n4", voters="n1 n3 n4")
+    check_tutorial_security(site["n4"])
+
+
+def replace_and_regain_access(directory: Path) -> None:
+    """Runs the runbooks that are written for the tutorial's cluster."""
+    site = start_tutorial_cluster(directory)
+    site.run("n2", KILL)
+    site.run("n4", f"respkv example systemd > /{UNIT}")
+    site.follow("Add a node with TLS")
+    site.follow("Replace a node")
+    site.expect(members="n1 n3 n4", voters="n1 n3 n4")
+    check_tutorial_security(site["n4"])
+
+    site.run("n1", "HOST=10.0.0.1")
+    site["n3"].call("ACL", "SETUSER", "admin", "off")
+    with pytest.raises(ClientError, match="WRONGPASS"):
+        site["n1"].call("PING")
+    site.follow("Regain access")
+    site["n3"].call("ACL", "SETUSER", "admin", "resetpass", ">forgotten")
+
+    site.run("n1", "PASSWORD=renewed; sed -i 's/admin on >[^ ]*/admin on >renewed/' /etc/respkv/respkv.toml")
+    site.follow("Set a new administrator password")
+    site.run("any", "until respkv health --url rediss://10.0.0.1:6379; do sleep 1; done")
+    site.follow("Log in with a node's certificate")
+    site.run("any", "RESPKVCLI_AUTH=renewed respkv status --url rediss://admin@10.0.0.4:6379")
+    assert site.run("any", "app -h 10.0.0.3 INCR app:visits") == "1\n"
 
 
 def grow_and_resize(directory: Path) -> None:
@@ -157,7 +210,7 @@ def maintain(directory: Path) -> None:
 def upgrade_from_0_2_and_roll_back(directory: Path) -> None:
     (directory / "src/respkv-c092177").rename(directory / "src/respkv-0.2.0")
     site = start_cluster(directory, "0.2.0")
-    site.follow("From 0.2.0 or commit bf34db6")
+    site.follow("From 0.2.0")
     assert (
         site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip()
         == f"respkv_version:{__version__}"
@@ -169,7 +222,7 @@ def upgrade_from_0_2_and_roll_back(directory: Path) -> None:
 
 def upgrade_and_roll_back(directory: Path) -> None:
     site = start_cluster(directory, "bf34db6")
-    site.follow("From 0.2.0 or commit bf34db6")
+    site.follow("From 0.2.0")
     assert site.status()["version"] == 1
     site.follow("Roll back to commit bf34db6")
     site["n1"].check_keys()
@@ -185,9 +238,11 @@ def upgrade_from_the_release(directory: Path) -> None:
     assert site.status()["version"] == 2
 
 
-@pytest.mark.parametrize("scenario", [tutorial, grow_and_resize, cancel_replace_and_recover, repair, maintain])
+@pytest.mark.parametrize(
+    "scenario", [tutorial, replace_and_regain_access, grow_and_resize, cancel_replace_and_recover, repair, maintain]
+)
 def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
-    require("bash", "curl", "openssl", "redis-cli")
+    require("bash", "openssl", "redis-cli")
     run_isolated(scenario, tmp_path)
 
 
@@ -205,9 +260,30 @@ def test_upgrade_runbooks(scenario: Callable[[Path], None], release: str, tmp_pa
     run_isolated(scenario, tmp_path)
 
 
+def followed_in(*patterns: str) -> set[str]:
+    """Returns the headings that the files under tests/ name in their calls of `follow`."""
+    files = [file for pattern in patterns for file in (ROOT / "tests").glob(pattern)]
+    return {title for file in files for title in re.findall(r'\.follow\("([^"]+)"', file.read_text())}
+
+
 def test_every_section_with_commands_is_in_a_scenario() -> None:
-    source = "".join(file.read_text() for file in Path(__file__).parent.glob("test_*runbooks.py"))
-    found = sections("operations.md") | sections("tutorial.md")
-    del found["1. Install"]
-    assert [title for title in found if f'site.follow("{title}"' not in source] == []
+    found = executed_sections(("tutorial.md", *RUNBOOK_PAGES))
+    assert set(found) == followed_in("crash/test_*runbooks.py", "support/secure_site.py")
     assert all(steps(block) for blocks in found.values() for block in blocks)
+
+
+@pytest.mark.parametrize("page", ["tutorial.md", "operations.md", "backup.md", "upgrading.md", "security.md"])
+def test_every_sh_block_is_executed(page: str) -> None:
+    found = {title: blocks for title, blocks in sections(page).items() if title != "1. Install"}
+    assert found == executed_sections([page])
+
+
+def test_two_sections_with_commands_need_different_headings(tmp_path: Path) -> None:
+    once, twice = tmp_path / "once.md", tmp_path / "twice.md"
+    section = "## Restart\n\n```sh\n# On n1:\ntrue\n```\n"
+    once.write_text(f"{section}## Restart\n\nNo commands.\n")
+    twice.write_text(section * 2)
+    assert list(executed_sections([once])) == ["Restart"]
+    for pages in ([twice], [once, once]):
+        with pytest.raises(AssertionError, match="also named 'Restart'"):
+            executed_sections(pages)

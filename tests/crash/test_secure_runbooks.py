@@ -3,21 +3,33 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from respkv.admin.client import ClientError, parse_info
-from tests.crash.test_runbooks import FOUNDERS, KILL, MORE_THAN_ANY_DISK, WAIT_FOR_STATUS, WIPE, corrupt_a_replica
+from tests.crash.test_runbooks import (
+    FOUNDERS,
+    KILL,
+    MORE_THAN_ANY_DISK,
+    WAIT_FOR_STATUS,
+    WIPE,
+    corrupt_a_replica,
+    followed_in,
+)
 from tests.released.version import Version
 from tests.support.cluster import wait_until
 from tests.support.machines import require, run_isolated
-from tests.support.runbooks import sections
+from tests.support.runbooks import executed_sections
 from tests.support.secure_site import SecureSite
 
 RELEASE = "c092177"
 # The tools of these releases cannot present a client certificate. `test_upgrade_runbooks` follows them without TLS.
 WITH_OLD_TOOLS = {"Roll back to 0.2.0", "Roll back to commit bf34db6", "From the 0.1.0 release"}
+# This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
+WITH_TUTORIAL_CA = {"Add a node with TLS"}
 
 
 def configure(site: SecureSite, name: str, pair: str) -> None:
@@ -25,12 +37,12 @@ def configure(site: SecureSite, name: str, pair: str) -> None:
 
 
 def found_and_upgrade(site: SecureSite) -> None:
-    site.follow("2. Configure")
+    site.configure_founders()
     for name in FOUNDERS.split():
         site.run(name, "pip install /usr/src/respkv-0.2.0; systemctl start respkv")
     site.members = FOUNDERS.split()
     site["n1"].write_keys()
-    site.follow("From 0.2.0 or commit bf34db6")
+    site.follow("From 0.2.0")
     site.follow("Raise the cluster version")
 
 
@@ -39,12 +51,18 @@ def change_credentials(site: SecureSite) -> None:
         replies = [site[name].call("INFO", "respkv") for name in site.members]
         return [parse_info(reply.decode())["peers_tls"] for reply in replies if isinstance(reply, bytes)]
 
-    for title in ("Enable TLS between running nodes", "Enable TLS by rolling restarts"):
+    @contextmanager
+    def from_plaintext_to_tls() -> Iterator[None]:
         for mode, name in itertools.product(("optional", "no"), site.members):
             configure(site, name, f"tls-cluster {mode}")
         wait_until(lambda: encrypted_links() == ["0"] * 3, "no link uses TLS")
-        site.follow(title)
+        yield
         wait_until(lambda: encrypted_links() == ["2"] * 3, "all links use TLS")
+
+    with from_plaintext_to_tls():
+        site.follow("Enable TLS between running nodes")
+    with from_plaintext_to_tls():
+        site.follow("Enable TLS by rolling restarts")
     site.replace_authority()
     site.follow("Rotate the secret")
 
@@ -52,6 +70,8 @@ def change_credentials(site: SecureSite) -> None:
     with pytest.raises(ClientError, match="WRONGPASS"):
         site["n1"].call("PING")
     site.follow("Regain access")
+    site.follow("Set a new administrator password")
+    site.follow("Log in with a node's certificate")
     site.follow("Rolling restart")
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
@@ -139,7 +159,13 @@ def every_runbook(directory: Path) -> None:
     site.follow("Add or remove shards", meanwhile=lambda: site.follow("Backup"))
     replace_and_recover(site)
     restore_and_grow(site, backed_up)
-    assert set(sections("operations.md")) - site.followed == WITH_OLD_TOOLS
+    assert set(executed_sections()) - site.followed == WITH_OLD_TOOLS | WITH_TUTORIAL_CA
+
+
+def test_every_runbook_is_in_the_secure_scenario() -> None:
+    """Reports a missing runbook without the namespaces and the minutes that the scenario needs."""
+    followed = followed_in("crash/test_secure_runbooks.py", "support/secure_site.py")
+    assert set(executed_sections()) - followed == WITH_OLD_TOOLS | WITH_TUTORIAL_CA
 
 
 def test_a_cluster_with_tls_and_users_goes_through_every_runbook(tmp_path: Path) -> None:

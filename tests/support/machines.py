@@ -36,7 +36,9 @@ def run_isolated(scenario: Callable[[Path], None], directory: Path) -> None:
     code = f"import sys, pathlib, {scenario.__module__} as m; m.{scenario.__name__}(pathlib.Path(sys.argv[1]))"
     output = directory / "scenario.log"
     with output.open("wb") as file:
-        init = ["bash", "-c", '"$@"; exit', "bash"]  # process 1 must reap the nodes that a script leaves running
+        # Process 1 must reap the nodes that a script leaves running. The tools look up a node's pid in /proc, which
+        # must therefore show this namespace.
+        init = ["bash", "-c", 'mount -t proc proc /proc; "$@"; exit', "bash"]
         command = isolated([*init, sys.executable, "-u", "-c", code, str(directory)])
         done = subprocess.run(command, stdout=file, stderr=file, cwd=ROOT, env=environment({}), timeout=SCENARIO_S)
     logs = [*sorted(directory.glob("*/respkv.log")), output]

@@ -1,7 +1,8 @@
 """Extracts the shell commands from a page of the manual and runs them on emulated machines.
 
-In a `sh` block, a comment such as `# On n2:`, `# On any machine:` or `# On each node` says where the next lines run.
-They run unchanged in bash, apart from their paths, on a terminal that answers yes. Any failing command fails the test.
+A `sh` block is *executed* if it starts with a comment that says where the next lines run, such as `# On n2:`,
+`# On any machine:` or `# On each node`. A *runbook* is a section of `RUNBOOK_PAGES` with such blocks.
+Blocks run unchanged in bash, apart from their paths, on a terminal that answers yes. A failing command fails the test.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ import json
 import os
 import pty
 import re
+import shutil
 import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,18 +23,28 @@ from tests.support.cluster import ROOT, START_S, wait_until
 from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, write_script
 
 NEW_SECRET = "a7" * 32
-_PAGES = ("configuration.md", "security.md", "tutorial.md", "operations.md")
+RUNBOOK_PAGES = ("operations.md", "backup.md", "upgrading.md", "security.md", "scaling.md")
+ADMIN_MACHINE = "any"
+UNIT = "etc/systemd/system/respkv.service"
 _PATHS = ("/etc/respkv", "/etc/systemd", "/opt/respkv", "/usr/src", "/var/lib/respkv", "/var/lib/private")
 
-# Like systemd with DynamicUser, this keeps the state in /var/lib/private and leaves a symbolic link to it.
+# Like systemd with DynamicUser, this keeps the state in /var/lib/private and leaves a symbolic link to it. It copies
+# the unit's credentials at each start. The unit's program is replaced by the machine's, whose version `pip` selects.
 _SYSTEMCTL = """
-CREDENTIALS_DIRECTORY=/etc/respkv STATE_DIRECTORY=/var/lib/respkv
+unit=/etc/systemd/system/respkv.service
+CREDENTIALS_DIRECTORY=$PWD/credentials STATE_DIRECTORY=/var/lib/respkv
 start() {
+    arguments=$(sed -n 's/^ExecStart=.* server //p' $unit) || exit 5
+    rm -rf $CREDENTIALS_DIRECTORY && mkdir $CREDENTIALS_DIRECTORY
+    sed -n 's/^LoadCredential=//p' $unit | while IFS=: read -r name file; do
+        [ ! -e $PWD$file ] || cp $PWD$file $CREDENTIALS_DIRECTORY/$name
+    done
     if [ ! -L $STATE_DIRECTORY ]; then
         mkdir -p $STATE_DIRECTORY /var/lib/private
         mv $STATE_DIRECTORY /var/lib/private/ && ln -s private/respkv $STATE_DIRECTORY
     fi
-    env $(printf -- "-u %s " ${!RESPKVCLI_@}) EXEC_START < /dev/null >> respkv.log 2>&1 &
+    unset ${!RESPKVCLI_@}
+    respkv server ${arguments@P} < /dev/null >> respkv.log 2>&1 &
     echo $! > service.pid
 }
 stop() {
@@ -45,11 +57,30 @@ case "$*" in
     "stop respkv" | "disable --now respkv") stop ;;
     "restart respkv") stop; start ;;
     "reload respkv") kill -HUP $(cat service.pid) ;;
+    "kill --signal KILL respkv") kill -KILL $(cat service.pid) ;;
     daemon-reload) ;;
     *) exit 2 ;;
 esac
 """
 _PIP = '[ "$1" = install ] && [ -d "${!#}/respkv" ] && ln -sfn "${!#}" /opt/respkv/source'
+# The runbooks are written for a cluster without TLS, whose clients log in with `requirepass`.
+_CONFIGURE_FOUNDER = """
+cat > /etc/respkv/respkv.toml <<END
+node = "$NODE"
+requirepass = "$PASSWORD"
+metrics-port = 9121
+
+[cluster]
+id = "runbooks"
+secret = "$SECRET"
+replicas = 3
+nodes = [
+    { id = "n1", host = "10.0.0.1", port = 6379 },
+    { id = "n2", host = "10.0.0.2", port = 6379 },
+    { id = "n3", host = "10.0.0.3", port = 6379 },
+]
+END
+"""
 
 
 @dataclass(frozen=True)
@@ -60,18 +91,34 @@ class Step:
     script: str
 
 
+def _sections(page: Path) -> list[tuple[str, list[str]]]:
+    found: list[tuple[str, list[str]]] = [("", [])]
+    for heading, language, block in re.findall(r"^##+ ([^\n]*)|^```(\w*)\n(.*?)^```", page.read_text(), re.M | re.S):
+        if heading:
+            found.append((heading, []))
+        elif language == "sh":
+            found[-1][1].append(block)
+    return found
+
+
 def sections(page: str) -> dict[str, list[str]]:
     """Returns the `sh` blocks of a page under docs/, by the heading that precedes them."""
+    return {heading: blocks for heading, blocks in _sections(ROOT / "docs" / page) if blocks}
+
+
+def executed_sections(pages: Iterable[str | Path] = RUNBOOK_PAGES) -> dict[str, list[str]]:
+    """Returns the executed blocks of pages under docs/, by heading. Fails if two sections have the same heading."""
     found: dict[str, list[str]] = {}
-    heading = ""
-    for title, block in re.findall(r"^##+ ([^\n]*)|^```sh\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S):
-        heading = title or heading
-        if block:
-            found.setdefault(heading, []).append(block)
+    for page in pages:
+        for heading, blocks in _sections(ROOT / "docs" / page):
+            if executed := [block for block in blocks if block.startswith("# On ")]:
+                assert heading not in found, f"{page}: another section with commands is also named {heading!r}"
+                found[heading] = executed
     return found
 
 
 def steps(block: str) -> list[Step]:
+    block = block.replace("# On the admin machine", f"# On {ADMIN_MACHINE}")
     before, *parts = re.split(r"^# On (n\d|any|each)\b.*\n", block, flags=re.M)
     assert not before, f"no comment says where this runs: {before}"
     return [Step(place, script) for place, script in zip(parts[::2], parts[1::2], strict=True)]
@@ -90,7 +137,7 @@ class Site:
         create_bridge()
         self.directory = directory
         self._machines: dict[str, Machine] = {}
-        self._sections = {title: blocks for page in _PAGES for title, blocks in sections(page).items()}
+        self._sections = executed_sections(("tutorial.md", *RUNBOOK_PAGES))
         self.followed: set[str] = set()
         (directory / "src").mkdir(exist_ok=True)
         (directory / f"src/respkv-{__version__}").symlink_to(ROOT)
@@ -102,15 +149,19 @@ class Site:
         return self._machines[name]
 
     def _install(self, name: str) -> Machine:
-        machine = self.machine_type(self.directory, name, 100 if name == "any" else int(name[1:]), _PATHS)
-        [exec_start] = re.findall(r"^ExecStart=(.*)$", (ROOT / "conf/respkv.service").read_text(), re.M)
-        write_script(machine.bin / "systemctl", machine.localize(_SYSTEMCTL.replace("EXEC_START", exec_start)))
+        machine = self.machine_type(self.directory, name, 100 if name == ADMIN_MACHINE else int(name[1:]), _PATHS)
+        write_script(machine.bin / "systemctl", machine.localize(_SYSTEMCTL))
         write_script(machine.bin / "pip", machine.localize(_PIP))
         for path in ("etc/respkv", "etc/systemd/system", "usr"):
             (machine.root / path).mkdir(parents=True)
         (machine.root / "usr/src").symlink_to(self.directory / "src")
-        (machine.root / "conf").symlink_to(ROOT / "conf")
+        shutil.copy(ROOT / "conf/respkv.service", machine.root / UNIT)
         return machine
+
+    def configure_founders(self) -> None:
+        """Writes the configuration of a new cluster on n1, n2 and n3."""
+        for name in ("n1", "n2", "n3"):
+            self.run(name, _CONFIGURE_FOUNDER)
 
     def variables(self, machine: Machine) -> dict[str, str]:
         """Returns the variables that the manual asks the operator to set."""

@@ -1,7 +1,7 @@
 """A `Site` with host names, mutual TLS on every port, no default user, and an application that keeps writing.
 
-The manual's commands are adapted as the section "With TLS and users" of docs/operations.md says, and in no other way.
-Neither `redis-cli` nor `curl` works on these machines.
+The manual's commands are adapted as docs/security.md says, with the tutorial's TLS options and users in place of
+`requirepass`, and in no other way. Neither `redis-cli` nor `curl` works on these machines.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ import pytest
 from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.tls import TlsOptions
 from tests.support.certificates import Authority
-from tests.support.cluster import REPLY_S, ROOT, wait_until
+from tests.support.cluster import REPLY_S, wait_until
 from tests.support.machines import NET, PASSWORD, Machine, write_script
-from tests.support.runbooks import Site
+from tests.support.runbooks import Site, sections
 
 DOMAIN = "respkv.test"
 APP_PASSWORD = "app-password"
@@ -57,7 +57,8 @@ class SecureSite(Site):
         hosts = directory / "hosts"
         hosts.write_text("".join(f"{NET}.{number} n{number}.{DOMAIN}\n" for number in range(1, _MACHINES_MAX + 1)))
         subprocess.run(["mount", "--bind", hosts, "/etc/hosts"], check=True)  # in the private mount namespace
-        [self.settings] = re.findall(r"^```toml\n(.*?)^```", (ROOT / "docs/operations.md").read_text(), re.M | re.S)
+        configuration = sections("tutorial.md")["4. Configure the nodes"][0]
+        [self.settings] = re.findall(r"<<END\n(.*?)^\[cluster\]", configuration, re.M | re.S)
         self.authority = self._new_authority()
         self.members: list[str] = []
         self.application = Application(self)
@@ -93,19 +94,20 @@ class SecureSite(Site):
         new.replace(new.with_suffix(".crt"))
 
     def replace_authority(self) -> None:
-        """Follows the table "Rotate certificates" of docs/configuration.md."""
+        """Follows the table in "Rotate certificates"."""
         old, self.authority = self.authority, self._new_authority()
-        steps: list[Callable[[Machine], None]] = [
-            lambda machine: self._trust(machine, old, self.authority),
-            self.issue,
-            lambda machine: self._trust(machine, self.authority),
-        ]
-        for step in steps:
-            for machine in self._machines.values():
-                step(machine)
-                if machine.name in self.members:
-                    self._reload(machine)
-            self.check()
+        self._reload_authorities(old, self.authority)
+        for machine in self._machines.values():
+            self.issue(machine)
+        self.follow("Rotate certificates")
+        self._reload_authorities(self.authority)
+
+    def _reload_authorities(self, *authorities: Authority) -> None:
+        for machine in self._machines.values():
+            self._trust(machine, *authorities)
+            if machine.name in self.members:
+                self._reload(machine)
+        self.check()
 
     def _reload(self, machine: Machine) -> None:
         count = machine.log().count("certificates_renewed")
@@ -115,7 +117,7 @@ class SecureSite(Site):
     def run(self, name: str, script: str) -> str:
         script = re.sub(r"10\\?\.0\\?\.0\\?\.(\d)", rf"n\1.{DOMAIN}", script)
         script = script.replace('requirepass = "$PASSWORD"\n', self.settings)
-        script = re.sub(r"--url (?=\S+:6379)", "--url rediss://admin@", script)
+        script = re.sub(r"--url (?!rediss://)(?=\S+:6379)", "--url rediss://admin@", script)
         script = re.sub(r'(?<=join = ")[^"]+', lambda found: "rediss://" + found[0].replace(",", ",rediss://"), script)
         return super().run(name, script)
 
