@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from respkv.admin.client import Address, Client
+from tests.docs.commands import groups
 from tests.support.cluster import running_redis
-from tests.unit.test_docs import groups
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")

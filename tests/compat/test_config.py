@@ -13,8 +13,8 @@ import pytest
 
 from respkv.config.redis import FIXED, IMMUTABLE
 from tests.compat.targets import Command, SocketTarget
+from tests.docs.commands import NOTES
 from tests.support.cluster import NodeProcess
-from tests.unit.test_docs import ABSENT_PARAMETERS
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -177,7 +177,7 @@ def test_config_set_with_several_or_immutable_parameters_matches_redis(both: Bot
 
 def test_every_redis_parameter_is_supported_or_declared_absent(both: Both) -> None:
     theirs, ours = both.before
-    assert theirs.keys() - ours.keys() == ABSENT_PARAMETERS.keys()
+    assert theirs.keys() - ours.keys() == NOTES["absent-parameters"].keys()
 
 
 def test_each_view_reports_its_own_cluster_enabled(both: Both, single: NodeProcess) -> None:

@@ -1,163 +1,142 @@
-"""Checks that the manual matches the code: its generated tables, its links and the paths that it names.
+"""Checks that the manual matches the code: its generated files, its links and the paths that it names.
 
-`python -m tests.unit.test_docs` regenerates the tables in docs/compatibility.md.
+`python -m tests.docs` regenerates the files.
 """
 
 from __future__ import annotations
 
+import os
 import re
-import textwrap
-import tomllib
-from collections.abc import Iterable, Iterator
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-import respkv.server.commands  # noqa: F401 - fills the table
-from respkv.commands.core.table import Spec, all_specs, find
-from respkv.config import Config, parameters
-from respkv.config.redis import ALIASES, FIXED, WITHOUT_EFFECT
+from respkv.config import Config, options, parameters
+from respkv.config.redis import FIXED, WITHOUT_EFFECT
+from tests.docs.cli import subcommands, variables
+from tests.docs.commands import NOTES, every_spec, groups, synopsis
+from tests.docs.files import GENERATED, expected
+from tests.docs.options import SECTIONS
+from tests.docs.text import DOCS, ROOT
 
-ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs"
-MANUAL = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
-PAGE = DOCS / "compatibility.md"
-REMARKS: dict[str, Any] = tomllib.loads((DOCS / "compatibility.toml").read_text())
-ABSENT_PARAMETERS = REMARKS["absent-parameters"]
-COMMANDS, PARAMETERS = "<!-- generated from the command table: -->\n", "<!-- generated from the configuration: -->\n"
-END = "<!-- end of generated section -->\n"
-REFUSED = "Refused: "  # summary prefix of a command that exists only to explain why it is unsupported
+PAGES = sorted(DOCS.rglob("*.md"))
+MANUAL = [*sorted(ROOT.glob("*.md")), *PAGES]
+USER_PAGES = [ROOT / "README.md", *(page for page in PAGES if DOCS / "internals" not in page.parents)]
 
 
-def groups() -> dict[str, list[str]]:
-    """Returns the names of all Redis 7.0 commands by group."""
-    return {group: names.split() for group, names in REMARKS["commands"].items()}
+def relative(path: Path) -> str:
+    return str(path.relative_to(ROOT))
 
 
-def support(name: str) -> tuple[str, str]:
-    """Returns a command's status (compatible, differs, rejected or missing) and a note about it."""
-    spec = find(name.encode())
-    if spec is None:
-        return "missing", "unknown command"
-    if spec.summary.startswith(REFUSED):
-        return "rejected", spec.summary.removeprefix(REFUSED)
-    remark = REMARKS["differs"].get(name, "")
-    return ("differs" if remark else "compatible"), remark
+@pytest.mark.parametrize("path", GENERATED, ids=relative)
+def test_generated_files_are_up_to_date(path: Path) -> None:
+    assert path.read_text() == expected(path), "run: python -m tests.docs"
 
 
-def multi_key_lists() -> Iterator[str]:
-    """Yields the section on how multi-key commands behave with several shards."""
-    multi_key = [
-        spec for spec in every_spec() if spec.kind == "data" and (spec.first != spec.last or spec.keys_of is not None)
-    ]
-    yield "### With several shards\n\n"
-    yield "Multi-key commands are [atomic across shards](sharding.md). These lists describe cluster version 1.\n\n"
-    for begin, fans_out in (
-        ("Each shard executes its part of these independently: FLUSHALL, KEYS, SCAN,", True),
-        ("These need their keys in one slot, as in Redis Cluster:", False),
-    ):
-        yield listed((shown(spec.name) for spec in multi_key if (spec.fan_out is not None) == fans_out), begin) + "\n"
-
-
-def shown(name: str) -> str:
-    return name.replace("|", " ").upper()
-
-
-def listed(found: Iterable[str], begin: str = "") -> str:
-    text = f"{begin} {', '.join(found)}".strip()
-    return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False) + "\n"
-
-
-def command_tables() -> Iterator[str]:
-    found = {name: support(name) for names in groups().values() for name in names}
-    statuses = [status for status, _ in found.values()]
-    yield f"\nRedis 7.0 has {len(found)} commands and subcommands. In respkv, {statuses.count('compatible')} are "
-    yield f"compatible, {statuses.count('differs')} differ, {statuses.count('rejected')} are rejected with an\n"
-    yield f"explanation, and {statuses.count('missing')} are missing.\n\n"
-    for title, included in (("Commands that differ", {"differs"}), ("Unsupported commands", {"rejected", "missing"})):
-        yield f"### {title}\n\n| Command | Note |\n| --- | --- |\n"
-        yield from (f"| {shown(name)} | {note} |\n" for name, (status, note) in found.items() if status in included)
-        yield "\n"
-    yield "### Compatible commands\n\n"
-    for group, names in groups().items():
-        yield listed((shown(name) for name in names if found[name][0] == "compatible"), f"**{group}:**") + "\n"
-    yield from multi_key_lists()
-    yield "### Later versions\n\nThese commands of later Redis and Valkey versions are supported:\n\n"
-    yield "| Command | Since |\n| --- | --- |\n"
-    for spec in every_spec():
-        if spec.name not in found:
-            since = "respkv only" if spec.name in REMARKS["own"].split() else spec.since
-            yield f"| {shown(spec.name)} | {since} |\n"
-    yield "\nThese are not:\n\n| Commands | Note |\n| --- | --- |\n"
-    for reason, names in REMARKS["later"].items():
-        yield f"| {', '.join(map(shown, names.split()))} | {reason} |\n"
-    yield "\n"
-
-
-def every_spec() -> list[Spec]:
-    return [
-        spec
-        for container in all_specs()
-        for spec in (container, *(child for name, child in sorted(container.subcommands.items()) if name.islower()))
-    ]
-
-
-def parameter_tables() -> Iterator[str]:
-    yield "\n| Parameter | Difference |\n| --- | --- |\n"
-    for name, remark in sorted((REMARKS["parameters"] | ABSENT_PARAMETERS).items()):
-        yield f"| {name} | {'missing: ' if name in ABSENT_PARAMETERS else ''}{remark} |\n"
-    yield "\n**Fixed:**\n" + listed(f"{name} `{value}`" if value else name for name, value in sorted(FIXED.items()))
-    yield "\n**Without effect:**\n" + listed(iter(sorted(WITHOUT_EFFECT)))
-    yield "\n**Aliases:**\n" + listed(f"{alias} ({name})" for alias, name in sorted(ALIASES.items()))
-    yield "\n"
-
-
-def with_generated(page: str) -> str:
-    """Returns the page with the sections between the markers regenerated."""
-    for begin, tables in ((COMMANDS, command_tables()), (PARAMETERS, parameter_tables())):
-        head, _, rest = page.partition(begin)
-        _, _, tail = rest.partition(END)
-        page = head + begin + "".join(tables) + END + tail
-    return page
-
-
-def test_generated_tables_are_up_to_date() -> None:
-    page = PAGE.read_text()
-    assert (page.count(COMMANDS), page.count(PARAMETERS), page.count(END)) == (1, 1, 2)
-    assert page == with_generated(page), "run: python -m tests.unit.test_docs"
+def test_generated_files_do_not_depend_on_the_environment(tmp_path: Path) -> None:
+    program = "from tests.docs.files import GENERATED, expected; print(ascii([*map(expected, GENERATED)]))"
+    other = {"COLUMNS": "30", "FORCE_COLOR": "1", "LC_ALL": "C", "RESPKV_PORT": "1", "RESPKVCLI_SNI": "other"}
+    environ = os.environ | other | {"HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=environ, text=True)
+    assert output.strip() == ascii([*map(expected, GENERATED)])
 
 
 def test_notes_match_the_supported_commands_and_parameters() -> None:
     known = {spec.name for spec in every_spec()}
-    assert set(REMARKS["differs"]) <= known
-    assert known.isdisjoint(name for names in REMARKS["later"].values() for name in names.split())
+    assert {*NOTES["differs"], *NOTES["own"].split(), *(name for names in groups().values() for name in names)} <= known
+    assert known.isdisjoint(name for names in NOTES["later"].values() for name in names.split())
     reported = set(parameters(Config()))
-    assert set(REMARKS["parameters"]) <= reported - set(FIXED) - set(WITHOUT_EFFECT)
-    assert not set(ABSENT_PARAMETERS) & reported
+    assert set(NOTES["parameters"]) <= reported - set(FIXED) - set(WITHOUT_EFFECT)
+    assert not set(NOTES["absent-parameters"]) & reported
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("mset", "MSET key value [key value ...]"),
+        ("command|getkeys", "COMMAND GETKEYS argument [argument ...]"),
+        ("linsert", "LINSERT key <BEFORE | AFTER> pivot element"),
+        ("client|reply", "CLIENT REPLY <ON | OFF | SKIP>"),
+        (
+            "sort_ro",
+            "SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]",
+        ),
+    ],
+)
+def test_a_synopsis_has_the_notation_of_redis(name: str, text: str) -> None:
+    assert [synopsis(spec) for spec in every_spec() if spec.name == name] == [text]
+
+
+def test_every_option_has_a_description_and_a_section() -> None:
+    assert not [name for name, option in options().items() if not option.about]
+    assert [name for details in SECTIONS.values() for name in details] == list(options()), "edit docs/options.toml"
+
+
+def test_every_subcommand_and_argument_has_a_description() -> None:
+    for name, command in subcommands():
+        assert command.help, name
+        assert all(each.parameter.help for each in command.assemble_argument_collection() if each.show), name
+
+
+def test_every_variable_that_the_tools_name_is_in_the_reference() -> None:
+    sources = (path.read_text() for path in (ROOT / "respkv").rglob("*.py"))
+    assert {name for text in sources for name in re.findall(r"RESPKVCLI_\w*[A-Z]\b", text)} <= variables().keys()
 
 
 def anchors(page: Path) -> set[str]:
     """Returns the anchors that GitHub generates for a page's headings."""
-    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
+    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)  # a comment is not a heading
+    headings = re.findall(r"^#+ (.*)$", prose, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: str(page.relative_to(ROOT)))
-def test_relative_links_resolve(page: Path) -> None:
-    broken = []
+def links(page: Path) -> Iterator[tuple[Path, str]]:
+    """Yields the target and the anchor, which may be empty, of each relative link on a page."""
     for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
-        target = page.parent / path if path else page
-        if not target.exists() or (anchor and anchor not in anchors(target)):
-            broken.append(f"{path}#{anchor}")
-    assert not broken
+        yield (Path(os.path.normpath(page.parent / path)) if path else page), anchor
 
 
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: str(page.relative_to(ROOT)))
+def exists(target: Path, anchor: str) -> bool:
+    return target.exists() and (not anchor or anchor in anchors(target))
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=relative)
+def test_relative_links_resolve(page: Path) -> None:
+    assert not [f"{target}#{anchor}" for target, anchor in links(page) if not exists(target, anchor)]
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=relative)
 def test_named_source_paths_exist(page: Path) -> None:
     paths = re.findall(r"`((?:respkv|tests|conf|docs)/[\w./-]*)`", page.read_text())
     assert not [path for path in paths if not (ROOT / path).exists()]
 
 
-if __name__ == "__main__":
-    PAGE.write_text(with_generated(PAGE.read_text()))
+@pytest.mark.parametrize("source", ["respkv", "conf", "tests", "Makefile"])
+def test_pages_that_the_code_names_exist(source: str) -> None:
+    root = ROOT / source
+    files = [path for path in (root, *root.rglob("*")) if path.is_file()]
+    broken = [
+        f"{relative(path)}: {page}#{anchor}"
+        for path in files
+        if {"__pycache__", "node_modules"}.isdisjoint(path.relative_to(ROOT).parts)
+        for page, anchor in re.findall(r"(?<![\w/])(docs/[\w/-]+\.md)#?([\w-]*)", path.read_text(errors="replace"))
+        if not exists(ROOT / page, anchor)
+    ]
+    assert not broken, "\n".join(broken)
+
+
+def test_the_index_links_to_every_page() -> None:
+    index = DOCS / "README.md"
+    linked = {index, *(target for target, _ in links(index))}
+    assert not [relative(page) for page in PAGES if page not in linked]
+
+
+@pytest.mark.parametrize("page", [page for page in USER_PAGES if page != DOCS / "upgrading.md"], ids=relative)
+def test_only_the_upgrade_page_names_commits(page: Path) -> None:
+    # A commit has both digits and letters, which excludes numbers and words. Ids and checksums in examples have other
+    # lengths than git's abbreviation, so a longer hash counts only after the word "commit".
+    pattern = r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,8}\b|\b[Cc]ommit\s+`?[0-9a-f]{7,40}\b"
+    assert not re.findall(pattern, page.read_text())
