@@ -63,6 +63,11 @@ def generic(text: str) -> RespError:
     return RespError("ERR " + text.replace("\r", " ").replace("\n", " "))
 
 
+def internal() -> RespError:
+    """The error for a command that raised an unexpected exception, which a node has logged."""
+    return RespError("ERR internal error; please report it as a bug, with the traceback from the server's log")
+
+
 def syntax() -> RespError:
     return RespError("ERR syntax error")
 
@@ -153,7 +158,7 @@ def key_too_long(bytes_max: int) -> RespError:
 
 
 def reserved_key(prefix: bytes) -> RespError:
-    return RespError(f"ERR keys that begin with {repr(prefix)[1:]} are reserved")
+    return RespError(f"ERR keys that begin with {repr(prefix)[1:]} are reserved; use another name")
 
 
 # --- connection and authentication ---
@@ -313,7 +318,7 @@ def exec_abort_because(error: RespError) -> RespError:
 
 
 def transaction_too_large(commands_max: int, bytes_max: int) -> RespError:
-    return RespError(f"ERR a transaction may hold at most {commands_max} commands and {bytes_max >> 20} MiB")
+    return RespError(f"ERR a transaction may hold at most {commands_max} commands and {bytes_max >> 20} MiB; split it")
 
 
 def copy_too_large(bytes_max: int) -> RespError:
@@ -444,12 +449,15 @@ def script_lost() -> RespError:
 
 def corrupt_value(where: str) -> RespError:
     """The error for reading a corrupt value that no other replica can supply."""
-    return RespError(f"ERR the value is corrupt on disk and there is no other replica: {where}")
+    return RespError(
+        f"ERR the value is corrupt on disk and there is no other replica: {where}; "
+        "check the disk, and delete the key or restore a backup"
+    )
 
 
 def unreadable(reason: str) -> RespError:
     """The error for a read that failed for a possibly transient reason, such as a lack of file descriptors."""
-    return RespError(f"ERR the value cannot be read now: {reason}")
+    return RespError(f"ERR the value cannot be read now: {reason}; try again")
 
 
 def is_outcome_unknown(error: RespError) -> bool:

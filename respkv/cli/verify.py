@@ -22,6 +22,7 @@ TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.2
 REMEDY: Final = (
     "To refill a replica that differs, stop its node, move its shard-N directory away and start the node again."
+    " Do that only while all other replicas are up."
 )
 
 

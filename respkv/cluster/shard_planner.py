@@ -66,7 +66,9 @@ def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int) -> Decision:
     try:
         transfers = slot_plans.to_new_shard(topology, shard)
     except ValueError:
-        raise Refused("the slots are too fragmented to be divided among more shards") from None
+        raise Refused(
+            "the slots are too fragmented to be divided among more shards; export the data to a new cluster"
+        ) from None
     _check_shards(cluster_map, view, {each.source for each in transfers})
     _check_room(goal, view, [shard])
     founder = goal[shard][0]

@@ -43,14 +43,15 @@ from respkv.node.recovery.start import prepare_directory
 from respkv.node.reset_users import ResetRequests
 from respkv.node.secret_reload import SecretReloader
 from respkv.raft.journal_files import JournalInUse
+from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt
 from respkv.server.clients.connection import Connection
 from respkv.server.limits.fd_budget import FdReserveDisk
 from respkv.server.limits.maxclients import ConnectionLimit
 from respkv.server.metrics.histogram import Histogram
 from respkv.shard.protocol.entry import FORMAT
-from respkv.shard.replica.repair import StartError
-from respkv.storage.errors import StorageError
+from respkv.shard.replica.repair import CANNOT_REPAIR, StartError
+from respkv.storage.errors import Damaged, Locked, StorageError
 from respkv.system import platform, signals
 from respkv.system.threads import Syncer, Worker
 
@@ -424,7 +425,19 @@ def _log_cannot_start(error: BaseException) -> None:
     has_other_shards = isinstance(error, ConfigError) and error.option == "cluster.shards"
     is_refused = has_other_shards or isinstance(error, manifest.WrongDirectory)
     cause = {"cause": manifest.WRONG_DIRECTORY} if is_refused else {}
-    log.critical("node_cannot_start", error=str(error), **cause)
+    log.critical("node_cannot_start", error=_with_remedy(error), **cause)
+
+
+def _with_remedy(error: BaseException) -> str:
+    """Adds a remedy to the errors of the journal and the storage engine, which do not know that a node is starting."""
+    match error:
+        case ForeignJournal():
+            return f"{error}. Start the node with its own directory and configuration."
+        case JournalCorrupt() | Damaged():
+            return f"{error}. {CANNOT_REPAIR}"
+        case JournalInUse() | Locked():
+            return f"{error}. Stop that process, or give this node its own directory."
+    return str(error)
 
 
 async def _run_once(config: Config, on_listening: Callable[[], None]) -> bool:

@@ -62,4 +62,4 @@ def _check_directory(config: Config) -> None:
     except OSError as error:
         raise ConfigError("dir", f"{config.dir}: {error.strerror}") from None
     if not os.access(config.dir, os.R_OK | os.W_OK | os.X_OK):
-        raise ConfigError("dir", f"{config.dir}: may not be read and written")
+        raise ConfigError("dir", f"{config.dir}: not readable and writable by this user; change its owner or mode")

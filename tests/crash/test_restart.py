@@ -98,6 +98,7 @@ def test_a_second_process_on_the_same_directory_is_refused(cluster: TestCluster)
     )
     assert done.returncode == 1
     assert "node_cannot_start" in done.stderr
+    assert "Stop that process" in done.stderr
     assert "Traceback" not in done.stderr
     assert node.answers()
 

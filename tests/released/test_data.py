@@ -121,5 +121,5 @@ def test_a_read_only_directory_is_refused_and_left_unchanged(version: Version, t
     command = [*prefix, sys.executable, "-m", "respkv", "server", "--dir", str(data), "--port", str(free_ports(1))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, cwd=ROOT, env=environment({}))
     assert done.returncode == 2
-    assert done.stderr == f"respkv: dir: {data}: may not be read and written\n"
+    assert done.stderr == f"respkv: dir: {data}: not readable and writable by this user; change its owner or mode\n"
     assert {path: path.read_bytes() for path in data.rglob("*") if path.is_file()} == files

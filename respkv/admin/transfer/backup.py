@@ -87,7 +87,7 @@ class _Leaders:
     def address_of(self, node: str) -> Address:
         """Returns the address that the last `find` saw for the node with this name. Raises ClientError."""
         if node not in self._addresses:
-            raise ClientError(f"the address of node {node} is unknown")
+            raise ClientError(f"the address of node {node} is unknown; check it with `respkv status`")
         return self._addresses[node]
 
     def find(self) -> dict[int, Address]:
@@ -111,14 +111,14 @@ class _Leaders:
             raise ClientError(nodes[0].error, nodes[0].reason if nodes[0].refuses else "")
         leaders = find_leaders(nodes)
         if not leaders:
-            raise ClientError("the server is not a respkv node", "ERR")
+            raise ClientError("the server is not a respkv node; check --url", "ERR")
         views = filter(None, (node.membership for node in nodes))
         if (newest := max(views, key=lambda view: view.revision, default=None)) is not None:
             counts = {shard.id: shard.slots for shard in newest.shards if shard.slots}
             leaders = {shard: leaders.get(shard) for shard in counts}
             self.slot_counts = None if newest.change is not None and newest.change.slots else counts
         if None in leaders.values():
-            raise ClientError("a shard has no leader")
+            raise ClientError("a shard has no leader; `respkv status` shows which nodes to start")
         addresses = {node.node: Address.parse(node.address) for node in nodes}
         found = {name: replace(first, host=endpoint.host, port=endpoint.port) for name, endpoint in addresses.items()}
         self._addresses = found

@@ -104,7 +104,10 @@ def check(pending: Pending, contents: Contents) -> None:
     plan = pending.plan
     for shard, replicas in enumerate(plan.map.placement):
         if replicas[:1] == (pending.node,) and shard not in plan.recreated and shard not in contents.replicas:
-            raise WrongDirectory(f"the plan keeps the replica of shard {shard} on {pending.node}, but it is unusable")
+            raise WrongDirectory(
+                f"the plan keeps the replica of shard {shard} on {pending.node}, but it is unusable; replace the"
+                " directory with a copy and run `respkv recover` again"
+            )
 
 
 def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) -> None:

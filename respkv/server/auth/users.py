@@ -193,7 +193,7 @@ class SharedUsers:
         self._spawn(self._change(edit, answer))
 
     async def _change(self, edit: Edit, answer: Callable[[Reply], None]) -> None:
-        reply: Reply = errors.generic("internal error")
+        reply: Reply = errors.internal()
         try:
             async with asyncio.timeout(self._handle.timeout_s * 2):  # the proposal times out within half of this
                 reply = await self._try_change(edit)

@@ -77,4 +77,4 @@ class Call(Request, eq=False):
 def internal_error(connection: Connection, args: Sequence[bytes], fault: Exception) -> RespError:
     """Logs an unexpected exception and returns the error reply, so that a bug fails only one command."""
     log.error("command_failed", command=command_name(args), client=connection.session.id, exc_info=fault)
-    return errors.generic("internal error")
+    return errors.internal()

@@ -257,7 +257,7 @@ class Changes:
         unmarked = [node for node in view.versions if not view.reports.get(node, Report()).is_marked]
         for node in unmarked:
             self._reports.request_mark(node)
-        return f"the data directory of {', '.join(unmarked)} is not marked; check the disk space" if unmarked else ""
+        return f"{', '.join(unmarked)} must record the new version on disk; check the disk space" if unmarked else ""
 
     def _confirmed(self, job: _Job, outcome: int | RespError) -> None:
         job.is_in_flight = False

@@ -185,7 +185,7 @@ class _ShardHooks:
                 raise EarlierCommandFailed(position, ended.reply) from None
             except Exception as fault:
                 log.exception("command_failed", command="exec")
-                raise EarlierCommandFailed(position, errors.generic("internal error")) from fault
+                raise EarlierCommandFailed(position, errors.internal()) from fault
         self._coordinator.decide(local.db)
 
     def discard_run(self) -> None:

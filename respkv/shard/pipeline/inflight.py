@@ -249,7 +249,7 @@ class InFlightBatches:
 
     def _fail_unknown(self, batch: ClientBatch) -> None:
         self.forbid_retries_before(batch)
-        self.fail(batch, errors.timeout("its outcome was lost with a link"))
+        self.fail(batch, errors.timeout("the reply was lost when a link broke"))
 
     def postpone(self, until: float) -> None:
         """Extends the deadlines of all batches to at least `until`."""

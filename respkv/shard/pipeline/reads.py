@@ -244,7 +244,7 @@ class Reads:
             read.answer(errors.unreadable(error.strerror or str(error)))
         except Exception:
             log.exception("command_failed", command=read.args[0].decode(errors="replace"))
-            read.answer(errors.generic("internal error"))
+            read.answer(errors.internal())
         return Attempt.HANDLED
 
     def _start(self, read: Read, value: LargeValueReader) -> None:

@@ -43,6 +43,10 @@ log = structlog.get_logger()
 
 QUARANTINE_SUFFIX = ".damaged-"
 FREE_STEP_BYTES = 4 << 20
+CANNOT_REPAIR = (
+    "The node cannot repair its data. Keep the directory and check the disk; if no other node has the data, restore a"
+    " backup."
+)
 
 
 class StartError(Exception):
@@ -66,7 +70,9 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk, *, has_cha
     if not list_segments(directory):
         held = [shard.id for shard in shards if (config.dir / f"shard-{shard.id}").exists()]
         if held and alone:
-            raise StartError(f"{directory}: offset 0: the segments are missing, but there are data of shards {held}")
+            raise StartError(
+                f"{directory}: offset 0: the segments are missing, but there are data of shards {held}. {CANNOT_REPAIR}"
+            )
         if held or journal_existed(directory):
             log.error("replica_damaged", file=str(directory), offset=0, reason="the journal's segments are missing")
             voter_status = VoterStatus.STRANGER

@@ -17,7 +17,7 @@ from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.snapshot import INCOMING
-from respkv.shard.replica.repair import StartError, quarantine_directory
+from respkv.shard.replica.repair import CANNOT_REPAIR, StartError, quarantine_directory
 from respkv.storage.batch import Batch, Columns
 from respkv.storage.conversion import open_snapshot
 from respkv.storage.engine import Engine, EngineOptions
@@ -105,7 +105,7 @@ class ReplicaStore:
             engine.close()
             corruption = Damaged(self.path, 0, gap if existed else "it is missing")
             if self.is_only_replica:
-                raise StartError(str(corruption))
+                raise StartError(f"{corruption}. {CANNOT_REPAIR}")
         except Damaged as error:
             if self.is_only_replica:
                 raise

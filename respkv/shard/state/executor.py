@@ -490,4 +490,4 @@ def _raise_failure(fault: BaseException, runs: Iterable[Run], position: int) -> 
     if not isinstance(fault, Exception) or isinstance(fault, (StorageError, OSError)) or position >= len(commands):
         raise fault
     log.error("command_failed", command=commands[position][0].decode(errors="replace"), exc_info=fault)
-    raise CommandAborted(position, errors.generic("internal error")) from fault
+    raise CommandAborted(position, errors.internal()) from fault

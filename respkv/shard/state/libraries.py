@@ -164,7 +164,7 @@ class Libraries:
                 names.add(name)
             found[library.name] = library
         if sum(len(library.code) for library in found.values()) > BYTES_MAX:
-            raise RespError(f"ERR all libraries together may have {BYTES_MAX} bytes")
+            raise RespError(f"ERR all libraries together may have at most {BYTES_MAX} bytes; delete unused ones")
         self._store(found)
 
     def _store(self, libraries: dict[bytes, Library]) -> None:

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import math
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+from structlog.testing import capture_logs
 
 from respkv.node.core import NodeCore
-from respkv.node.node import Node
+from respkv.node.node import Node, _log_cannot_start
+from respkv.raft.journal_files import JournalInUse
+from respkv.raft.journal_reader import ForeignJournal
+from respkv.raft.segment import JournalCorrupt
+from respkv.storage.errors import Damaged, Locked
 
 
 def test_a_stopping_node_transfers_leadership_that_returns_to_it() -> None:
@@ -80,3 +86,20 @@ def test_a_failure_while_handling_a_link_event_is_fatal() -> None:
     for peer in ("n1", "n2"):
         NodeCore._or_fatal(core, links.__delitem__, peer)
     assert [type(error) for error in failures] == [KeyError]
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [
+        (JournalCorrupt(Path("journal"), 0, "a frame is corrupt"), "restore a backup"),
+        (Damaged(Path("shard-0"), 0, "it is missing"), "restore a backup"),
+        (ForeignJournal(Path("journal"), 0, "records of shard 5"), "its own directory and configuration"),
+        (JournalInUse("journal: in use by another process"), "Stop that process"),
+        (Locked(Path("shard-0")), "Stop that process"),
+    ],
+)
+def test_a_storage_error_at_startup_is_logged_with_a_remedy(error: Exception, remedy: str) -> None:
+    with capture_logs() as logs:
+        _log_cannot_start(error)
+    assert logs[0]["error"].startswith(str(error))
+    assert remedy in logs[0]["error"]

@@ -105,7 +105,7 @@ def test_a_stopping_node_waits_for_a_push_and_logs_it_if_it_has_no_outcome() -> 
     assert not follower.blocked
 
 
-@pytest.mark.parametrize("error", [errors.wrong_type(), errors.timeout("its outcome was lost with a link")])
+@pytest.mark.parametrize("error", [errors.wrong_type(), errors.timeout("the reply was lost when a link broke")])
 def test_a_push_that_must_not_be_repeated_is_logged(error: RespError) -> None:
     follower = Follower()
     follower.blocked.push_back([b"RPUSH", b"jobs", b"job"])

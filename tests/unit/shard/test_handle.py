@@ -265,7 +265,7 @@ def test_a_bug_in_a_read_fails_only_that_read(make: Callable[..., World], monkey
     monkeypatch.setattr(leader.machine, "read", faulty)
     clients = [reads(leader), reads(other)]
     world.settle(0.3)
-    assert [str(client.answers[0]) for client in clients] == ["ERR internal error"] * 2
+    assert [str(client.answers[0]) for client in clients] == [errors.internal().text] * 2
     assert world.leader() is leader
 
 

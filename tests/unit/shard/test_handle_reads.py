@@ -477,7 +477,7 @@ def test_a_missing_file_descriptor_fails_only_the_read_of_the_large_value(
         patched.setattr(Recorder, "large_value", refused)
         client = reads(leader)
         world.run_until(lambda: client.ended == 1)
-    assert client.answers == {0: RespError("ERR the value cannot be read now: Too many open files")}
+    assert client.answers == {0: RespError("ERR the value cannot be read now: Too many open files; try again")}
     later = reads(leader)
     world.run_until(lambda: later.ended == 1)
     assert later.answers == {0: 0}
