@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import json
 import logging
 import re
-from collections.abc import Iterator
 from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
 
-import respkv
 from respkv import log
 from respkv.server.metrics.histogram import BOUNDS_SECONDS, Histogram
 from respkv.server.metrics.prometheus import Metrics
 from tests.support.cluster import free_ports
+from tests.support.source import log_events
 
 
 def test_metrics_are_read_at_scrape_time() -> None:
@@ -108,21 +106,8 @@ def test_logging_falls_back_to_stderr_while_the_log_file_cannot_be_reopened(
     assert capsys.readouterr().err == ""
 
 
-def events() -> Iterator[tuple[str, object]]:
-    """Yields the location and event name of every log call in respkv, or the source text of a non-literal name."""
-    levels = {"debug", "info", "warning", "error", "exception", "critical"}
-    for file in Path(respkv.__file__).parent.rglob("*.py"):
-        for node in ast.walk(ast.parse(file.read_bytes())):
-            match node:
-                case ast.Call(func=ast.Attribute(value=ast.Name("log"), attr=level), args=args) if level in levels:
-                    for event in args:  # arguments after the event name must be keywords
-                        for name in (event.body, event.orelse) if isinstance(event, ast.IfExp) else (event,):
-                            shown = name.value if isinstance(name, ast.Constant) else ast.unparse(name)
-                            yield f"{file.name}:{node.lineno}", shown
-
-
 def test_every_event_name_is_snake_case() -> None:
-    found = list(events())
-    wrong = [(place, name) for place, name in found if not re.fullmatch("[a-z]+(_[a-z]+)*", str(name))]
+    found = list(log_events())
+    wrong = [event for event in found if not re.fullmatch("[a-z]+(_[a-z]+)*", event.name)]
     assert wrong == []
-    assert {name for _, name in found} >= {"node_started", "leader_elected", "leader_lost", "torn_tail_cut"}
+    assert {event.name for event in found} >= {"node_started", "leader_elected", "leader_lost", "torn_tail_cut"}

@@ -1,0 +1,43 @@
+"""Finds log events in respkv's source code."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import respkv
+
+LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
+_LOGGER = re.compile(r"(log|event)\b")  # also matches `log.bind(...)` and `log.get_logger()`
+
+
+class LogEvent(NamedTuple):
+    """One log call. `name` is the source text of the argument if that is not a literal."""
+
+    place: str
+    level: str
+    name: str
+
+
+@cache
+def modules() -> dict[Path, ast.Module]:
+    """Returns the syntax tree of every file of the package."""
+    return {file: ast.parse(file.read_bytes()) for file in Path(respkv.__file__).parent.rglob("*.py")}
+
+
+def log_events() -> Iterator[LogEvent]:
+    """Yields every log call in respkv; a conditional name yields both of its values."""
+    for file, module in modules().items():
+        for node in ast.walk(module):
+            match node:
+                case ast.Call(func=ast.Attribute(value=logger, attr=level), args=args) if level in LEVELS:
+                    if not _LOGGER.match(ast.unparse(logger)):
+                        continue
+                    for event in args:  # arguments after the event name must be keywords
+                        for name in (event.body, event.orelse) if isinstance(event, ast.IfExp) else (event,):
+                            shown = str(name.value) if isinstance(name, ast.Constant) else ast.unparse(name)
+                            yield LogEvent(f"{file.name}:{node.lineno}", level, shown)
