@@ -305,9 +305,10 @@ def remedy_for(stored: Manifest) -> str:
     """Returns advice for the operator after the node has refused to start with the directory described by `stored`."""
     if stored.epoch > 1:
         return (
-            "Its data is unchanged. Start this node with its own, current directory. If that directory is lost, join a"
-            " new node and run `respkv node replace`. If a majority of a shard's replicas is lost, or to restore a"
-            " backup, stop all nodes and run `respkv recover`."
+            "Its data is unchanged. Start this node with its own, current directory. If that directory is lost, start"
+            " with an empty one, and with --join if the configuration names no other node: the other nodes refill it."
+            " If half or more of a shard's replicas are lost, or to restore a backup, stop all nodes and run"
+            " `respkv recover`."
         )
     if len(stored.members) == 1:
         return (

@@ -117,7 +117,7 @@ def member_of(directory: Path, cluster_map: ClusterMap, node: str) -> Path:
 def test_after_a_change_the_map_decides_the_members_but_not_the_owner(tmp_path: Path) -> None:
     member_of(tmp_path, changed(topology()), "n2")
     assert manifest.inspect(tmp_path, changed(topology(5, 1)), "n2").node == "n2"
-    with pytest.raises(WrongDirectory, match=r"belongs to node n2, not to n3.*respkv node replace"):
+    with pytest.raises(WrongDirectory, match=r"belongs to node n2, not to n3.*start with an empty one"):
         manifest.inspect(tmp_path, changed(topology(4)), "n3")
     assert manifest.inspect(tmp_path, changed(topology()), "n3").node == "n2"  # usable if every node has this copy
     with pytest.raises(WrongDirectory, match="another cluster than its map"):

@@ -41,7 +41,7 @@ def test_the_owner_is_checked_before_the_removed_ids(tmp_path: Path) -> None:
 
 def test_the_directory_of_another_member_suggests_its_id_first(tmp_path: Path) -> None:
     cluster_map = store_member(tmp_path, "n3", {"n1": "10.0.0.1", "n3": "10.0.0.3"})
-    with pytest.raises(WrongDirectory, match=r"start it with --node n3.*respkv node replace"):
+    with pytest.raises(WrongDirectory, match=r"start it with --node n3.*start with an empty one"):
         manifest.inspect(tmp_path, cluster_map, "n1")
 
 
