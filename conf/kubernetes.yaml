@@ -1,8 +1,6 @@
 # A three-node respkv cluster. docs/kubernetes.md explains how to create the Secret, scale the cluster and upgrade it.
 #
-#   kubectl apply -f conf/kubernetes.yaml
-#
-# Set `image` to your build of conf/Dockerfile first.
+# Set `image` to your build of the container image before you apply this file.
 
 # Stable names for the pods: respkv-0.respkv-peers and so on.
 apiVersion: v1
@@ -32,11 +30,20 @@ spec:
     - {name: client, port: 6379, targetPort: client}
 ---
 # A node's id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a pod
-# that returns after `respkv node remove` needs an entry, such as `respkv-3: respkv-3b`.
+# that returns after `respkv node remove` or `respkv recover` needs an entry, such as `respkv-3: respkv-3b`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: respkv-node-ids
+  labels: {app.kubernetes.io/name: respkv}
+data: {}
+---
+# While this has the key `paused`, a new pod waits instead of starting its node, so that `respkv recover` can use its
+# volume. Running nodes are not affected.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: respkv-maintenance
   labels: {app.kubernetes.io/name: respkv}
 data: {}
 ---
@@ -46,7 +53,7 @@ metadata:
   name: respkv
   labels: {app.kubernetes.io/name: respkv}
 spec:
-  maxUnavailable: 1
+  maxUnavailable: 1  # a drain leaves every shard its majority
   unhealthyPodEvictionPolicy: AlwaysAllow  # a pod that cannot serve must not block a drain
   selector:
     matchLabels: {app.kubernetes.io/name: respkv}
@@ -59,7 +66,7 @@ metadata:
 spec:
   replicas: 3  # run `respkv node remove` before you lower this
   serviceName: respkv-peers
-  # No pod is ready without its peers, so OrderedReady would wait for respkv-0 forever.
+  # No pod is ready without its peers, so OrderedReady would wait for respkv-0 forever. This field is immutable.
   podManagementPolicy: Parallel
   # With Parallel, a rolling update can delete a pod while another is not ready. Restart the pods as the manual says.
   updateStrategy:
@@ -99,6 +106,8 @@ spec:
             - sh
             - -c
             - |
+              trap exit TERM  # process 1 ignores signals that have no handler
+              while [ -e /etc/respkv/maintenance/paused ]; do echo paused by respkv-maintenance; sleep 5; done
               RESPKV_NODE=`cat /etc/respkv/node-ids/$POD_NAME 2>/dev/null || echo $POD_NAME`
               export RESPKV_NODE
               exec /opt/respkv/bin/respkv server
@@ -152,7 +161,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe:
+          readinessProbe:  # a pod that is cut off gets no new clients; the others stay ready while one is down
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
@@ -171,6 +180,7 @@ spec:
             - {name: data, mountPath: /data}
             - {name: secret, mountPath: /etc/respkv/secret, readOnly: true}
             - {name: node-ids, mountPath: /etc/respkv/node-ids, readOnly: true}
+            - {name: maintenance, mountPath: /etc/respkv/maintenance, readOnly: true}
             - {name: tmp, mountPath: /tmp}  # for `respkv export` and `respkv import`
       volumes:
         - name: secret
@@ -180,6 +190,8 @@ spec:
             items: [{key: cluster-secret, path: cluster-secret}]
         - name: node-ids
           configMap: {name: respkv-node-ids}
+        - name: maintenance
+          configMap: {name: respkv-maintenance}
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:

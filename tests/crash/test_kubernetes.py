@@ -232,3 +232,42 @@ def lifecycle(directory: Path) -> None:
 def test_the_lifecycle_of_the_stateful_set(tmp_path: Path) -> None:
     require(str(TOOLS / "kubernetes-validate"), "bash")
     run_isolated(lifecycle, tmp_path)
+
+
+def recovery(directory: Path) -> None:
+    """Follows "Lost majority" of docs/kubernetes.md. The survivor is not the first pod that the others join through."""
+    cluster = StatefulSet(directory)
+    found(cluster)
+    first, survivor, third = founders = cluster.pods[:3]
+    for pod in (first, third):
+        pod.kill()
+        pod.replace_volume()
+    cluster.create(first, third)
+    for pod in (first, third):
+        pod.wait_for("startupProbe")
+    wait_until(lambda: not any(pod.passes("readinessProbe") for pod in founders), "no pod is ready")
+
+    for pod in founders:
+        (pod.mounts["maintenance"] / "paused").touch()
+        pod.terminate()
+    for pod in (first, third):
+        pod.replace_volume()
+        (pod.mounts["node-ids"] / pod.name).write_text(f"{pod.name}b")
+    cluster.create(*founders)
+    wait_until(lambda: all("paused by" in pod.log() for pod in founders), "the pods wait")
+    survivor.execute("env", "RESPKV_NODE=respkv-1", "/opt/respkv/bin/respkv", "recover", "/data", "--yes")
+
+    for pod in founders:
+        (pod.mounts["maintenance"] / "paused").unlink()
+    for pod in founders:
+        pod.wait_for("startupProbe", "readinessProbe")
+    survivor.execute("/opt/respkv/bin/respkv", "shard", "replicas", "3", "--yes")
+    assert sorted(cluster.status()["shards"][0]["voters"]) == ["respkv-0b", "respkv-1", "respkv-2b"]
+    for pod in founders:
+        pod.terminate()
+    cluster.roll_out(*founders)
+
+
+def test_recovery_from_a_lost_majority(tmp_path: Path) -> None:
+    require(str(TOOLS / "kubernetes-validate"), "bash")
+    run_isolated(recovery, tmp_path)
