@@ -425,6 +425,37 @@ def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
         assert invalidation in seen[last_increment:]
 
 
+@pytest.mark.parametrize("node", range(3))
+def test_a_blocked_client_receives_messages_after_its_earlier_replies(nodes: list[int], node: int) -> None:
+    with Wire(nodes[node]) as blocked, Wire(nodes[node]) as other:
+        blocked.raw("HELLO 3")
+        assert other("DEL cached") in (0, 1)
+        assert (blocked("CLIENT TRACKING ON"), blocked("SUBSCRIBE news")) == (b"OK", [b"subscribe", b"news", 1])
+        blocked.send("GET cached", "BLPOP jobs 0", "PING")
+        wait_until(lambda: any("b" in each["flags"] for each in clients(other)), "the client is blocked")
+        assert blocked.reply() is None
+        other("SET cached 1")
+        assert blocked.reply() == [b"invalidate", [b"cached"]]
+        other("PUBLISH news hello")
+        assert blocked.reply() == [b"message", b"news", b"hello"]
+        other("LPUSH jobs one")
+        assert messages(blocked, 2) == [[b"jobs", b"one"], b"PONG"]
+
+
+def test_a_blocking_read_is_invalidated_again_if_an_invalidation_overtook_it(wire: Wire, port: int) -> None:
+    """The first invalidation ends the tracking of the key, so the client must not keep the reply."""
+    with Wire(port) as other:
+        other("XADD events 1-0 field old")
+        wire.raw("HELLO 3")
+        assert wire("CLIENT TRACKING ON") == b"OK"
+        wire.send("XREAD BLOCK 0 STREAMS events 1-0")
+        wait_until(lambda: any("b" in each["flags"] for each in clients(other)), "the client is blocked")
+        other("XDEL events 1-0")
+        assert wire.reply() == [b"invalidate", [b"events"]]
+        other("XADD events 2-0 field new")
+        assert messages(wire, 2) == [{b"events": [[b"2-0", [b"field", b"new"]]]}, [b"invalidate", [b"events"]]]
+
+
 def test_a_disconnected_subscriber_is_not_counted(port: int, wire: Wire) -> None:
     with Wire(port) as other:
         other("SUBSCRIBE a")

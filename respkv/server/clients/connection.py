@@ -87,9 +87,15 @@ class Authenticator(Protocol):
 
 
 class BlockedCommand(Protocol):
-    """A blocking command, such as BLPOP, that is waiting for a key. `sequence` gives the order of arrival."""
+    """A blocking command, such as BLPOP, that is waiting for a key.
+
+    Attributes:
+        sequence: the order of arrival.
+        is_overtaken: a push message has been sent ahead of its reply.
+    """
 
     sequence: int
+    is_overtaken: bool
 
     def cancel(self) -> None: ...
 
@@ -342,6 +348,16 @@ class Connection(asyncio.Protocol):
             self.reply_queue.add_message(data)
         else:
             self.write(data)
+
+    def push_ahead_of_blocked(self, data: bytes) -> None:
+        """Writes a push message as `push` does, but does not wait for a blocking command, which may never end."""
+        if self.blocked is None or self.closing:
+            self.push(data)
+            return
+        self.blocked.is_overtaken = True
+        blocked_batch = self.reply_queue.pop()  # a blocking command is alone in the last batch
+        self.push(data)
+        self.reply_queue.append(blocked_batch)
 
     # -- closing
 

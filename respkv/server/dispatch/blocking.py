@@ -25,6 +25,7 @@ from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.hooks import Hooks
 from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
@@ -101,21 +102,22 @@ def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
 
 
 class BlockedCall:
-    """A client's blocking command, which is stored in `Connection.blocked` until it is answered.
+    """A client's blocking command: the `BlockedCommand` in `Connection.blocked` until it is answered.
 
     `wait` holds its timeout, and `access` checks ACL permissions. `route` returns the function that submits a call to
     the current owners of its keys. If it raises RespError, so does the constructor.
-
-    Attributes:
-        sequence: orders the blocked commands of this node by arrival.
     """
 
-    def __init__(self, call: Call, wait: Wait, access: Access, gate: Gate, route: Callable[[Call], Submit]) -> None:
+    def __init__(
+        self, call: Call, wait: Wait, access: Access, gate: Gate, hooks: Hooks, route: Callable[[Call], Submit]
+    ) -> None:
         submit, connection = route(call), call.connection
         self.sequence = next(_sequence)
+        self.is_overtaken = False
         self._call = call
         self._access = access
         self._gate = gate
+        self._hooks = hooks
         self._route = route
         self._arrived_ms = wall_ms()
         self._answer = call.later_exclusive()
@@ -185,6 +187,8 @@ class BlockedCall:
     def _end(self, reply: Reply) -> None:
         self._unregister()
         self._answer(reply)
+        if self.is_overtaken:
+            self._hooks.invalidate_read(self._call.connection, self._call)
 
     def _unregister(self) -> None:
         connection = self._call.connection

@@ -314,7 +314,7 @@ class GeneralRoute:
 
     def _block(self, call: Call, wait: Wait) -> Later:
         """Submits a command that may wait for its keys."""
-        BlockedCall(call, wait, self._access, self._gate, partial(self._route_blocking, wait=wait))
+        BlockedCall(call, wait, self._access, self._gate, self._hooks, partial(self._route_blocking, wait=wait))
         return LATER
 
     def _route_blocking(self, call: Call, wait: Wait) -> Submit:

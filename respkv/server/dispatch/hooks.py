@@ -79,6 +79,11 @@ class Hooks:
         if self._script_may_read(args) if spec.group == "scripting" else spec.is_readonly:
             self._tracking.remember(self._tracking.trackers[session.id], spec_keys(spec, args))
 
+    def invalidate_read(self, connection: Connection, request: Request) -> None:
+        """Invalidates the keys of a blocking read, because their own invalidation may have overtaken its reply."""
+        if connection.session.tracker is not None and request.spec.is_readonly:
+            self._tracking.invalidate_client(connection, list(spec_keys(request.spec, request.args)))
+
     def _script_may_read(self, args: Sequence[bytes]) -> bool:
         scripts = self._scripts()
         return scripts is None or scripts.may_read(args)

@@ -1,8 +1,8 @@
 """Buffers push messages for subscribers, monitors and clients that use client-side caching.
 
 Messages accumulate while commands execute and are sent with the replies, in one write per client. They are queued after
-all replies to the client's earlier commands, including those that are still pending, so a message never overtakes an
-earlier reply, and an invalidation never arrives before the value that it invalidates.
+the replies to the client's earlier commands, including those that are still pending, so that an invalidation never
+arrives before the value that it invalidates. They overtake only a blocking command, as in Redis.
 
 A slow client is disconnected: immediately above the hard limit of `client-output-buffer-limit pubsub`, or after staying
 above the soft limit for too long. There is no other bound on the buffer, and no backpressure on publishers.
@@ -54,7 +54,7 @@ class Outbox:
         """Moves the pending messages to their connections, and returns those connections."""
         messages, self._messages = self._messages, {}
         for connection, parts in messages.items():
-            connection.push(b"".join(parts))
+            connection.push_ahead_of_blocked(b"".join(parts))
             self._enforce_limit(connection)
         return messages.keys()
 

@@ -122,12 +122,9 @@ class Tracking:
                 if not self._prefix_lengths[len(prefix)]:
                     del self._prefix_lengths[len(prefix)]
 
-    def invalidate_client(self, connection: Connection) -> None:
-        """Invalidates the client's whole cache, after it has enabled tracking inside a transaction.
-
-        The transaction's reads were not tracked.
-        """
-        self._invalidate(connection.session.id, None)
+    def invalidate_client(self, connection: Connection, keys: Keys = None) -> None:
+        """Invalidates `keys` for one client, after it has read them without being tracked."""
+        self._invalidate(connection.session.id, keys)
 
     def keys_count(self) -> int:
         return sum(map(len, self._tables))
