@@ -60,8 +60,9 @@ class Server:
         directory: the data directory. By default a temporary one is used, and removed when the server stops.
         port: the client port; 0 picks a free one.
         sentinel_port: the port for Redis Sentinel clients; True picks a free one. By default there is none.
-        options: any option of docs/configuration.md, such as `maxmemory="100mb"` or `engine="rocksdb"`. A multi-word or
-            multi-line value may be a list, and None leaves an option unset. `dir` is an alias of `directory`.
+        options: any option of docs/reference/options.md, such as `maxmemory="100mb"` or `engine="rocksdb"`. A
+            multi-word or multi-line value may be a list, and None leaves an option unset. `dir` is an alias of
+            `directory`.
 
     Raises:
         ServerError: the server failed to start.

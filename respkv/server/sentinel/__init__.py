@@ -1,1 +1,1 @@
-"""The optional `sentinel-port`: the client-facing side of the Redis Sentinel protocol. See docs/sentinel.md."""
+"""The optional `sentinel-port`: the client-facing side of the Redis Sentinel protocol. See docs/clients.md."""
