@@ -71,8 +71,8 @@ def change_credentials(site: SecureSite) -> None:
         site["n1"].call("PING")
     site.follow("Regain access")
     site.follow("Set a new administrator password")
-    site.follow("Log in with a node's certificate")
     site.follow("Rolling restart")
+    site.follow("Log in with a node's certificate")
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
 
