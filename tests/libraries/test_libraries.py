@@ -6,7 +6,7 @@ may see errors, and must recover through its own retries once the node is back. 
 that exits is restarted.
 
 On an overloaded machine a leader can also stall for longer than the election timeout, and be replaced. The scripts that
-it was handling then fail with -CLUSTERDOWN, with any number of shards (docs/scripts.md). That error is accepted only if
+it was handling then fail with -CLUSTERDOWN, with any number of shards (docs/clients.md). That error is accepted only if
 the nodes' logs show such an election.
 """
 

@@ -77,5 +77,5 @@ def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypat
 
 def test_no_example_redirects_or_pipes_an_export() -> None:
     """A shell truncates the last backup before the export starts, and a pipe hides the export's exit status."""
-    for path in [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("conf/*.*"), *ROOT.glob("respkv/cli/*.py")]:
+    for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("conf/*.*"), *ROOT.glob("respkv/cli/*.py")]:
         assert not re.search(r"respkv export[^`\n]*[|>]", path.read_text()), path
