@@ -195,7 +195,7 @@ def _hosts(hosts: str, count: int) -> list[str]:
 
 def _render(node: ClusterNode, cluster: Cluster, sentinel_port: int, engine: str) -> str:
     lines = [
-        f"# Node {node.id}, written by `respkv cluster`. conf/respkv.toml explains every key.",
+        f"# Node {node.id}, written by `respkv cluster`. `respkv example config` explains every key.",
         f'node = "{node.id}"',
         'dir = "."  # the directory of this file',
         *([f"sentinel-port = {sentinel_port}"] if sentinel_port else []),

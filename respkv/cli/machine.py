@@ -43,7 +43,7 @@ from respkv.system.cgroup import usable_cpus
 SHARED_PORT_DEFAULT: Final = 6379
 AUTO: Final = "auto"
 _HEADER: Final = """\
-# The settings of all processes on this machine. conf/respkv.toml explains every option; add options above [cluster].
+# The settings of all processes on this machine. `respkv example config` lists the options; add them above [cluster].
 # Changes take effect when `respkv cluster` is restarted. Memory limits apply to the whole machine, and are divided.
 # `node` and the ports other than shared-port are those of process 1; each further process adds 1.
 """
