@@ -426,10 +426,10 @@ def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
 
 
 @pytest.mark.parametrize("node", range(3))
-def test_a_blocked_client_receives_messages_after_its_earlier_replies(nodes: list[int], node: int) -> None:
+def test_a_blocked_client_receives_push_messages(nodes: list[int], node: int) -> None:
     with Wire(nodes[node]) as blocked, Wire(nodes[node]) as other:
         blocked.raw("HELLO 3")
-        assert other("DEL cached") in (0, 1)
+        other("DEL cached")
         assert (blocked("CLIENT TRACKING ON"), blocked("SUBSCRIBE news")) == (b"OK", [b"subscribe", b"news", 1])
         blocked.send("GET cached", "BLPOP jobs 0", "PING")
         wait_until(lambda: any("b" in each["flags"] for each in clients(other)), "the client is blocked")
@@ -440,6 +440,22 @@ def test_a_blocked_client_receives_messages_after_its_earlier_replies(nodes: lis
         assert blocked.reply() == [b"message", b"news", b"hello"]
         other("LPUSH jobs one")
         assert messages(blocked, 2) == [[b"jobs", b"one"], b"PONG"]
+
+
+def test_a_message_for_a_blocked_client_follows_its_pending_replies(wire: Wire, port: int) -> None:
+    wire.raw("HELLO 3")
+    client = wire("CLIENT ID")
+    assert wire("SUBSCRIBE own") == [b"subscribe", b"own", 1]
+    with Wire(port) as other:
+        wire.send("WAIT 5 0")
+        wait_until(lambda: b"blocked_clients:1" in other.raw("INFO clients"), "WAIT is blocked")
+        wire.send("BLPOP later 0")
+        wait_until(lambda: b"blocked_clients:2" in other.raw("INFO clients"), "BLPOP is blocked")
+        other("PUBLISH own hello")
+        assert other(f"CLIENT UNBLOCK {client}") == 1  # ends the WAIT
+        assert messages(wire, 2) == [0, [b"message", b"own", b"hello"]]
+        other("LPUSH later one")
+    assert wire.reply() == [b"later", b"one"]
 
 
 def test_a_blocking_read_is_invalidated_again_if_an_invalidation_overtook_it(wire: Wire, port: int) -> None:

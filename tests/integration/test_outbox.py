@@ -27,7 +27,7 @@ class Client:
         self.got: list[bytes] = []
         self.aborted = False
 
-    def push(self, data: bytes) -> None:
+    def push_ahead_of_blocked(self, data: bytes) -> None:
         self.got.append(data)
 
     def abort(self) -> None:

@@ -91,7 +91,7 @@ class BlockedCommand(Protocol):
 
     Attributes:
         sequence: the order of arrival.
-        is_overtaken: a push message has been sent ahead of its reply.
+        is_overtaken: a push message, which may have invalidated its keys, has been sent ahead of its reply.
     """
 
     sequence: int

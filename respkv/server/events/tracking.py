@@ -123,7 +123,7 @@ class Tracking:
                     del self._prefix_lengths[len(prefix)]
 
     def invalidate_client(self, connection: Connection, keys: Keys = None) -> None:
-        """Invalidates `keys` for one client, after it has read them without being tracked."""
+        """Invalidates `keys`, or the whole cache, of a client whose reads the tracking table does not cover."""
         self._invalidate(connection.session.id, keys)
 
     def keys_count(self) -> int:
