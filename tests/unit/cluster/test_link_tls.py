@@ -62,8 +62,9 @@ async def test_nodes_connect_unless_one_requires_tls_and_the_other_lacks_it(
                 assert one.events == two.events == []
             else:
                 await until(lambda: uses_tls(one, two) == ["no" not in (dialer, acceptor)] * 2)
-                assert one.say("n2", (1, 0, "hello"))
-                await until(lambda: two.got == [("n1", [1, 0, "hello"])])
+                # If both nodes have dialed, one link replaces the other, and loses the messages in transit.
+                await until(lambda: one.say("n2", (1, 0, "hello")) and bool(two.got))
+                assert two.got[0] == ("n1", [1, 0, "hello"])
 
 
 @in_a_loop
