@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import sys
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -206,3 +207,12 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         cluster.change("shard", "replicas", "2", "--no-wait")  # waits for disk space on n2
         wait_until(lambda: ("respkv_change_progress_ratio", frozenset()) in served(), "the change is reported")
         assert assumed - served() == set()
+
+
+def test_systemd_accepts_the_printed_unit(tmp_path: Path) -> None:
+    require("systemd-analyze")
+    unit = tmp_path / "respkv.service"
+    unit.write_bytes(subprocess.check_output([sys.executable, "-m", "respkv", "example", "systemd"], timeout=START_S))
+    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=START_S)
+    assert done.returncode == 0, done.stderr
+    assert unit.name not in done.stderr  # an invalid line is only a warning

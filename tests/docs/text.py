@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.support.cluster import ROOT
+
 DOCS = ROOT / "docs"
 WIDTH = 120
 

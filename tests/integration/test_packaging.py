@@ -15,11 +15,9 @@ import pytest
 
 from respkv.cli import example, main
 from tests.support.cluster import ROOT, START_S
-from tests.support.machines import require
 
 
 def build(source: Path, target: str, output: Path) -> Path:
-    pytest.importorskip("hatchling")
     command = [sys.executable, "-m", "hatchling", "build", "--target", target, "--directory", str(output)]
     subprocess.run(command, cwd=source, check=True, timeout=START_S)
     [built] = output.iterdir()
@@ -111,12 +109,3 @@ def test_it_warns_if_the_unit_hides_the_installation(
     monkeypatch.setattr(Path, "read_text", lambda *_, **__: "")
     assert example.run("systemd") == 0
     assert re.findall(r"cannot read (\S+),", capsys.readouterr().err) == ([hidden] if hidden else [])
-
-
-def test_systemd_accepts_the_printed_unit(tmp_path: Path) -> None:
-    require("systemd-analyze")
-    unit = tmp_path / "respkv.service"
-    unit.write_bytes(subprocess.check_output([sys.executable, "-m", "respkv", "example", "systemd"], timeout=START_S))
-    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=START_S)
-    assert done.returncode == 0, done.stderr
-    assert unit.name not in done.stderr  # an invalid line is only a warning
