@@ -101,9 +101,9 @@ For example:
     RESPKVCLI_AUTH=password respkv status --url 10.0.0.1:6379
     respkv status --url localhost:7001 --json
 
-The exit status is 0 if every node is ready, every shard has a leader and no
-replicas are known to differ, otherwise 1. A node that is cut off from a
-majority is not ready. Other warnings do not change the exit status.
+The exit status is 0 if every node is ready, connected and not degraded, every
+shard has a leader and no replicas are known to differ, otherwise 1. A node that
+is cut off from a majority is not ready. Other warnings do not change it.
 docs/reference/status.md describes the JSON document.
 """
 

@@ -110,8 +110,8 @@ def _header(pattern: re.Pattern[bytes], data: bytes | mmap, at: int) -> tuple[in
 
 def _corrupt(at: int) -> FileError:
     return FileError(
-        f"the append-only file is corrupt at byte {at}; run redis-check-aof --fix on a copy, which drops all later"
-        " writes"
+        f"the append-only file is corrupt at byte {at}; redis-check-aof --fix drops all later writes, so run it"
+        " on a copy"
     )
 
 

@@ -38,7 +38,7 @@ _VERSION: Final = "9.1.0"  # the Valkey version whose RDB files can be read
 _TRUNCATE_BYTES: Final = 64 << 20  # consumed bytes after which the stream's file is truncated
 _TRANSACTION_BYTES_MAX: Final = 1 << 20  # a larger transaction is split, to stay within the limits of the target
 
-START_AGAIN: Final = "start again with an empty target (FLUSHALL and FUNCTION FLUSH there, unless it has other data)"
+START_AGAIN: Final = "start again with an empty target, without keys or functions"
 _BACKLOG_OVERRUN: Final = (
     f"the link broke and the source's backlog no longer has the missed writes (repl-backlog-size); {START_AGAIN}"
 )

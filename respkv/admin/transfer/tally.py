@@ -53,5 +53,5 @@ def how_to_complete(*, is_live: bool, replaces: bool, keeps_existing: bool) -> s
     if keeps_existing or (replaces and not is_live):
         return "run the same command again to complete it"
     if is_live:  # the source may change or delete keys that have been copied
-        return f"{START_AGAIN} or, if the target has keys of its own, add the rest with --once --keep-existing"
+        return f"{START_AGAIN}; if the target has keys of its own, add the rest with --once --keep-existing"
     return "run it again with --keep-existing to add the rest, or with --replace to overwrite existing keys too"
