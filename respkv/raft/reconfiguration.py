@@ -181,7 +181,7 @@ def _why_not_caught_up(member: Member) -> str:
     if not member.is_connected:
         return "is not connected"
     if member.status is None or member.has_lost_journal:
-        return "has not accepted its invitation yet"
+        return "has not been created yet"
     return "is still copying the shard" if member.is_responsive else "does not respond"
 
 

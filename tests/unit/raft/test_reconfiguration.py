@@ -54,7 +54,7 @@ def test_the_next_configuration(current: str, target: str, members: dict[str, Me
     ("current", "target", "members", "reason"),
     [
         ("abc+d", "abd", {"d": DEAD}, "d is not connected"),
-        ("abc+d", "abd", {"d": WIPED}, "d has not accepted its invitation"),
+        ("abc+d", "abd", {"d": WIPED}, "d has not been created"),
         ("abc+d", "abd", {"d": LEARNER}, "d is still copying"),
         ("abc+d", "abd", {"d": HEALTHY._replace(lag=PROMOTION_LAG_MAX)}, "d is still copying"),
         ("abc+d", "abd", {"d": HEALTHY._replace(is_responsive=False)}, "d does not respond"),
