@@ -21,7 +21,7 @@ from tests.crash.test_runbooks import (
 )
 from tests.released.version import Version
 from tests.support.cluster import wait_until
-from tests.support.machines import require, run_isolated
+from tests.support.machines import SCENARIO_S, require, run_isolated
 from tests.support.runbooks import executed_sections
 from tests.support.secure_site import SecureSite
 
@@ -30,6 +30,8 @@ RELEASE = "c092177"
 WITH_OLD_TOOLS = {"Roll back to 0.2.0", "Roll back to commit bf34db6", "From the 0.1.0 release"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
+# The scenario does the work of about four plain ones. Each of its commands has its own deadline.
+TIMEOUT_S = 4 * SCENARIO_S
 
 
 def configure(site: SecureSite, name: str, pair: str) -> None:
@@ -168,8 +170,9 @@ def test_every_runbook_is_in_the_secure_scenario() -> None:
     assert set(executed_sections()) - followed == WITH_OLD_TOOLS | WITH_TUTORIAL_CA
 
 
+@pytest.mark.timeout(TIMEOUT_S + 100)
 def test_a_cluster_with_tls_and_users_goes_through_every_runbook(tmp_path: Path) -> None:
     require("bash", "openssl")
     pytest.importorskip("rocksdict")
     Version(RELEASE).program(tmp_path / "src/respkv-0.2.0")
-    run_isolated(every_runbook, tmp_path)
+    run_isolated(every_runbook, tmp_path, TIMEOUT_S)

@@ -29,7 +29,7 @@ KEYS = 50
 VALUE = b"v" * 20_000
 
 
-def run_isolated(scenario: Callable[[Path], None], directory: Path) -> None:
+def run_isolated(scenario: Callable[[Path], None], directory: Path, timeout_s: float = SCENARIO_S) -> None:
     """Runs a module-level function in private namespaces. Skips the test if they are unavailable."""
     if reason := unavailable_reason():
         pytest.skip(reason)
@@ -40,7 +40,7 @@ def run_isolated(scenario: Callable[[Path], None], directory: Path) -> None:
         # must therefore show this namespace.
         init = ["bash", "-c", 'mount -t proc proc /proc; "$@"; exit', "bash"]
         command = isolated([*init, sys.executable, "-u", "-c", code, str(directory)])
-        done = subprocess.run(command, stdout=file, stderr=file, cwd=ROOT, env=environment({}), timeout=SCENARIO_S)
+        done = subprocess.run(command, stdout=file, stderr=file, cwd=ROOT, env=environment({}), timeout=timeout_s)
     logs = [*sorted(directory.glob("*/respkv.log")), output]
     assert done.returncode == 0, "\n".join(f"--- {log}\n{log.read_text(errors='replace')[-3000:]}" for log in logs)
 
