@@ -30,7 +30,7 @@ and the special values are `inf`, `-inf` and `nan`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from itertools import chain, islice
 from typing import Any, Final
@@ -105,14 +105,13 @@ class _CheckedList(list[bytes]):
 def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) -> Reply:
     """Encodes a reply that may have millions of items, calling `check` periodically.
 
-    `check` lets the caller yield to the event loop. A large reply is returned as RESP bytes wrapped in `Encoded`, and
-    the original is emptied. A small reply is returned unchanged.
+    `check` lets the caller yield to the event loop. A large reply is returned as RESP bytes wrapped in `Encoded`. A
+    small reply is returned unchanged.
     """
     if not _is_large(reply):
         return reply
     parts = _CheckedList(check)
     _write(parts, reply, protocol)
-    _clear(reply, check)
     return Encoded(b"".join(parts))
 
 
@@ -128,17 +127,30 @@ def _is_large(reply: Any) -> bool:
     return len(items) >= _LARGE_ITEMS or any(map(_is_large, items.values() if type(items) is dict else items))
 
 
-def _clear(reply: Any, check: Callable[[], None]) -> None:
-    """Empties a reply in batches, because freeing millions of items at once would block the event loop."""
+def free_gradually(replies: list[Reply], check: Callable[[], None]) -> None:
+    """Empties `replies` in batches, because freeing millions of items at once would block the event loop.
+
+    The replies themselves are not changed: they share lists, such as a stream entry's fields, with cached pages.
+    """
+    batches = list(_batches_of(replies, check))
+    replies.clear()
+    while batches:
+        batches.pop()
+        check()
+
+
+def _batches_of(reply: Any, check: Callable[[], None]) -> Iterator[list[Any]]:
+    """Yields new lists that together refer to the items of every large collection in the reply."""
     items = _items_of(reply)
-    while type(items) in (list, dict) and items:
-        if type(items) is dict:
-            for _ in range(min(_BATCH_ITEMS, len(items))):
-                _clear(items.popitem()[1], check)
-        elif len(items) >= _LARGE_ITEMS:
-            del items[-_BATCH_ITEMS:]
-        else:
-            _clear(items.pop(), check)
+    if type(items) not in (list, dict):
+        return
+    remaining = chain(items, items.values()) if type(items) is dict else iter(items)
+    if len(items) < _LARGE_ITEMS:
+        for item in remaining:
+            yield from _batches_of(item, check)
+        return
+    while batch := list(islice(remaining, _BATCH_ITEMS)):
+        yield batch
         check()
 
 

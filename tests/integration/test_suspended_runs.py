@@ -116,6 +116,18 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
         yield cluster.nodes[0]
 
 
+@pytest.mark.parametrize("read", ["XRANGE s - +", "XREVRANGE s + -", "XINFO STREAM s FULL COUNT 0"])
+def test_a_large_reply_of_a_slow_execution_leaves_the_stream_unchanged(node: NodeProcess, read: str) -> None:
+    """The reply refers to the entries in the page cache, and is encoded and freed while the execution is suspended."""
+    with Wire(node.port) as wire:
+        wire("DEL s")
+        assert wire(script("for i = 1, 20000 do redis.call('XADD', 's', i, 'field', i) end")) is None
+        wire.send("SET before read", read)  # a read after a write is executed in the write's batch
+        assert wire.reply() == b"OK"
+        assert wire.reply()
+        assert wire("XRANGE s - +") == [[b"%d-0" % i, [b"field", b"%d" % i]] for i in range(1, 20001)]
+
+
 def script(text: str, *args: bytes) -> list[bytes]:
     return [b"EVAL", text.encode(), b"0", *args]
 

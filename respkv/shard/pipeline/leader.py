@@ -24,6 +24,7 @@ from respkv.keyspace.changes import Changes
 from respkv.raft.chunking import Body
 from respkv.raft.group import Group
 from respkv.reply import RespError
+from respkv.resp.encoder import free_gradually
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.pipeline.backlog import RunBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
@@ -493,7 +494,10 @@ class LeaderRole:
         if self.is_slow:  # its replies may be large
             sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check
             for position, (caller, token) in enumerate(sinks):
-                result.replies[position] = caller.prepared(token, result.replies[position], check)
+                original = [result.replies[position]]
+                result.replies[position] = caller.prepared(token, original[0], check)
+                if result.replies[position] is not original[0]:
+                    free_gradually(original, check)
         first = 0
         for batch in batches:
             batch.replies = result.replies[first : first + len(batch.sinks)]

@@ -1,6 +1,7 @@
 """Replies are encoded as Redis encodes them, and a client library can decode them."""
 
 import math
+from itertools import pairwise
 from typing import Any
 
 import hiredis
@@ -8,7 +9,7 @@ import pytest
 
 from respkv.reply import NULL_ARRAY, OK, OrderedSet, Pairs, Push, RespError, Simple, Verbatim
 from respkv.resp import encoder
-from respkv.resp.encoder import encode, encode_collection, encode_commands
+from respkv.resp.encoder import encode, encode_collection, encode_commands, free_gradually
 
 REPLIES: list[tuple[Any, bytes, bytes]] = [
     (OK, b"+OK\r\n", b"+OK\r\n"),
@@ -141,9 +142,24 @@ def test_commands_are_arrays_of_bulk_strings() -> None:
 )
 def test_a_reply_with_many_items_is_encoded_in_pieces(make: Any, protocol: int) -> None:
     checks: list[None] = []
-    encoded = encode_collection(make(), protocol, lambda: checks.append(None))
+    reply = make()
+    encoded = encode_collection(reply, protocol, lambda: checks.append(None))
     assert encode(encoded, protocol) == encode(make(), protocol)
-    assert len(checks) > 5
+    assert len(checks) >= 5
+    free_gradually([reply], lambda: None)
+    assert reply == make()  # it may share its lists with cached pages
+
+
+def test_the_items_of_a_large_reply_are_freed_in_batches() -> None:
+    freed, counts = [], [0]
+
+    class Item:
+        def __del__(self) -> None:
+            freed.append(None)
+
+    free_gradually([{b"stream": [[Item()] for _ in range(5000)]}], lambda: counts.append(len(freed)))
+    assert counts[-1] == 5000
+    assert max(after - before for before, after in pairwise(counts)) == 1000
 
 
 @pytest.mark.parametrize("reply", [b"a", 1, OK, None, RespError("ERR no"), [b"a", b"b"], {b"a": 1}])
