@@ -14,6 +14,7 @@ from respkv.server.limits.degradation import CONFIRM_S, RECOVERY_S
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.replica.placement import BACKOFF_S, QUIET_S
 from tests.sim import seams
+from tests.sim.clients import Transport, encoded
 from tests.sim.degraded import degrade, free_disk, is_written
 from tests.sim.directed_cross_shard import Controls
 from tests.sim.scenario import Scenario
@@ -204,3 +205,21 @@ def test_a_healthy_leader_enforces_the_memory_limit_of_the_majority(cluster: Clu
     cluster.run_short("c", "memory", is_short=False)
     cluster.world.run(0.5)
     assert cluster.writable() == "abc"
+
+
+@pytest.mark.parametrize("command", [b"DBSIZE", b"FLUSHALL"])
+def test_a_transaction_without_keys_fails_as_a_whole_without_a_majority(cluster: Cluster, command: bytes) -> None:
+    world, node, reply = cluster.world, cluster.nodes["c"], bytearray()
+    cluster.nodes["a"].kill()
+    cluster.nodes["b"].kill()
+    world.run(2)
+
+    def send() -> None:
+        connection = node.server.connect(cluster_view=False)
+        connection.connection_made(Transport(reply.extend))
+        connection.data_received(b"".join(encoded([name]) for name in (b"MULTI", command, b"PING", b"EXEC")))
+
+    world.at(world.now, node, send)
+    world.run_until(lambda: b"CLUSTERDOWN" in reply, 10, "EXEC is answered")
+    assert reply.startswith(b"+OK\r\n+QUEUED\r\n+QUEUED\r\n-CLUSTERDOWN ")
+    assert b"PONG" not in reply

@@ -122,6 +122,8 @@ class Plan:
             except RespError as error:
                 self.rejected.append((position, error.with_traceback(None)))
             self.databases.append(database)
+        if len(self.work) == 1:  # even without keys, its failure is that of the whole transaction
+            self.first = list(self.work)
         self._check_admission()
 
     def _find_shards(self, watched: Collection[Watched], keys: Sequence[Sequence[bytes]], *, is_read: bool) -> None:
