@@ -41,7 +41,6 @@ from respkv.node.replica_set import ReplicaSet
 from respkv.node.scheduler import Scheduler
 from respkv.node.vetting import Vetting
 from respkv.raft import validation as raft_messages
-from respkv.raft.clock import Clock
 from respkv.raft.follower import LogDivergence
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
@@ -67,7 +66,9 @@ from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.shard.replica.snapshots import RateLimit
+from respkv.system.clock import Clock
 from respkv.system.threads import Worker
+from respkv.tunables import Tunables
 
 TICK_S: Final = 0.025
 SLOW_TICK_EVERY: Final = 4  # Raft runs on every tick, everything else on every fourth
@@ -79,7 +80,8 @@ class Environment:
     """The services that a `NodeCore` receives from the process or the simulation that runs it.
 
     Attributes:
-        now: returns the event loop's time in seconds.
+        clock: the machine's monotonic clock and wall clock.
+        tunables: the internal timeouts and size limits.
         call_soon: schedules a callback for the next loop iteration.
         disk: performs all writes to files.
         worker: runs blocking jobs off the event loop.
@@ -93,7 +95,8 @@ class Environment:
         restart: requests a graceful shutdown and a new start, to adopt a shard count or map learned from a peer.
     """
 
-    now: Callable[[], float]
+    clock: Clock
+    tunables: Tunables
     call_soon: Callable[[Callable[[], None]], object]
     disk: Disk
     worker: Worker
@@ -164,7 +167,7 @@ class NodeCore:
         topology = self.topology
         self.journal = directory.journal
         self.journal.on_failure = environment.fatal
-        self.pace = BatchPacer(Clock.now)
+        self.pace = BatchPacer(environment.clock.now)
         self.scheduler = Scheduler(environment.call_soon, self.pace, environment.fatal)
         self.time_of_day = TimeOfDay(config.node)
         self.maps.watch(self.time_of_day.follow)
@@ -181,7 +184,7 @@ class NodeCore:
         self._headroom = DiskSpaceMonitor(live, environment.disk, self.handles)
         groups = self.replica_set.groups
         self.journal_sync = JournalSync(live, self.journal, groups, environment.make_syncer)
-        self._idle_journal = IdleJournal(self.journal, environment.worker.submit, self._persist, environment.now)
+        self._idle_journal = IdleJournal(self.journal, environment.worker.submit, self._persist, environment.clock.now)
         self.vetting = Vetting(
             config.dir,
             directory.manifest,
@@ -222,11 +225,11 @@ class NodeCore:
             worker=environment.worker,
             fatal=environment.fatal,
             disk=environment.disk,
-            now=environment.now,
+            now=environment.clock.now,
             identity=identity,
             pace=self.pace,
             unix_ms=self.time_of_day.now_ms,
-            snapshot_limit=RateLimit(lambda: self.live.config.snapshot_bytes_per_second, environment.now),
+            snapshot_limit=RateLimit(lambda: self.live.config.snapshot_bytes_per_second, environment.clock.now),
         )
         return ReplicaSet(
             self.config,
@@ -238,7 +241,7 @@ class NodeCore:
             make_replica=make_replica,
             disk=environment.disk,
             worker=environment.worker,
-            now=environment.now,
+            now=environment.clock.now,
             fatal=environment.fatal,
         )
 
@@ -265,7 +268,7 @@ class NodeCore:
             self.maps,
             self.vetting,
             self.peers,
-            now=environment.now,
+            now=environment.clock.now,
             stop=environment.stop,
             restart=environment.restart,
             fatal=environment.fatal,
@@ -295,7 +298,7 @@ class NodeCore:
             environment.disk,
         )
         self._degradation = Degradation(
-            self.config.node, self.replicas, self._headroom, server.evictor, environment.now
+            self.config.node, self.replicas, self._headroom, server.evictor, environment.clock.now
         )
         changes = Changes(
             self.config,
@@ -309,7 +312,7 @@ class NodeCore:
             incarnation=identity.incarnation,
             add_shortages=self._degradation.extend_report,
             sync_journal=self.journal_sync.request,
-            now=environment.now,
+            now=environment.clock.now,
             unix_ms=self.time_of_day.now_ms,
         )
         verifier = Verifier(
@@ -318,7 +321,7 @@ class NodeCore:
             self.replicas,
             self.peers,
             worker=environment.worker,
-            now=environment.now,
+            now=environment.clock.now,
             unix_ms=self.time_of_day.now_ms,
         )
         server.attach(shared_users, changes, verifier)
@@ -451,7 +454,7 @@ class NodeCore:
             self.replica_set.groups,
             self.peers.links,
             self.peers.latest_failures(),
-            self._environment.now(),
+            self._environment.clock.now(),
         )
         self._prepared_log.poll(
             {shard: replica.machine.locks.held_s for shard, replica in self.replicas.items() if replica.group.leader}

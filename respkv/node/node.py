@@ -53,7 +53,9 @@ from respkv.shard.protocol.entry import FORMAT
 from respkv.shard.replica.repair import CANNOT_REPAIR, StartError
 from respkv.storage.errors import Damaged, Locked, StorageError
 from respkv.system import platform, signals
+from respkv.system.clock import SYSTEM_CLOCK
 from respkv.system.threads import Syncer, Worker
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -155,7 +157,8 @@ class Node:
 
     def _make_core(self, directory: DataDirectory) -> NodeCore:
         environment = Environment(
-            now=self._loop.time,
+            clock=SYSTEM_CLOCK,
+            tunables=Tunables.from_environment(),
             call_soon=self._loop.call_soon,
             disk=self._disk,
             worker=self._worker,

@@ -1,1 +1,1 @@
-"""The operating system interface: platform calls, cgroups, signals, child processes and threads."""
+"""The operating system interface: platform calls, clocks, cgroups, signals, child processes and threads."""

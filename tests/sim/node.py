@@ -32,6 +32,8 @@ from respkv.shard.replica.repair import QUARANTINE_SUFFIX
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
 from tests.sim.invariants import Broken
 from tests.sim.seams import SortedNodes, Worker
@@ -376,7 +378,8 @@ class SimNode:
             self.fatal(error)
         self.journal = directory.journal
         environment = Environment(
-            now=self.clock,
+            clock=Clock(self.clock, self.wall_s),
+            tunables=Tunables(),
             call_soon=partial(world.later, 0.0),
             disk=self.disk,
             worker=Worker(world),

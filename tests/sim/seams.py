@@ -539,6 +539,7 @@ def _large_value_limits(mib: int) -> list[tuple[Any, str, Any]]:
 @contextmanager
 def patched(seams: list[tuple[Any, str, Any]]) -> Iterator[None]:
     """Sets the named attribute of each module or class for the duration of the block."""
+    seams = [seam for seam in seams if seam[1] in vars(seam[0])]
     saved = [(place, name, place.__dict__[name]) for place, name, _ in seams]
     for place, name, value in seams:
         setattr(place, name, value)
