@@ -91,6 +91,8 @@ class Node:
         self.live.guard(engines.check_settings)
         self.live.watch(lambda current: set_level(current.log_level))
         self._joined = joined
+        self._clock = SYSTEM_CLOCK
+        self._tunables = Tunables.from_environment()
         self._loop = asyncio.get_running_loop()
         self._disk = FdReserveDisk()
         self._stopping = asyncio.Event()
@@ -112,7 +114,9 @@ class Node:
         redis_files.warn_if_not_loaded(config)
         if not config.huge_pages:
             platform.disable_huge_pages()
-        directory = DataDirectory.open(config, Topology.from_config(config), self._disk, self._joined)
+        directory = DataDirectory.open(
+            config, Topology.from_config(config), self._disk, self._joined, clock=self._clock, tunables=self._tunables
+        )
         self._write_pid()
         self._worker = Worker(self._loop, "maintenance")
         self.core = core = self._make_core(directory)
@@ -157,8 +161,8 @@ class Node:
 
     def _make_core(self, directory: DataDirectory) -> NodeCore:
         environment = Environment(
-            clock=SYSTEM_CLOCK,
-            tunables=Tunables.from_environment(),
+            clock=self._clock,
+            tunables=self._tunables,
             call_soon=self._loop.call_soon,
             disk=self._disk,
             worker=self._worker,

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+import structlog
 from msgspec.structs import replace
 
 from respkv.cluster.map import ClusterMap
@@ -34,6 +35,8 @@ from respkv.shard.protocol.operations import system_op
 
 if TYPE_CHECKING:
     from respkv.shard.replica.replica import Replica
+
+log = structlog.get_logger()
 
 
 class Conflict(NamedTuple):
@@ -147,6 +150,7 @@ class MapRecord:
 
         args = system_op(CLUSTER_MAP, known, SystemRecord(revision, content))
         self._handles[0].write(_Write(len(content), on_reply), 0, args)
+        log.debug("map_proposed", revision=revision)
 
     def _conflict(self, base: int, found: SystemRecord) -> Conflict:
         if self._successor(found) is not None:
