@@ -6,10 +6,11 @@ the period in which it serves reads without contacting a majority, must not outl
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from respkv.system import platform
+from respkv.system import clock, platform
 
 DRIFT = 0.9  # a lease lasts this fraction of the minimum election timeout
 NEVER = float("-inf")
@@ -19,6 +20,9 @@ class Clock:
     """The clock of elections and leases, in seconds. Tests replace `now`."""
 
     now: Callable[[], float] = staticmethod(platform.monotonic_s)
+
+
+GLOBAL_CLOCK = clock.Clock(lambda: Clock.now(), time.time)  # noqa: PLW0108 - follows a replaced `Clock.now`
 
 
 @dataclass(frozen=True, slots=True)

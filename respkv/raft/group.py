@@ -36,7 +36,7 @@ from typing import Any
 
 from respkv.raft.apply import Apply, ApplyChunked, ApplyLoop
 from respkv.raft.chunking import PIECE_BYTES, Body, ChunkedAppend
-from respkv.raft.clock import DEFAULT_TIMING, DRIFT, NEVER, Clock, Timing
+from respkv.raft.clock import DEFAULT_TIMING, DRIFT, GLOBAL_CLOCK, NEVER, Clock, Timing
 from respkv.raft.configuration import Configuration, ConfigurationHistory, Indexed
 from respkv.raft.elections import Elections, Transfer
 from respkv.raft.follower import Follower, LogDivergence
@@ -59,6 +59,8 @@ from respkv.raft.messages import (
 )
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import MESSAGE_BYTES, WINDOW_BYTES, Replicator
+from respkv.system.clock import Clock as NodeClock
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 __all__ = ["DRIFT", "MESSAGE_BYTES", "WINDOW_BYTES", "Clock", "Group", "LogDivergence", "Timing"]
 
@@ -127,6 +129,8 @@ class Group:
         wake: Callable[[], None],
         role_changed: Callable[[], None] = lambda: None,
         members_changed: Callable[[], None] = lambda: None,
+        clock: NodeClock = GLOBAL_CLOCK,
+        tunables: Tunables = DEFAULT_TUNABLES,
         timing: Timing = DEFAULT_TIMING,
         eager: bool = True,
         lease: bool = True,
@@ -134,6 +138,8 @@ class Group:
         self.shard = shard
         self.id = node
         self.log = shard_log
+        self.clock = clock
+        self.tunables = tunables
         self.timing = timing
         self.leader = False
         self._configurations = ConfigurationHistory(committed)

@@ -26,7 +26,6 @@ number, and the caller then calls `sync_done` on the event loop.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -43,6 +42,8 @@ from respkv.raft.segment import (
     JournalCorrupt,
     scan,
 )
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
@@ -64,11 +65,12 @@ class Journal:
         resizer: grows and shrinks the segment files.
     """
 
-    def __init__(self, directory: Path, *, segment_bytes: int, disk: Disk) -> None:
+    def __init__(self, directory: Path, *, segment_bytes: int, disk: Disk, clock: Clock, tunables: Tunables) -> None:
         self.directory = directory
+        self._unix_s = clock.unix_s
         self.sequence = 0
         self.synced = 0
-        self.synced_at = time.time()
+        self.synced_at = self._unix_s()
         self.frame_bytes = self.written_bytes = 0
         self.is_idle = False
         self.sync_request: SyncRequest | None = None
@@ -89,6 +91,8 @@ class Journal:
         *,
         segment_bytes: int = 64 << 20,
         disk: Disk | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+        tunables: Tunables = DEFAULT_TUNABLES,
         status_if_new: VoterStatus = VoterStatus.VOTER,
         locked: Callable[[], None] = lambda: None,
     ) -> Journal:
@@ -107,7 +111,7 @@ class Journal:
         """
         disk = disk or Disk()
         directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
-        journal = cls(directory, segment_bytes=segment_bytes, disk=disk)
+        journal = cls(directory, segment_bytes=segment_bytes, disk=disk, clock=clock, tunables=tunables)
         journal._files.lock()
         try:
             locked()
@@ -156,14 +160,14 @@ class Journal:
             if error is not None:
                 self._fail(error)
             return []
-        self.synced, self.synced_at = max(self.synced, sequence), time.time()
+        self.synced, self.synced_at = max(self.synced, sequence), self._unix_s()
         while len(self._files.unsynced) > 1 and self._files.unsynced[0].last <= sequence:
             del self._files.unsynced[0]
         return [shard_log for shard_log in self.logs.values() if shard_log.synced(sequence)]
 
     def saved_at(self) -> float:
         """Returns the Unix time up to which everything written is on the disk."""
-        return time.time() if self.synced >= self.sequence else self.synced_at
+        return self._unix_s() if self.synced >= self.sequence else self.synced_at
 
     @property
     def rolled(self) -> bool:
