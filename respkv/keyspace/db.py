@@ -168,6 +168,7 @@ class Database:
     def __init__(self, db: Db, number: int) -> None:
         self.number = number
         self.keys = Keys(db, number)
+        self.tunables = db.tunables
         self._db = db
         self._prefix = prefix_of(number)
 

@@ -60,6 +60,7 @@ class ReadView:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
+        self.tunables = engine.tunables
         self.now_ms = engine.clock_ms
         self.ahead_ms = 0
         """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""

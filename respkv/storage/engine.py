@@ -39,6 +39,7 @@ from respkv.fileio.disk import Disk
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, LargeRecord, Record
+from respkv.tunables import Tunables
 
 LARGE_BYTES: Final = 1024
 """A string of at least this length is large: a partial update is written as a delta, not as a new base."""
@@ -79,6 +80,7 @@ class EngineOptions(BucketLayout, total=False):
     merge_dead_ratio: float
     cache_bytes: int
     pause: Callable[[], None]
+    tunables: Tunables
 
 
 class Measure(NamedTuple):
@@ -206,6 +208,8 @@ class Engine(Protocol):
     """An open storage engine. Where a method takes both a key and a `bucket`, that is the key's own bucket."""
 
     path: Path
+    tunables: Tunables
+    """Those of the node. Batches and the keyspace on this engine use them too."""
     applied: int
     """The index of the last applied entry."""
     applied_term: int

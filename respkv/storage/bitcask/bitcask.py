@@ -59,6 +59,7 @@ from respkv.storage.bitcask.write_times import WriteTimes
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns, LargeRecord, pieces_of
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _JOIN_BYTES_MAX = 1 << 20
 _NOTHING: Mapping[bytes, object] = {}
@@ -86,6 +87,7 @@ class Bitcask(KeydirQueries):
         cache_bytes: memory for caching. Two thirds hold strings that were read (`respkv.storage.cache`), and one third
             the newest bytes of the log (`respkv.storage.bitcask.tail`).
         pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
+        tunables: internal limits, which only tests change.
 
     Raises `Locked` if the directory is already open, `WrongEngine` if another engine wrote it, `Damaged` if its data is
     corrupt, and `OSError` if I/O fails.
@@ -106,11 +108,13 @@ class Bitcask(KeydirQueries):
         merge_dead_ratio: float = 0.5,
         cache_bytes: int = 0,
         pause: Callable[[], None] = lambda: None,
+        tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
             raise ValueError(f"segment_bytes must be from 1024 to {FILE_BYTES_MAX - 1}, not {segment_bytes}")
         disk = disk or Disk()
         super().__init__(Path(path), Keydir(buckets, bucket_of, hidden, groups), disk, cache_bytes)
+        self.tunables = tunables
         self.segment_bytes = segment_bytes
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False

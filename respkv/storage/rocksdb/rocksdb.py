@@ -31,6 +31,7 @@ from respkv.storage.rocksdb.reading import Reader
 from respkv.storage.rocksdb.rows import Layout
 from respkv.storage.rocksdb.throttle import Throttle
 from respkv.storage.rocksdb.update import Update
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 BLOCK_CACHE_BYTES_MIN: Final = 32 << 20
 CLEARS_PER_MEMTABLE: Final = 64
@@ -67,9 +68,11 @@ class RocksDB(Reader):
         merge_dead_ratio: float = 0.5,
         cache_bytes: int = 0,
         pause: Callable[[], None] = lambda: None,
+        tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         layout = Layout(buckets, bucket_of, hidden, groups)
         self.path = path
+        self.tunables = tunables
         self.segment_bytes = segment_bytes
         self.merge_dead_ratio = merge_dead_ratio
         self.on_damage: Callable[[Damaged], None] = lambda _: None
