@@ -41,6 +41,8 @@ from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Node, Topology, precedes
 from respkv.config import Config, ConfigError
 from respkv.net.tls import PeerTls
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
@@ -93,6 +95,8 @@ class Peers:
         secret: bytes,
         agreement: str,
         *,
+        clock: Clock = SYSTEM_CLOCK,
+        tunables: Tunables = DEFAULT_TUNABLES,
         deliver: Callable[[str, Message], None],
         connected: Callable[[str], None],
         disconnected: Callable[[str], None],
@@ -103,6 +107,8 @@ class Peers:
         on_topology_mismatch: Callable[[str], None] = lambda fingerprint: None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
+        self.clock = clock
+        self.tunables = tunables
         self.secret = secret
         self.alternate_secret = b""
         self.process = os.urandom(12).hex()

@@ -25,7 +25,9 @@ from typing import Final
 import structlog
 
 from respkv.cluster.map import ClusterMap
-from respkv.raft.clock import Clock
+from respkv.raft.clock import Clock as GlobalClock
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -43,11 +45,14 @@ def wall_ms() -> int:
 class TimeOfDay:
     """One node's estimate of Unix time. All wall clocks are represented as their offset from this node's `Clock`."""
 
-    def __init__(self, node: str = "") -> None:
+    def __init__(self, node: str = "", *, clock: Clock | None = None, tunables: Tunables | None = None) -> None:
+        clock = clock or Clock(lambda: GlobalClock.now(), lambda: time.time())  # noqa: PLW0108
+        self._now, self._unix_s = clock.now, clock.unix_s
+        self._jump_accepted_after_s = min(JUMP_ACCEPTED_AFTER_S, (tunables or Tunables()).clock_jump_accepted_after_s)
         self._node = node
         self._machines: dict[str, tuple[str, str]] = {}  # node id -> zone and host, for the nodes that have a zone
-        now = self._updated_at = Clock.now()
-        self._offset_s = time.time() - now
+        now = self._updated_at = self._now()
+        self._offset_s = self._unix_s() - now
         self._peer_offsets_s: dict[str, float] = {}
         self._lacks_baseline = True
         self._differs = False
@@ -56,7 +61,7 @@ class TimeOfDay:
 
     def now_ms(self) -> int:
         """Returns the estimated Unix time in milliseconds."""
-        now = Clock.now()
+        now = self._now()
         if now - self._updated_at > UPDATE_INTERVAL_S:
             self._update(now)
         return int((now + self._offset_s) * 1000)
@@ -64,7 +69,7 @@ class TimeOfDay:
     def on_peer_time(self, peer: str, unix_ms: int) -> None:
         """Records that the wall clock of node `peer` has just read `unix_ms`."""
         self._lacks_baseline = self._lacks_baseline or peer not in self._peer_offsets_s
-        self._peer_offsets_s[peer] = unix_ms / 1000 - Clock.now()
+        self._peer_offsets_s[peer] = unix_ms / 1000 - self._now()
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Learns from `cluster_map` which nodes share a machine, and forgets the clocks of removed nodes."""
@@ -97,7 +102,7 @@ class TimeOfDay:
 
     def _target_offset(self, now: float) -> float:
         """Returns the offset to follow: that of the local wall clock, or the median if the local one is an outlier."""
-        own = time.time() - now
+        own = self._unix_s() - now
         clocks = self._clocks(own)
         median = median_low(clocks)
         differs = abs(own - median) > (NEAR_S / 2 if self._differs else NEAR_S)
@@ -117,9 +122,9 @@ class TimeOfDay:
         """
         if self._jumped_at is None or (error_s > 0) is not (self._jump_s > 0):
             self._jumped_at, self._jump_s = now, error_s
-            log.warning("clock_jumped", seconds=round(error_s, 3), believed_in_s=JUMP_ACCEPTED_AFTER_S)
+            log.warning("clock_jumped", seconds=round(error_s, 3), believed_in_s=self._jump_accepted_after_s)
         self._jump_s = min(self._jump_s, error_s, key=abs)
-        if now - self._jumped_at >= JUMP_ACCEPTED_AFTER_S:
+        if now - self._jumped_at >= self._jump_accepted_after_s:
             self._jumped_at = None
             self._offset_s += self._jump_s
             log.warning("time_jumped", seconds=round(self._jump_s, 3))

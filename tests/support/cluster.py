@@ -23,11 +23,13 @@ from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import redis
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cli import cluster as cluster_command
 from respkv.cluster.slots import slot_of
+from respkv.tunables import DEFAULT_TUNABLES, VARIABLE, Tunables
 from tests.support.engines import ENGINE
 
 POLL_S = 0.02
@@ -79,11 +81,17 @@ def wait_until(condition: Callable[[], Any], what: str = "the condition holds", 
         time.sleep(max(POLL_S, min(20 * (now - polled_at), (now - began) / 5, POLL_MAX_S)))
 
 
-def environment(options: Mapping[str, str]) -> dict[str, str]:
-    """Returns this process's environment with `options` (named without RESPKV_) as its only respkv settings."""
+def environment(options: Mapping[str, str], tunables: Tunables = DEFAULT_TUNABLES) -> dict[str, str]:
+    """Returns this process's environment with `options` (named without RESPKV_) and `tunables` as respkv's settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("RESPKV_")}
     path = os.pathsep.join(filter(None, [str(ROOT), kept.get("PYTHONPATH")]))
-    return kept | {"PYTHONPATH": path} | {f"RESPKV_{name}": value for name, value in options.items()}
+    settings = {f"RESPKV_{name}": value for name, value in options.items()}
+    return kept | settings | {"PYTHONPATH": path, VARIABLE: msgspec.json.encode(tunables).decode()}
+
+
+def _with_fields(tunables: Tunables, constants: Mapping[str, float]) -> Tunables:
+    """Applies the entries of `constants` that name a field of `Tunables` instead of a module constant."""
+    return msgspec.structs.replace(tunables, **{name: value for name, value in constants.items() if "." not in name})
 
 
 def _respkv(constants: Mapping[str, float], launcher: str = "") -> list[str]:
@@ -124,8 +132,8 @@ class NodeProcess:
     """One node of a test cluster: its directory, its ports and, while it runs, its process.
 
     `prefix` is prepended to the command line (to run the node through a wrapper). `variables` are added to its
-    environment. `constants` overrides module constants by their dotted names. `launcher` is a module that runs instead
-    of `tests.support.with_constants`, with the same arguments.
+    environment. `tunables` apply from the next start. `constants` overrides module constants by their dotted names.
+    `launcher` is a module that runs instead of `tests.support.with_constants`, with the same arguments.
     """
 
     def __init__(
@@ -135,6 +143,7 @@ class NodeProcess:
         self.host = host
         self.prefix: list[str] = []
         self.variables: dict[str, str] = {}
+        self.tunables = DEFAULT_TUNABLES
         self.constants: Mapping[str, float] = {}
         self.launcher = ""
         self.name = name
@@ -160,7 +169,7 @@ class NodeProcess:
                 stdout=log,
                 stderr=log,
                 cwd=ROOT,
-                env=environment(self.options) | self.variables,
+                env=environment(self.options, _with_fields(self.tunables, self.constants)) | self.variables,
             )
 
     @property
@@ -227,8 +236,10 @@ class NodeProcess:
         with Client(Address(self.host, self.port, self.options.get("REQUIREPASS", "")), timeout_s) as client:
             return client.call(*args)
 
-    def operate(self, *words: str, constants: Mapping[str, float] | None = None) -> subprocess.CompletedProcess[str]:
-        """Runs `respkv WORDS --url ...` against this node. `constants` applies to the command line."""
+    def operate(
+        self, *words: str, tunables: Tunables = DEFAULT_TUNABLES, constants: Mapping[str, float] | None = None
+    ) -> subprocess.CompletedProcess[str]:
+        """Runs `respkv WORDS --url ...` against this node. `tunables` apply to the command line."""
         password = self.options.get("REQUIREPASS")
         url = f"redis://{f':{password}@' if password else ''}{self.host}:{self.port}"
         return subprocess.run(
@@ -238,7 +249,7 @@ class NodeProcess:
             text=True,
             timeout=2 * START_S,
             cwd=ROOT,
-            env=environment({}),
+            env=environment({}, _with_fields(tunables, constants or {})),
             check=False,
         )
 
@@ -266,7 +277,7 @@ class NodeProcess:
 class TestCluster:
     """A cluster of nodes n1, n2, ... with their data in `node-1`, `node-2`, ... under one directory.
 
-    `constants` applies to every node, including those that join later; see `NodeProcess`. `shard_ids` are the
+    `tunables` apply to every node, including those that join later. `shard_ids` are the
     numbers of the shards; call `refresh_shards` after adding or removing one.
     """
 
@@ -280,12 +291,14 @@ class TestCluster:
         replicas: int = 3,
         hosts: Sequence[str] = (),
         port: int = 0,
+        tunables: Tunables = DEFAULT_TUNABLES,
         constants: Mapping[str, float] | None = None,
         **options: str,
     ) -> None:
         self.directory = directory
         self.shard_ids = list(range(shards))
         self.options = DEFAULT_OPTIONS | options
+        self.tunables = tunables
         self.constants = constants or {}
         self.port = port or free_ports(nodes)
         addresses = ",".join(hosts or ["127.0.0.1"])
@@ -298,7 +311,7 @@ class TestCluster:
             for i in range(nodes)
         ]
         for node in self.nodes:
-            node.constants = self.constants
+            node.tunables, node.constants = self.tunables, self.constants
 
     def __getitem__(self, name: str) -> NodeProcess:
         return next(node for node in self.nodes if node.name == name)
@@ -343,7 +356,7 @@ class TestCluster:
         """Configures a node that joins through a member when it is started, and adds it to `nodes`."""
         member = through or self.running[0]
         node = NodeProcess(self.directory / f"joined-{name}", name, free_ports(1), self.options | options)
-        node.constants = self.constants
+        node.tunables, node.constants = self.tunables, self.constants
         node.directory.mkdir()
         settings = f'node = "{name}"\ndir = "."\nport = {node.port}\njoin = "{member.host}:{member.port}"\n'
         settings += f'engine = "{ENGINE}"\n' if ENGINE else ""
@@ -506,15 +519,17 @@ def running_cluster(
     start: bool = True,
     replicas: int = 3,
     port: int = 0,
+    tunables: Tunables = DEFAULT_TUNABLES,
     constants: Mapping[str, float] | None = None,
     **options: str,
 ) -> Iterator[TestCluster]:
     """Yields a cluster, running with its preferred leaders unless `start` is false. Kills its nodes on exit.
 
-    `options` are environment settings without the RESPKV_ prefix, such as `CLUSTER_TIMEOUT_MS="1000"`. For
-    `constants`, see `NodeProcess`.
+    `options` are environment settings without the RESPKV_ prefix, such as `CLUSTER_TIMEOUT_MS="1000"`.
     """
-    cluster = TestCluster(directory, nodes, shards, replicas, port=port, constants=constants, **options)
+    cluster = TestCluster(
+        directory, nodes, shards, replicas, port=port, tunables=tunables, constants=constants, **options
+    )
     try:
         if start:
             cluster.start()

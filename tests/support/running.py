@@ -1,4 +1,4 @@
-"""Starts servers for tests that inject no faults, and provides a minimal client that exposes replies as sent.
+"""Starts servers for tests that inject no faults.
 
 The servers have long timeouts, so that a process that stalls on a loaded machine does not change a reply, and small
 journal segments, because a node fills its first segment with zeros at startup.
@@ -9,17 +9,17 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
-import hiredis
+import msgspec
 
 from respkv import Server
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.cluster import (
     ROOT,
     STABLE_LEADERS,
@@ -30,9 +30,7 @@ from tests.support.cluster import (
     running_cluster,
     wait_until,
 )
-
-HOST = "127.0.0.1"
-_MARK = b"<the end>"
+from tests.support.wire import HOST, Wire
 
 TEST_OPTIONS = {"cluster-timeout-ms": "20000", "journal-segment-bytes": "4mb"}
 # The timeouts that have no option. After each of them a node continues without a slow peer or shard.
@@ -44,72 +42,6 @@ LONG_TIMEOUTS = {
     "respkv.shard.cross_shard.participant.SETTLE_OVERDUE_S": 20.0,  # INFO misses the last cross-shard write
 }
 _SERVER = [sys.executable, "-m", "tests.support.with_constants", json.dumps(LONG_TIMEOUTS), "server"]
-
-
-class Wire:
-    """A client connection. Calling it returns the reply parsed by hiredis; `raw` returns the reply's bytes.
-
-    A command is either a space-separated string or a list of arguments.
-    """
-
-    def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection((HOST, port), timeout=START_S)
-        self._reader = hiredis.Reader()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *args: object) -> None:
-        self.socket.close()
-
-    def send(self, *commands: str | Sequence[bytes]) -> None:
-        arguments = [c.encode().split() if isinstance(c, str) else list(c) for c in commands]
-        self.socket.sendall(b"".join(hiredis.pack_command(tuple(args)) for args in arguments))
-
-    def raw(self, command: str | Sequence[bytes]) -> bytes:
-        """Returns the raw reply to `command`. An ECHO marks its end, so the client must be allowed to run ECHO."""
-        self.send(command, [b"ECHO", _MARK])
-        end = b"$%d\r\n%b\r\n" % (len(_MARK), _MARK)
-        found = b""
-        while not found.endswith(end):
-            found += self._receive()
-        return found.removesuffix(end)
-
-    def __call__(self, command: str | Sequence[bytes]) -> object:
-        """Sends `command` and returns the next reply. An error is returned as `hiredis.ReplyError`, not raised."""
-        self.send(command)
-        return self.reply()
-
-    def reply(self) -> object:
-        """Waits for and returns the next reply or push message."""
-        while (reply := self._reader.gets()) is False:
-            self._reader.feed(self._receive())
-        return reply
-
-    def rest_of_line(self) -> bytes:
-        """Reads exactly one line from the socket, without reading ahead."""
-        found = b""
-        while not found.endswith(b"\r\n"):
-            byte = self.socket.recv(1)
-            assert byte, "the server closed the connection"
-            found += byte
-        return found
-
-    def rest(self) -> bytes:
-        """Reads until the server closes the connection."""
-        found = b""
-        try:
-            while data := self.socket.recv(65536):
-                found += data
-        except ConnectionResetError:
-            pass
-        return found
-
-    def _receive(self) -> bytes:
-        data = self.socket.recv(1 << 20)
-        if not data:
-            raise EOFError("the server closed the connection")
-        return data
 
 
 def accepts_connections(process: subprocess.Popen[bytes], port: int) -> bool:
@@ -164,10 +96,16 @@ def embedded_server(directory: Path | None = None, **options: Any) -> Server:
 
 
 def stable_cluster(
-    directory: Path, nodes: int = 3, shards: int = 3, *, constants: Mapping[str, float] | None = None, **options: Any
+    directory: Path,
+    nodes: int = 3,
+    shards: int = 3,
+    *,
+    tunables: Tunables = DEFAULT_TUNABLES,
+    constants: Mapping[str, float] | None = None,
+    **options: Any,
 ) -> AbstractContextManager[TestCluster]:
-    """Works like `running_cluster`, with the options `STABLE_LEADERS` and long timeouts in the constants."""
-    constants = {**LONG_TIMEOUTS, **STABLE_LINKS, **(constants or {})}
+    """Works like `running_cluster`, with the options `STABLE_LEADERS` and long timeouts where `tunables` sets none."""
+    constants = {**LONG_TIMEOUTS, **STABLE_LINKS, **(constants or {}), **msgspec.to_builtins(tunables)}
     return running_cluster(directory, nodes, shards, constants=constants, **STABLE_LEADERS | options)
 
 

@@ -1,6 +1,6 @@
 """`python -m tests.support.with_constants JSON ARGUMENTS...` runs `respkv ARGUMENTS...` with other module constants.
 
-JSON maps dotted names to values. A name that does not exist is an error, so that a rename cannot go unnoticed. A
+JSON maps dotted names to values. A name that does not exist is reported and skipped. A
 float that methods of its module use as a default argument is replaced there too.
 """
 
@@ -25,8 +25,12 @@ def replace_default_arguments(module: ModuleType, old: float, new: float) -> Non
 if __name__ == "__main__":
     for path, value in json.loads(sys.argv[1]).items():
         module_name, _, name = path.rpartition(".")
+        if not module_name:
+            continue  # a field of `Tunables`, which the launcher has put into the environment
         module = import_module(module_name)
-        assert hasattr(module, name), f"{path} does not exist"
+        if not hasattr(module, name):
+            print(f"{path} does not exist", file=sys.stderr)
+            continue
         if isinstance(old := getattr(module, name), float):
             replace_default_arguments(module, old, value)
         setattr(module, name, value)

@@ -7,12 +7,11 @@ import contextlib
 import itertools
 import os
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator
 from typing import Any
 from zlib import crc32
 
 import pytest
-import uvloop
 from structlog.testing import capture_logs
 
 from respkv.cluster import frames
@@ -24,6 +23,7 @@ from respkv.cluster.messages import HELLO, LEAVING, PING
 from respkv.cluster.peers import Peers
 from respkv.cluster.topology import Node, Topology
 from tests.support.cluster import free_ports
+from tests.support.loop import in_a_loop, until
 
 pytestmark = pytest.mark.usefixtures("no_link_timers")
 
@@ -71,20 +71,6 @@ class End:
         return all(sent)
 
 
-async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110 - the conditions have no event to wait on
-            await asyncio.sleep(0.005)
-
-
-def running(scenario: Callable[[], Awaitable[None]]) -> None:
-    async def bounded() -> None:
-        async with asyncio.timeout(120):
-            await scenario()
-
-    uvloop.run(bounded())  # the event loop that real nodes use
-
-
 @contextlib.asynccontextmanager
 async def started(*ends: End) -> AsyncIterator[None]:
     try:
@@ -94,16 +80,6 @@ async def started(*ends: End) -> AsyncIterator[None]:
     finally:
         for end in ends:
             await end.peers.stop()
-
-
-def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    import functools
-
-    @functools.wraps(test)
-    def run(**arguments: Any) -> None:
-        running(lambda: test(**arguments))
-
-    return run
 
 
 class RawPeer:
