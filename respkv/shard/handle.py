@@ -32,7 +32,8 @@ from typing import Any
 
 from respkv import errors
 from respkv.cluster.topology import Shard
-from respkv.raft.group import Clock, Group
+from respkv.raft.clock import Clock as GlobalClock
+from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
@@ -67,6 +68,8 @@ from respkv.shard.protocol.messages import (
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 EXPIRED_MIN = 256  # the initial number of keys per active expiry operation
 EXPIRED_MAX = 4096  # the number doubles up to this while a backlog remains
@@ -120,12 +123,18 @@ class ShardHandle:
         *,
         send: Send,
         wake: Callable[[], None],
-        now: Callable[[], float],
+        now: Callable[[], float] | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+        tunables: Tunables = DEFAULT_TUNABLES,
         offload: Offload = run_inline,
         fatal: Callable[[BaseException], None] = _raise,
         pace: BatchPacer | None = None,
     ) -> None:
+        clock = clock if now is None else Clock(now, clock.unix_s)
+        now = clock.now
         self.shard = shard.id
+        self.clock = clock
+        self.tunables = tunables
         self.group: Group | None = None
         self.leader_role: LeaderRole | None = None
         self.wake = self._wake_without_replica = wake
@@ -349,7 +358,7 @@ class ShardHandle:
     @property
     def serves_reads(self) -> bool:
         """Whether a read may be answered locally now: the leader lease holds and no earlier read waits."""
-        return self.lease.lease_until > Clock.now() and not self.reads
+        return self.lease.lease_until > GlobalClock.now() and not self.reads
 
     def _on_first_write(self) -> None:
         if len(self.inflight.proposals) < IN_FLIGHT_MAX:  # otherwise `wake` is called when an entry completes

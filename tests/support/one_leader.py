@@ -37,7 +37,7 @@ class Leader:
 
     def open(self) -> None:
         self.engine = open_test_engine(self.path, segment_bytes=1 << 20, cache_bytes=100_000)
-        self.machine = Machine(self.engine, clock_ms=self.unix_ms)
+        self.machine = Machine(self.engine, self.unix_ms)
 
     def unix_ms(self) -> int:
         return self.now_ms

@@ -16,7 +16,6 @@ from typing import Any
 
 import structlog
 
-from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk, is_out_of_space
@@ -54,7 +53,9 @@ from respkv.shard.replica.store import ReplicaStore, configuration_record
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged, EngineUnavailable
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.system.threads import SLICE_PAUSE_S, Worker
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
@@ -85,15 +86,19 @@ class Replica:
         worker: Worker,
         fatal: Callable[[BaseException], None],
         disk: Disk,
-        now: Callable[[], float],
+        now: Callable[[], float] | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+        tunables: Tunables = DEFAULT_TUNABLES,
         identity: Identity | None = None,
         pace: BatchPacer | None = None,
-        unix_ms: Callable[[], int] = wall_ms,
+        unix_ms: Callable[[], int] | None = None,
         epoch: int = 1,
         invitation: Invitation | None = None,
         handle: ShardHandle | None = None,
         snapshot_limit: RateLimit | None = None,
     ) -> None:
+        clock = clock if now is None else Clock(now, clock.unix_s)
+        now = clock.now
         self.before_apply: Callable[[int], None] | None = None
         self.shard = shard
         self.node = node
@@ -117,7 +122,7 @@ class Replica:
             shard.id, config, journal, disk, self._engine_opened, is_only_replica=is_alone
         )
         self.engine = store.open()
-        machine = Machine(self.engine, unix_ms)
+        machine = Machine(self.engine, unix_ms, clock)
         timing = Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000)
         self.group = Group(
             shard.id,
@@ -151,7 +156,9 @@ class Replica:
             fatal=fatal,
             trimmable=self.snapshots.trimmable,
         )
-        self.handle = handle or ShardHandle(shard, node, send=send, wake=lambda: wake(self), now=now)
+        self.handle = handle or ShardHandle(
+            shard, node, send=send, wake=lambda: wake(self), clock=clock, tunables=tunables
+        )
         self.leader_role = self.handle.attach(
             self.group, machine, wake=lambda: wake(self), offload=worker.submit, fatal=fatal, pace=pace
         )

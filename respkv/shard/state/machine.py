@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Literal
 
-from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.memory import SLICE_BYTES
 from respkv.keyspace.collections.orphans import Orphans
@@ -23,7 +22,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
-from respkv.raft.clock import Clock
+from respkv.raft.clock import Clock as GlobalClock
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, check_size, size_of
 from respkv.scripting import Ended
@@ -42,6 +41,7 @@ from respkv.storage.batch import CLEAR_FIELD, Columns
 from respkv.storage.engine import Engine, LargeValueReader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import LargeRecord
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 
 _NEVER: Final = float("inf")
 _ONLY_INTENT: Final = [INTENT_KEY]
@@ -49,7 +49,9 @@ READER_PAGES_BYTES: Final = 16 << 20
 
 
 class Machine:
-    """Applies entries to a shard's keyspace and serves reads from it. `clock_ms` returns the time of day.
+    """Applies entries to a shard's keyspace and serves reads from it.
+
+    `unix_ms` returns the time of day; by default it reads the wall clock of `clock`. The tunables are the engine's.
 
     Attributes:
         slot_epoch: the topology epoch of the last slot handover that this replica has applied; 0 if there was none.
@@ -62,17 +64,19 @@ class Machine:
     def __init__(
         self,
         engine: Engine,
-        clock_ms: Callable[[], int] = wall_ms,
+        unix_ms: Callable[[], int] | None = None,
+        clock: Clock = SYSTEM_CLOCK,
         settings: MachineSettings | None = None,
         lookups: LookupCounts | None = None,
         db: Db | None = None,
     ) -> None:
+        self.clock = clock
         self.settings = settings or MachineSettings()
         self.lookups = lookups or LookupCounts()
         self.engine = engine
         self.db = db or Db(engine)
         self.suspender = self.db.suspender
-        self.suspender.now = Clock.now
+        self.suspender.now = GlobalClock.now
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
         self.cache = engine.cache
@@ -81,8 +85,8 @@ class Machine:
         self.wait_queues = WaitQueues(engine.applied)
         self._forget_names()
         self.db.awaited = self.wait_queues.of_key
-        self.time = ShardTime(engine, clock_ms)
-        self._clock_ms = clock_ms
+        self._unix_ms = unix_ms or clock.unix_ms
+        self.time = ShardTime(engine, self._unix_ms)
         self._reader: Machine | None = None
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
         self._executor = executor = Executor(self.db, self.wait_queues, self.watches, self.settings, self.lookups)
@@ -97,7 +101,7 @@ class Machine:
 
     def successor(self, engine: Engine) -> Machine:
         """Returns a new state machine on `engine`, the storage engine that replaces ours after a snapshot or repair."""
-        machine = type(self)(engine, self._clock_ms, self.settings, self.lookups)
+        machine = type(self)(engine, self._unix_ms, self.clock, self.settings, self.lookups)
         machine.time = self.time.for_engine(engine)
         machine._advance_clock()
         return machine
@@ -109,7 +113,7 @@ class Machine:
         """
         reader = self._reader
         if reader is None:
-            reader = type(self)(self.engine, self._clock_ms, self.settings, self.lookups, self.db.reader())
+            reader = type(self)(self.engine, self._unix_ms, self.clock, self.settings, self.lookups, self.db.reader())
             reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
             reader.watches = reader._executor.watches = self.watches
             reader._executor.recent_writes = self._executor.recent_writes
