@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from functools import partialmethod
 
@@ -14,6 +15,7 @@ import redis
 import redis.asyncio
 import structlog
 from hypothesis import HealthCheck, settings
+from structlog._config import BoundLoggerLazyProxy
 
 from respkv.raft import journal_files
 
@@ -56,6 +58,10 @@ def _restore_logging() -> Iterator[None]:
     for handler in handlers:
         root.addHandler(handler)
     root.setLevel(level)
+    if structlog.get_config()["cache_logger_on_first_use"]:
+        for name, module in list(sys.modules.items()):
+            if name.startswith("respkv.") and isinstance(logger := vars(module).get("log"), BoundLoggerLazyProxy):
+                vars(logger).pop("bind", None)  # the cached logger
     structlog.reset_defaults()
 
 

@@ -17,6 +17,7 @@ from respkv.shard.protocol.migration import outdated_routing
 from tests.sim.invariants import Broken
 from tests.sim.linearizable import FOREVER, Operation
 from tests.sim.model import BLOCKING, CLEARS, SCRIPTS, TRANSACTIONS, Failure, commands_of, keys_of, reply_of
+from tests.sim.sockets import Transport
 from tests.sim.watch_check import WatchedExec
 
 if TYPE_CHECKING:
@@ -26,37 +27,6 @@ if TYPE_CHECKING:
 LATENCY_S = (0.0001, 0.001)
 WATCH_AND_GET = 2
 TIMEOUT_MARGIN_S = 4.0  # added to the server's own timeout
-
-
-class Transport:
-    """The server's end of a connection to a simulated client."""
-
-    def __init__(self, receive: Callable[[bytes], None]) -> None:
-        self._receive = receive
-        self.closed = False
-
-    def write(self, data: bytes) -> None:
-        self._receive(data)
-
-    def close(self) -> None:
-        self.closed = True
-
-    abort = close
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    def get_extra_info(self, name: str) -> None:
-        return None
-
-    def set_write_buffer_limits(self, high: int) -> None: ...
-
-    def get_write_buffer_size(self) -> int:
-        return 0
-
-    def pause_reading(self) -> None: ...
-
-    def resume_reading(self) -> None: ...
 
 
 class Client:

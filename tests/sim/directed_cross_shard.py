@@ -14,11 +14,12 @@ from typing import Any
 
 from respkv.shard.cross_shard.messages import Executed, Outcome
 from tests.sim import directed
-from tests.sim.clients import Client, Transport, encoded
+from tests.sim.clients import Client, encoded
 from tests.sim.cross_shard_workload import key_on
 from tests.sim.invariants import Broken
 from tests.sim.linearizable import Operation
 from tests.sim.scenario import Scenario
+from tests.sim.sockets import Transport
 from tests.sim.world import World
 
 SCENARIO: dict[str, Any] = directed.SCENARIO | {

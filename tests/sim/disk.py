@@ -26,8 +26,8 @@ AMPLE_BYTES = 1 << 50
 Image = dict[str, bytes]  # the content of each file, by relative path
 
 
-class ProcessDied(BaseException):
-    """Ends the simulated process. It is not an `Exception`, so that the code under test cannot catch it."""
+class ProcessDied(SystemExit):
+    """Ends the simulated process. As a `SystemExit`, it is caught neither by the code under test nor by a task."""
 
 
 class Injected(OSError):

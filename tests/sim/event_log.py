@@ -33,11 +33,13 @@ class EventLog:
         self.counts: Counter[str] = Counter()
         self._now = now
         self._last: deque[tuple[float, str, str, Any]] = deque(maxlen=EVENTS_KEPT)
+        self._last_without_messages = self._last.copy()
 
     def record(self, node: str, what: str, detail: Any = "") -> None:
         """Records an event other than a message."""
         self.counts[what] += 1
         self._add(node, what, detail)
+        self._last_without_messages.append(self._last[-1])
         self.trace = crc32(f"{self._now():.9f} {node} {what} {detail}".encode(), self.trace)
 
     def delivered(self, source: str, target: str, message: Any, payload: bytes) -> None:
@@ -48,9 +50,10 @@ class EventLog:
         self.events += 1
         self._last.append((self._now(), node, what, detail))
 
-    def last(self, count: int = 150, nodes: str = "") -> str:
+    def last(self, count: int = 150, nodes: str = "", *, messages: bool = True) -> str:
         """Formats the last `count` events, one per line. If `nodes` is given, only the events of those nodes."""
-        chosen = [event for event in self._last if not nodes or event[1] in nodes or not event[1]]
+        events = self._last if messages else self._last_without_messages
+        chosen = [event for event in events if not nodes or event[1] in nodes or not event[1]]
         return "\n".join(f"{at:10.4f}  {node:3} {what} {_words(detail)}" for at, node, what, detail in chosen[-count:])
 
 

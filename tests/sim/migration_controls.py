@@ -24,12 +24,13 @@ from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.operations import SWEEP_OP
 from tests.sim import directed, directed_cross_shard
-from tests.sim.clients import Transport, encoded
+from tests.sim.clients import encoded
 from tests.sim.directed_cross_shard import STEP_S, Controls
 from tests.sim.invariants import Broken
 from tests.sim.linearizable import Operation
 from tests.sim.node import SimNode
 from tests.sim.seams import few_slots
+from tests.sim.sockets import Transport
 from tests.sim.world import World
 
 SCENARIO: dict[str, Any] = directed_cross_shard.SCENARIO | {"migrates": True, "page_items": 4, "timeout_ms": 1000}

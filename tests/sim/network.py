@@ -25,6 +25,37 @@ REPLAY_MAX = 100  # how many past messages of a link can be replayed
 REDIAL_S = 0.3
 
 
+class Hold:
+    """The messages that `Network.hold` keeps from arriving.
+
+    Attributes:
+        messages: the sender, the receiver and the content of each, in the order in which they would have arrived.
+    """
+
+    def __init__(self, world: World, sources: str, targets: str, where: Callable[[Any], object]) -> None:
+        self.messages: list[tuple[str, str, Any]] = []
+        self._world = world
+        self._sources, self._targets, self._where = sources, targets, where
+
+    def takes(self, source: str, target: str, message: Any) -> bool:
+        is_on_link = source in (self._sources or source) and target in (self._targets or target)
+        if is_taken := is_on_link and bool(self._where(message)):
+            self.messages.append((source, target, message))
+        return is_taken
+
+    def release(self) -> None:
+        """Ends the hold. Each receiver gets its messages in order, within one loop iteration."""
+        world, messages = self._world, self.messages
+        self.discard()
+        for source, target, message in messages:
+            world.at(world.now, world.nodes[target], partial(world.nodes[target].deliver, source, message))
+
+    def discard(self) -> None:
+        """Ends the hold, and loses its messages."""
+        self.messages = []
+        self._world.network.holds.remove(self)
+
+
 class Network:
     """The links between all nodes, with their latency and faults."""
 
@@ -36,6 +67,7 @@ class Network:
         self.cut: set[tuple[str, str]] = set()  # (from, to)
         self.up: dict[tuple[str, str], int] = {}  # the link's number, stored for both directions
         self.passes: Callable[[str, str, Any], bool] = lambda _source, _target, _message: True  # for directed drops
+        self.holds: list[Hold] = []
         self._links = 0
         self._noticed: dict[tuple[str, str], int] = {}  # by node and peer, the newest link that the node has seen
         self._last_arrival: dict[tuple[str, str], float] = {}
@@ -78,9 +110,15 @@ class Network:
         if self.up.get((source, node.name)) != link or (source, node.name) in self.cut:
             return
         message = decode(payload)
-        if self.passes(source, node.name, message):
+        is_held = any(hold.takes(source, node.name, message) for hold in self.holds)
+        if not is_held and self.passes(source, node.name, message):
             self._world.event_log.delivered(source, node.name, message, payload)
             node.deliver(source, message)
+
+    def hold(self, sources: str, targets: str, where: Callable[[Any], object]) -> Hold:
+        """Holds back the messages that `where` selects. An empty set of nodes stands for all."""
+        self.holds.append(Hold(self._world, sources, targets, where))
+        return self.holds[-1]
 
     # -- links
 

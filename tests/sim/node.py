@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from respkv.cluster.link import Counts
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.messages import GATE_KINDS, PING, Ping, parse_ping
 from respkv.cluster.peers import Gate
-from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
 from respkv.config.live import Live
@@ -33,10 +34,10 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
 from tests.sim.invariants import Broken
-from tests.sim.seams import SortedNodes, Worker
+from tests.sim.loop import Loop, Worker
+from tests.sim.seams import SortedNodes
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -64,7 +65,8 @@ class SimReplica(Replica):
         host.replicas[self.shard.id] = self
 
     def place_leader(self, **options: Any) -> None:
-        super().place_leader(self.host.world.return_after_s, **options)
+        world = self.host.world
+        super().place_leader(*(() if world.scenario.is_scripted else (world.return_after_s,)), **options)
 
     def _engine_opened(self, engine: Any) -> None:
         super()._engine_opened(engine)
@@ -121,13 +123,23 @@ class SimReplica(Replica):
                 return found.last_applied, self.engine.clock_ms, found.value, found.keys
 
 
+@dataclass(frozen=True)
+class SimLink:
+    """What INFO and CLUSTER LINKS show of a link."""
+
+    created_ms: int
+    waiting_bytes: int = 0
+    is_tls: bool = False
+
+
 class SimPeers:
     """Replaces `respkv.cluster.peers.Peers`: the links of one process, on the simulated network."""
 
     gate: Gate
 
     def __init__(self, node: SimNode, core: NodeCore) -> None:
-        self.links: dict[str, None] = {}  # the peers that have passed vetting
+        self.links: dict[str, SimLink] = {}  # the peers that have passed vetting
+        self.counts = Counts()
         self.out: dict[str, list[Any]] = {}
         self._node = node
         self._core = core
@@ -166,7 +178,7 @@ class SimPeers:
 
     def ping(self) -> None:
         for peer in self.links:
-            self.send(peer, Ping(PING, wall_ms()))
+            self.send(peer, Ping(PING, int(self._node.wall_s() * 1000)))
 
     def receive(self, peer: str, message: Any) -> None:
         if message[0] == PING:
@@ -192,7 +204,7 @@ class SimPeers:
         if self._node.own_directory is not None:
             raise Broken(f"{self._node.name} exchanges messages with {name}, although it has the wrong directory")
         if name not in self.links:
-            self.links[name] = None
+            self.links[name] = SimLink(int(self._node.wall_s() * 1000))
             self._core.link_up(name)
 
     def block(self, name: str) -> None:
@@ -271,6 +283,8 @@ class SimNode:
         self.casks: list[Bitcask] = []
         self.journal: Journal | None = None
         self.core: NodeCore
+        self.loop = Loop(self)
+        self.options = dict(world.scenario.options)  # fields of `Config`; a change takes effect at the next start
         self.own_directory: Image | None = None  # the node's real directory while it runs with a wrong one
         self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last run and its files
         self.was_wiped = False  # the node has lost its disk at some time
@@ -292,7 +306,7 @@ class SimNode:
 
     def config(self) -> Config:
         world = self.world
-        return Config(
+        config = Config(
             dir=self.disk.root,
             node=self.name,
             join="" if self._is_listed else "member:1",
@@ -304,11 +318,12 @@ class SimNode:
             snapshot_bytes_per_second=world.scenario.snapshot_bytes_per_second,
             zone=world.scenario.zones.get(self.name, ""),
             read_cache_bytes=world.scenario.cache_bytes,
-            slowlog_slower_than_us=-1,  # it measures real time, and its log events would change the trace
-            verify_interval_s=0,  # its slices are measured in real time
             cluster_timeout_ms=world.timeout_ms,
             cluster=Cluster(shards=len(world.topology.shards), replicas=len(world.topology.shards[0].replicas)),
         )
+        if not world.scenario.is_scripted:  # both measure real time
+            config = replace(config, slowlog_slower_than_us=-1, verify_interval_s=0)
+        return replace(config, **self.options)
 
     @property
     def _is_listed(self) -> bool:
@@ -337,6 +352,7 @@ class SimNode:
         self.paused_until = 0.0
         self.deferred = []
         self.replicas = {}
+        self.loop = Loop(self)
         world.event_log.record(self.name, "starts")
         world.act(self, partial(self._open, joined))
         if self.up:
@@ -371,18 +387,19 @@ class SimNode:
         configured = world.topology
         if not self._is_listed:
             configured = Topology.build([address_of(self.name)], len(configured.shards), 1, cluster_id="sim")
+        clock, tunables = Clock(self.clock, self.wall_s), world.scenario.tunables
         try:
             startup.must_join(config)  # refuses data that has no map
-            directory = DataDirectory.open(config, configured, self.disk, joined)
+            directory = DataDirectory.open(config, configured, self.disk, joined, clock=clock, tunables=tunables)
         except manifest.WrongDirectory as error:
             self.fatal(error)
         self.journal = directory.journal
         environment = Environment(
-            clock=Clock(self.clock, self.wall_s),
-            tunables=Tunables(),
+            clock=clock,
+            tunables=tunables,
             call_soon=partial(world.later, 0.0),
             disk=self.disk,
-            worker=Worker(world),
+            worker=Worker(self.loop, lambda: world.rng.uniform(*self.sync_s)),
             make_syncer=partial(SimSyncer, self),
             make_peers=partial(SimPeers, self),
             make_replica=partial(SimReplica, self),
@@ -392,6 +409,7 @@ class SimNode:
         )
         self.core = core = NodeCore(Live(config), directory, environment)
         core.server.fault = _raise
+        core.server.readiness.phase = None
         core.maps.watch(partial(world.adopted, self))
         if not world.inline_sync:
             core.pace.poll = lambda _batched: None
@@ -445,10 +463,8 @@ class SimNode:
         if self.journal is not None:
             self.journal._failed = True
             self.journal.close()
+        self.loop.close()
         for replica in self.replicas.values():
-            for task in (replica.maintenance.round, replica.cleanup.round):
-                if task is not None:
-                    task.close()  # type: ignore[attr-defined]
             for sender in replica.snapshots.senders.values():
                 sender.source.close()
         for cask in self.casks:

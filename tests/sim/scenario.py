@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from respkv.config import Config
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 # The possible faults and their relative weights.
 FAULTS = {
@@ -130,9 +131,34 @@ class Scenario:
     aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
     first_faults: tuple[str, ...] = ()  # injected before the random ones, and before the first request
     script: str = ""  # a directed scenario (`tests.sim.directed`), which replaces the random faults and requests
+    is_scripted: bool = False  # a `Sim` drives it, on all 16,384 slots
+    options: dict[str, Any] = field(default_factory=dict)  # further fields of every node's `Config`
+    tunables: Tunables = DEFAULT_TUNABLES
     steps: int = 24
     step_s: float = 0.5
     faults: dict[str, float] = field(default_factory=lambda: dict(FAULTS))
+
+
+def scripted(nodes: int, shards: int, replicas: int, tunables: Tunables, options: dict[str, Any]) -> Scenario:
+    """Returns the scenario of a `Sim`: no random faults, and the shipped settings except for smaller files."""
+    config = Config(**{"segment_bytes": 1 << 20, "journal_segment_bytes": 1 << 20} | options)
+    return Scenario(
+        nodes=nodes,
+        shards=shards,
+        replicas=replicas,
+        read_mode=config.read_mode,
+        timeout_ms=config.cluster_timeout_ms,
+        segment_bytes=config.segment_bytes,
+        journal_segment_bytes=config.journal_segment_bytes,
+        journal_keep_bytes=config.journal_keep_bytes,
+        appendfsync=config.appendfsync,
+        cache_bytes=config.read_cache_bytes,
+        clients=0,
+        migrates=True,
+        is_scripted=True,
+        options=options,
+        tunables=tunables,
+    )
 
 
 def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:

@@ -11,7 +11,7 @@ import logging
 import math
 import random
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -42,9 +42,6 @@ from respkv.raft import journal_files, journal_resizer
 from respkv.raft import replication as sending_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
-from respkv.server.auth.users import SharedUsers
-from respkv.server.dispatch import blocking as blocking_module
-from respkv.server.dispatch import cross_shard as cross_shard_module
 from respkv.server.membership.record import MapRecord
 from respkv.server.migration.gate import Gate
 from respkv.shard.cross_shard.coordinator import Coordinator
@@ -62,7 +59,6 @@ from respkv.shard.pipeline.reads import Attempt, Read, Reads
 from respkv.shard.protocol import entry as entry_module
 from respkv.shard.protocol import large_values as large_values_module
 from respkv.shard.protocol import migration as requests
-from respkv.shard.replica import gc as cleanup_module
 from respkv.shard.replica import maintenance as maintenance_module
 from respkv.shard.replica import placement as placement_module
 from respkv.shard.replica import repair as repair_module
@@ -77,7 +73,6 @@ from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
 from respkv.storage.bitcask import reading as reading_module
-from respkv.system.threads import SLICE_PAUSE_S, Done, Job, Wait
 from tests.sim.scenario import SLOTS, Scenario
 
 if TYPE_CHECKING:
@@ -148,133 +143,6 @@ class SortedNodes(set[LibraryNode]):
         return iter(sorted(super().__iter__(), key=lambda node: str(node.id)))
 
 
-class Pause:
-    """An awaitable in the simulation: either a delay or a job for the worker."""
-
-    def __init__(self, seconds: float = 0.0, job: Job | None = None) -> None:
-        self.seconds = seconds
-        self.job = job
-
-    def __await__(self) -> Generator[Pause, None, None]:
-        yield self
-
-
-class Task:
-    """Replaces `asyncio.Task`: a coroutine that is driven by the world's events."""
-
-    def __init__(self, world: World, coroutine: Coroutine[Pause, None, None]) -> None:
-        self._world = world
-        self._coroutine: Coroutine[Pause, None, None] | None = coroutine
-        self._node = world.current
-        world.later(0.0, self._step)
-
-    def done(self) -> bool:
-        return self._coroutine is None
-
-    def cancel(self) -> None:
-        coroutine, self._coroutine = self._coroutine, None
-        if coroutine is not None and not coroutine.cr_running:
-            self._world.later(0.0, coroutine.close)
-
-    def close(self) -> None:
-        """Discards the coroutine because its process has ended."""
-        coroutine, self._coroutine = self._coroutine, None
-        if coroutine is not None and not coroutine.cr_running:
-            coroutine.close()
-
-    def _step(self, error: BaseException | None = None) -> None:
-        coroutine = self._coroutine
-        if coroutine is None:
-            return
-        try:
-            pause = coroutine.send(None) if error is None else coroutine.throw(error)
-        except StopIteration:
-            self._coroutine = None
-            return
-        if pause.job is None:
-            self._world.later(pause.seconds, self._step)
-        else:
-            self._world.later(self._world.work_s(), lambda: self._work(pause.job))
-
-    def _work(self, job: Job | None) -> None:
-        """Runs the job even if the task was cancelled, as a real thread would."""
-        assert job is not None
-        error: BaseException | None = None
-        try:
-            job()
-        except Exception as caught:  # noqa: BLE001 - passed to the coroutine, as the real worker does
-            error = caught
-        self._world.later(self._world.work_s(), lambda: self._step(error))
-
-
-class Worker:
-    """Replaces `respkv.system.threads.Worker`."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
-
-    def run(self, job: Job) -> Awaitable[None]:
-        return Pause(job=job)
-
-    def pause(self) -> Awaitable[None]:
-        return Pause(SLICE_PAUSE_S)
-
-    def submit(self, job: Job, done: Done) -> Wait:
-        ended = False
-
-        def work() -> None:
-            nonlocal ended
-            if ended:
-                return  # a synchronous wait has already run it
-            ended = True
-            error: BaseException | None = None
-            try:
-                job()
-            except Exception as caught:  # noqa: BLE001 - passed to `done`, as the real worker does
-                error = caught
-            self._world.later(self._world.work_s(), lambda: done(error))
-
-        self._world.later(self._world.work_s(), work)
-        return work
-
-    submit_slow = submit
-
-    def sleep(self, seconds: float) -> None:
-        """Does nothing: a job runs at one instant of virtual time."""
-
-
-class Timer:
-    """Replaces `asyncio.TimerHandle`."""
-
-    def __init__(self, action: Callable[[], None]) -> None:
-        self._action: Callable[[], None] | None = action
-
-    def cancel(self) -> None:
-        self._action = None
-
-    def ring(self) -> None:
-        if self._action is not None:
-            self._action()
-
-
-class _Asyncio:
-    """Replaces the module `asyncio` in the modules that create tasks and timers."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
-
-    def get_running_loop(self) -> _Asyncio:
-        return self
-
-    def create_task(self, coroutine: Coroutine[Pause, None, None]) -> Task:
-        return Task(self._world, coroutine)
-
-    def call_later(self, seconds: float, action: Callable[[], None]) -> Timer:
-        timer = Timer(action)
-        self._world.later(seconds, timer.ring)
-        return timer
-
-
 def _kind_of_entry(before: Configuration, after: Configuration) -> str:
     if len(after.voters) != len(before.voters):
         return "promotion appended" if len(after.voters) > len(before.voters) else "removal appended"
@@ -296,8 +164,9 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
 
         def _seed(self) -> None:
             self._context.rng = rng = random.Random(world.rng.getrandbits(32))
-            self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
-            if world.seed > KNOWN_SEEDS and world.seed % 3 == 0:
+            if not world.scenario.is_scripted:
+                self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
+            if world.seed > KNOWN_SEEDS and not world.scenario.is_scripted and world.seed % 3 == 0:
                 self.db.pages.limit(PAGES_BYTES)
 
         def next_timestamp_ms(self) -> int:
@@ -380,62 +249,63 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             return int(world.wall_s() * 1e9)
 
     _os = bitcask_module.os
-    seams: list[tuple[Any, str, Any]] = [
-        (module, "slot_of", few_slots)
-        for name, module in sorted(sys.modules.items())
-        if name.startswith("respkv.") and module.__dict__.get("slot_of") is slot_of
-    ]
-    seams += [
-        (module, "bucket_of", few_buckets)
-        for name, module in sorted(sys.modules.items())
-        if name.startswith("respkv.") and module.__dict__.get("bucket_of") is bucket_of
-    ]
-    seams += [
+    return [
         (clock_module.Clock, "now", staticmethod(world.clock)),
-        (journal_files, "PAGESIZE", 64),  # segments are as small as 4 KiB
-        (journal_resizer, "IDLE_SEGMENT_BYTES", 2048),
-        (idle_module, "IDLE_S", 0.4 if world.scenario.journal_idles else math.inf),
-        (idle_module, "IDLE_BYTES", 2048),
-        (maintenance_module, "MEMBERS_CONNECTED_S", 0.4),
         (journal_module, "ShardLog", SimLog),
-        (timeofday_module, "JUMP_ACCEPTED_AFTER_S", JUMP_ACCEPTED_AFTER_S),
         (timeofday_module, "time", SimTime()),
         (executor_module, "SLOW_RUN_S", math.inf),  # it is measured in real time
-        (placement_module, "BUSY_PER_S", world.scenario.busy_per_s),
-        (placement_module, "SAMPLE_EVERY_S", 0.3),
-        (placement_module, "QUIET_S", world.return_after_s),
-        (placement_module, "BACKOFF_S", world.return_after_s),
         (replica_module, "Machine", _machine_class(world)),
-        (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
         (reads_module, "Read", SimRead),
-        *_large_value_limits(world.scenario.mib),
-        (sending_module, "MESSAGE_BYTES", world.scenario.message_bytes),
-        (sending_module, "WINDOW_BYTES", world.scenario.window_bytes),
         (Reads, "_answer", answer),
         (InFlightBatches, "fail", fail),
         *_map_writes(world),
         *_round_steps(world),
-        *slot_table_seams(migrates=world.scenario.migrates),
         *(_migration_seams(world) if world.scenario.migrates else ()),
         (live_module, "locations", live_locations),
         (cask_maintenance_module, "locations", live_locations),
-        (Script, "check", lambda self: None),
-        (Script, "call", call),
-        (cleanup_module, "asyncio", _Asyncio(world)),
-        (maintenance_module, "asyncio", _Asyncio(world)),
-        (blocking_module, "asyncio", _Asyncio(world)),
-        (cross_shard_module, "asyncio", _Asyncio(world)),
-        (SharedUsers, "_start_persisting", lambda self: None),  # needs an event loop; no scenario changes users
-        (pages_module, "PAGE_ITEMS_MAX", world.scenario.page_items),
-        (pages_module, "_JOINED_ITEMS", min(pages_module._JOINED_ITEMS, world.scenario.page_items // 2)),
         (memory_module, "os", SimOs()),
         (bitcask_module, "os", SimOs()),
         (identity_module, "os", SimOs()),
         (manifest_module, "os", SimOs()),
         (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ from run to run
         (repair_module, "time", SimTime()),
+        *(() if world.scenario.is_scripted else [(Script, "check", lambda self: None), (Script, "call", call)]),
+        *(() if world.scenario.is_scripted else _small_limits(world)),
     ]
-    return seams
+
+
+def _small_limits(world: World) -> list[tuple[Any, str, Any]]:
+    seams: list[tuple[Any, str, Any]] = [
+        (module, name, few)
+        for name, real, few in (("slot_of", slot_of, few_slots), ("bucket_of", bucket_of, few_buckets))
+        for module_name, module in sorted(sys.modules.items())
+        if module_name.startswith("respkv.") and module.__dict__.get(name) is real
+    ]
+    return [
+        *seams,
+        (journal_files, "PAGESIZE", 64),  # segments are as small as 4 KiB
+        (journal_resizer, "IDLE_SEGMENT_BYTES", 2048),
+        (idle_module, "IDLE_S", 0.4 if world.scenario.journal_idles else math.inf),
+        (idle_module, "IDLE_BYTES", 2048),
+        (maintenance_module, "MEMBERS_CONNECTED_S", 0.4),
+        (timeofday_module, "JUMP_ACCEPTED_AFTER_S", JUMP_ACCEPTED_AFTER_S),
+        (placement_module, "BUSY_PER_S", world.scenario.busy_per_s),
+        (placement_module, "SAMPLE_EVERY_S", 0.3),
+        (placement_module, "QUIET_S", world.return_after_s),
+        (placement_module, "BACKOFF_S", world.return_after_s),
+        (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
+        *_large_value_limits(world.scenario.mib),
+        (sending_module, "MESSAGE_BYTES", world.scenario.message_bytes),
+        (sending_module, "WINDOW_BYTES", world.scenario.window_bytes),
+        *slot_table_seams(migrates=world.scenario.migrates),
+        (pages_module, "PAGE_ITEMS_MAX", world.scenario.page_items),
+        (pages_module, "_JOINED_ITEMS", min(64, world.scenario.page_items // 2)),
+        (copy_module, "PART_ROWS", world.scenario.part_rows),
+        (copy_module, "LARGE_BYTES", 1000),
+        (copy_module, "PROBED_PAGES_MAX", 4),
+        (slots_module, "SCAN_STEP_KEYS", 8),
+        (dropper_module, "DROP_KEYS", 4),
+    ]
 
 
 def _map_writes(world: World) -> list[tuple[Any, str, Any]]:
@@ -502,11 +372,6 @@ def _migration_seams(world: World) -> list[tuple[Any, str, Any]]:
 
     is_ready, mask = vars(Sender)["is_ready"].fget, WriteTxn.masking
     return [
-        (copy_module, "PART_ROWS", world.scenario.part_rows),
-        (copy_module, "LARGE_BYTES", 1000),
-        (copy_module, "PROBED_PAGES_MAX", 4),
-        (slots_module, "SCAN_STEP_KEYS", 8),
-        (dropper_module, "DROP_KEYS", 4),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
         reporting(MigrationOps, "run", lambda _self, data: f"{steps[type(requests.decode_request(data))]} proposed"),
@@ -556,13 +421,13 @@ def installed(world: World) -> Iterator[None]:
     random.seed(world.seed)  # for the library's election timeouts, request numbers and the entries' seeds
     configuration = structlog.get_config()
 
-    def tell(_logger: Any, _method: str, event: dict[str, Any]) -> Any:
-        world.logged(str(event.pop("event")), event)
+    def tell(_logger: Any, level: str, event: dict[str, Any]) -> Any:
+        world.logged(str(event.pop("event")), level, event)
         raise structlog.DropEvent
 
     structlog.configure(
         processors=[tell],
-        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
+        wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG),
         cache_logger_on_first_use=False,
     )
     try:
@@ -572,4 +437,4 @@ def installed(world: World) -> Iterator[None]:
         structlog.configure(**configuration)
 
 
-__all__ = ["SortedNodes", "Worker", "installed"]
+__all__ = ["SortedNodes", "installed"]

@@ -14,10 +14,11 @@ from respkv.server.limits.degradation import CONFIRM_S, RECOVERY_S
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.replica.placement import BACKOFF_S, QUIET_S
 from tests.sim import seams
-from tests.sim.clients import Transport, encoded
+from tests.sim.clients import encoded
 from tests.sim.degraded import degrade, free_disk, is_written
 from tests.sim.directed_cross_shard import Controls
 from tests.sim.scenario import Scenario
+from tests.sim.sockets import Transport
 from tests.sim.world import World
 
 HANDOVER_S = CONFIRM_S + 0.5

@@ -9,12 +9,14 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
+from tests.sim.loop import Worker
 from tests.sim.mutations import MUTATIONS
 from tests.sim.scenario import (
     CHANGES_FROM,
@@ -24,7 +26,6 @@ from tests.sim.scenario import (
     MIGRATIONS_FROM,
     choose,
 )
-from tests.sim.seams import Worker
 
 SEEDS = range(60, 80)  # fixed, so that the suite is repeatable; `make sim` explores new ones
 CHANGE_SEEDS = 12
@@ -128,13 +129,13 @@ def test_every_planted_bug_is_found(part: int) -> None:
 def test_dropping_a_large_entry_completes_its_job_without_waiting_for_simulated_time() -> None:
     """The job in flight finishes first, as it does on a real node, where a thread runs it."""
     events: list[Callable[[], None]] = []
-    world: Any = SimpleNamespace(work_s=random.random, later=lambda _seconds, event: events.append(event))
+    loop = SimpleNamespace(call_later=lambda _seconds, *call: events.append(partial(*call)))
     order: list[str] = []
 
     def slices() -> Any:
         yield lambda: order.append("written")
 
-    apply = ChunkedApplier(Worker(world).submit, lambda: order.append("resumed"), lambda error: None)
+    apply = ChunkedApplier(Worker(loop, random.random).submit, lambda: order.append("resumed"), lambda error: None)
     assert not apply.advance(slices)
     apply.drop()
     order.append("closed")

@@ -7,6 +7,7 @@ paused.
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import random
 import shutil
@@ -14,7 +15,7 @@ import string
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
@@ -39,8 +40,8 @@ Event = tuple[float, int, SimNode | None, int, Action]
 
 
 @cache
-def _topology(names: str, shards: int, replicas: int, *, migrates: bool) -> Topology:
-    with patched(slot_table_seams(migrates=migrates)):
+def _topology(names: str, shards: int, replicas: int, *, migrates: bool, is_scripted: bool) -> Topology:
+    with patched([] if is_scripted else slot_table_seams(migrates=migrates)):
         return Topology.build(map(address_of, names), shards, replicas, cluster_id="sim")
 
 
@@ -54,6 +55,7 @@ class World:
         change_step: called with the node and the kind of each step of a membership change, as the step is taken.
         round_step, migration_step: the same for each step of a cross-shard round, and of a slot migration.
         delays_handover: set by a script, so that no source reports that it is ready for its handover.
+        logs: the nodes' log events, each with its `event`, its `level` and the node that it occurred `on`.
         slot_tables: by pipeline, the slot tables that its node may have used to route it.
     """
 
@@ -73,7 +75,9 @@ class World:
         self.sync_s = scenario.sync_s
         self.inline_sync = scenario.inline_sync
         self.names = string.ascii_letters[: scenario.nodes]
-        self.topology = _topology(self.names, scenario.shards, scenario.replicas, migrates=scenario.migrates)
+        self.topology = _topology(
+            self.names, scenario.shards, scenario.replicas, migrates=scenario.migrates, is_scripted=scenario.is_scripted
+        )
         self.cluster_map = ClusterMap.initial(self.topology)
         self.change_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
         self.round_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
@@ -84,6 +88,7 @@ class World:
         self.damaged: SimNode | None = None  # the node that has lost its data, until the cluster has recovered
         self.shrink_requested_at = -1  # the revision at the last request for fewer than three replicas
         self.event_log = EventLog(lambda: self.now)
+        self.logs: list[dict[str, Any]] = []
         self.invariants = InvariantChecker(self)
         self.slot_ownership = SlotOwnership(self)
         self.history = History()
@@ -104,6 +109,8 @@ class World:
         root.mkdir(parents=True)
         self.nodes = {name: SimNode(self, name) for name in self.names}
         self.founders = dict(self.nodes)
+        for node in self.nodes.values():
+            self._set_clocks(node)
         self._unused_names = list(string.ascii_letters[len(self.names) :])
 
     def start(self) -> None:
@@ -111,8 +118,6 @@ class World:
         network.drop, network.duplicate, network.reorder = scenario.drop, scenario.duplicate, scenario.reorder
         network.again = scenario.again
         network.latency_s, network.late_s = scenario.latency_s, scenario.late_s
-        for node in self.nodes.values():
-            self._set_clocks(node)
         for node in self.nodes.values():
             node.start()
 
@@ -123,10 +128,11 @@ class World:
         is_right = scenario.one_wrong_clock and node is not self.wrong_clock
         node.wall_offset_s = UNIX_S + rng.uniform(-1, 1) * scenario.wall_skew_s * (not is_right)
 
-    def add_node(self) -> SimNode:
-        """Starts a new machine with `--join`."""
+    def add_node(self, options: dict[str, Any] | None = None) -> SimNode:
+        """Starts a new machine with `--join`, and with these fields of `Config`."""
         name = self._unused_names.pop(0)
         node = self.nodes[name] = SimNode(self, name)
+        node.options |= options or {}
         self.names += name
         self._set_clocks(node)
         node.start()
@@ -186,6 +192,8 @@ class World:
     def act(self, node: SimNode, action: Action) -> None:
         """Runs `action` in the node's process, which may die as a result."""
         before, self.current = self.current, node
+        loop = asyncio._get_running_loop()
+        asyncio._set_running_loop(node.loop)
         try:
             action()
         except ProcessDied:
@@ -195,6 +203,7 @@ class World:
                 self.invariants.check_after_event(node)
         finally:
             self.current = before
+            asyncio._set_running_loop(loop)
 
     def _step(self) -> None:
         self.now, _, node, incarnation, action = heapq.heappop(self._events)
@@ -213,6 +222,22 @@ class World:
             self._step()
         self.now = end
 
+    def step(self, end: float) -> None:
+        """Runs the next event if it is due by `end`, and otherwise advances the time to `end`."""
+        if self._events and self._events[0][0] <= end:
+            self._step()
+        else:
+            self.now = max(self.now, end)
+
+    def step_until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Runs until the event after which `condition` holds, for at most `seconds`. Returns whether it holds."""
+        end = self.now + seconds
+        while not condition():
+            if self.now >= end:
+                return False
+            self.step(end)
+        return True
+
     def run_until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
         """Runs until `condition` holds. Raises Broken if it does not within `seconds`."""
         end = self.now + seconds
@@ -230,18 +255,15 @@ class World:
         """Returns the wall clock of the process that is currently running."""
         return self.current.wall_s() if self.current is not None else self.now + UNIX_S
 
-    def work_s(self) -> float:
-        """Returns a random delay for a worker job, which is delayed once before it runs and once before it reports."""
-        node = self.current
-        return self.rng.uniform(*(node.sync_s if node is not None else self.sync_s))
-
     # -- events reported by nodes
 
-    def logged(self, event: str, values: dict[str, object]) -> None:
+    def logged(self, event: str, level: str, values: dict[str, object]) -> None:
+        self.logs.append(values | {"event": event, "level": level, "on": self.current and self.current.name})
         was_wiped = self.current is not None and self.current.was_wiped
-        if event == "replica_damaged" and not (self.bad_disk.disk.is_corrupt or was_wiped):
+        is_random = not self.scenario.is_scripted
+        if event == "replica_damaged" and is_random and not (self.bad_disk.disk.is_corrupt or was_wiped):
             raise Broken(f"{self.current.name if self.current else ''}: corruption that was not injected: {values}")
-        if event == "peer_history_differs" and not self.scenario.mistakes:
+        if event == "peer_history_differs" and is_random and not self.scenario.mistakes:
             raise Broken(f"{self.current.name if self.current else ''} refuses a peer's own directory: {values}")
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
         self.event_log.record(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))

@@ -1,0 +1,298 @@
+"""The simulated cluster that scenarios drive: real nodes on a simulated clock, network and disk.
+
+A scenario is a plain function. Simulated time passes only while it calls `run` or `run_until`, or waits for a reply, so
+it needs no sleeps and runs with the shipped timeouts. The invariants of `tests.sim.invariants` are checked throughout.
+
+    with Sim(nodes=3, shards=2) as sim:
+        sim.call("b", "SET key value")
+        sim.operate("ADD-SHARD 2", wait=False)
+        sim.run_until("gate_closed")
+        sim.kill(sim.leader(0))
+        assert sim.call("c", "GET key") == b"value"
+
+Nodes are named `a`, `b` and so on, and a set of nodes is a string of their names.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Self, TypeVar
+
+import redis
+
+from respkv.admin.client import parse_info
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.cluster.slots import slot_of
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from tests.sim import disk, seams
+from tests.sim.invariants import Broken
+from tests.sim.network import Hold
+from tests.sim.node import SimNode, SimReplica
+from tests.sim.scenario import scripted
+from tests.sim.sockets import RedisConnection, Socket
+from tests.sim.world import World
+from tests.support.engines import ENGINE
+from tests.support.wire import Wire
+
+WAIT_S = 60.0
+POLL_S = 0.02
+
+_Result = TypeVar("_Result")
+
+
+class Sim:
+    """A cluster that is ready on entry: it has the newest cluster version, and the preferred replicas lead.
+
+    Shard i prefers node i modulo their count. `options` are fields of `Config`. `replicas` is at most three by
+    default. With `start=False`, the scenario starts the nodes itself.
+
+    Attributes:
+        world: the event queue, with `now`, `network` and the newest `cluster_map`.
+        expects_internal_errors: otherwise a command that ends in an internal error fails the scenario on exit.
+    """
+
+    def __init__(
+        self,
+        nodes: int = 3,
+        shards: int = 1,
+        replicas: int | None = None,
+        *,
+        seed: int = 1,
+        tunables: Tunables = DEFAULT_TUNABLES,
+        start: bool = True,
+        **options: Any,
+    ) -> None:
+        options = {"enable_debug_command": "yes"} | ({"engine": ENGINE} if ENGINE else {}) | options
+        scenario = scripted(nodes, shards, replicas or min(nodes, 3), tunables, options)
+        self.world = World(seed, scenario, disk.directory())
+        self.expects_internal_errors = False
+        self._starts = start
+        self._ports = itertools.count(50_000)
+        self._exit = ExitStack()
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            stack.enter_context(seams.installed(self.world))
+            stack.callback(self.world.close)
+            if self._starts:
+                self.world.start()
+                self.wait_ready()
+            self._exit = stack.pop_all()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        print(self.world.event_log.last(200, messages=False))  # pytest shows this if the test fails
+        self._exit.close()
+        assert self.expects_internal_errors or not self.events("command_failed")
+
+    # -- inspection
+
+    def __getitem__(self, name: str) -> SimNode:
+        return self.world.nodes[name]
+
+    @property
+    def running(self) -> str:
+        return "".join(node.name for node in self.world.up())
+
+    def leader(self, shard: int = 0) -> str:
+        """Waits until the shard has a leader that serves reads, and returns its name."""
+
+        def find() -> str | None:
+            leader = self.world.leader_of(shard)
+            return leader.node if leader is not None and leader.group.readable else None
+
+        return self.run_until(find, f"shard {shard} has a leader")
+
+    def replica(self, name: str, shard: int = 0) -> SimReplica:
+        return self[name].replicas[shard]
+
+    def shard_of(self, key: str | bytes) -> int:
+        return self.world.cluster_map.topology.slots[slot_of(key.encode() if isinstance(key, str) else key)]
+
+    def keys_of_shard(self, shard: int, count: int = 1, prefix: str = "k") -> list[str]:
+        keys = (f"{prefix}{number}" for number in itertools.count())
+        return list(itertools.islice((key for key in keys if self.shard_of(key) == shard), count))
+
+    def info(self, name: str, section: str = "everything") -> dict[str, str]:
+        return parse_info(self.call(name, f"INFO {section}").decode())
+
+    def events(self, event: str, **fields: object) -> list[dict[str, Any]]:
+        """Returns the log events of this name, with these field values. The field `on` is the node that logged it."""
+        wanted = {"event": event, **fields}.items()
+        return [logged for logged in self.world.logs if wanted <= logged.items()]
+
+    # -- time
+
+    def run(self, seconds: float) -> None:
+        self.world.run(seconds)
+
+    def run_until(
+        self, goal: str | Callable[[], Any], what: str = "", seconds: float = WAIT_S, **fields: object
+    ) -> Any:
+        """Runs until a node logs the event `goal` with these field values, or until the function `goal` is truthy.
+
+        Returns that event or value. The run stops right after the callback in which the goal was reached, so messages
+        from that callback have not arrived yet. A function that sends commands is called every `POLL_S` instead.
+        """
+        world = self.world
+        if isinstance(goal, str):
+            what, goal = what or goal, self._next_event(goal, fields)
+        end = world.now + seconds
+        while True:
+            steps = world.steps
+            if value := goal():
+                return value
+            if world.now >= end:
+                raise Broken(f"timed out after {seconds} simulated seconds: {what or 'the condition holds'}")
+            if world.steps == steps:
+                world.step(end)
+            else:
+                world.run(POLL_S)
+
+    def _next_event(self, event: str, fields: dict[str, object]) -> Callable[[], dict[str, Any] | None]:
+        logs, wanted = self.world.logs, {"event": event, **fields}.items()
+        seen = len(logs)
+
+        def find() -> dict[str, Any] | None:
+            nonlocal seen
+            new, seen = logs[seen:], len(logs)
+            return next((logged for logged in new if wanted <= logged.items()), None)
+
+        return find
+
+    def wait_ready(self) -> None:
+        """Waits until a new cluster is in the state that it has on entry."""
+        nodes = self.world.up()
+        self.run_until(
+            lambda: all(node.accepts_clients and node.core.maps.current.version == NEWEST_VERSION for node in nodes),
+            "the new cluster has raised its version",
+        )
+        for shard in self.world.topology.shards:
+            self.transfer(shard.id, shard.replicas[0])
+        self.settle()
+
+    def settle(self) -> None:
+        """Waits until all running replicas have applied the whole log, and know their leaders."""
+        world = self.world
+
+        def is_settled(shard: int) -> bool:
+            leader = world.leader_of(shard)
+            return (
+                leader is not None
+                and all(each.group.applied == leader.group.log.last_index for each in world.replicas_of(shard))
+                and all(node.core.maps.current.revision == world.cluster_map.revision for node in world.up())
+                and all(each.group.leader_id == leader.node for each in world.replicas_of(shard))
+            )
+
+        self.run_until(lambda: all(map(is_settled, world.shards)), "all replicas have applied the whole log")
+
+    def act(self, name: str, action: Callable[[], _Result]) -> _Result:
+        """Calls `action` in the node's process. Use it for internal calls that change state or need the event loop."""
+        results: list[_Result] = []
+        self.world.act(self[name], lambda: results.append(action()))
+        assert results, f"{name} has died"
+        return results[0]
+
+    # -- clients
+
+    def socket(self, name: str, *, cluster_view: bool = False, sentinel: bool = False) -> Socket:
+        node = self[name]
+
+        def accept() -> Any:
+            return node.server.sentinel.connect() if sentinel else node.server.connect(cluster_view)
+
+        return Socket(node, accept, next(self._ports))
+
+    def connect(self, name: str, *, cluster_view: bool = False, sentinel: bool = False) -> Wire:
+        """Opens a connection to the node's standalone view, cluster view or Sentinel port."""
+        return Wire(self.socket(name, cluster_view=cluster_view, sentinel=sentinel))
+
+    def client(self, name: str, *, cluster_view: bool = False, **options: Any) -> redis.Redis:
+        """Returns a redis-py client that does not retry."""
+        connect = partial(self.socket, name, cluster_view=cluster_view)
+        options = {"protocol": 2, "socket_timeout": WAIT_S} | options
+        return redis.Redis(connection_pool=redis.ConnectionPool(RedisConnection, connect=connect, **options))
+
+    def call(self, name: str, command: str | Sequence[bytes]) -> Any:
+        """Sends one command on a new connection and returns its reply, as `Wire` does."""
+        with self.connect(name) as wire:
+            return wire(command)
+
+    # -- operations
+
+    def operate(self, request: str, through: str = "", *, wait: bool = True) -> dict[str, Any]:
+        """Sends `CLUSTER CHANGE request`, such as `ADD-SHARD 1` or `MOVE 0 a d`, and returns its plan."""
+        reply = self.call(through or self.running[0], f"CLUSTER CHANGE {request}")
+        assert not isinstance(reply, Exception), reply
+        if wait:
+            self.wait_for_change()
+        return json.loads(reply)
+
+    def wait_for_change(self) -> None:
+        """Waits until all running nodes have a map in which the change has ended."""
+        world = self.world
+        self.run_until(
+            lambda: not world.cluster_map.change and all(n.core.maps.current == world.cluster_map for n in world.up()),
+            "the change has ended",
+            5 * WAIT_S,
+        )
+
+    def join(self, **options: Any) -> str:
+        """Starts a new node with `--join`, waits until shard 0's leader considers it alive, and returns its name."""
+        name = self.world.add_node(options).name
+
+        def is_alive() -> bool:
+            return any(each.id == name and each.is_alive for each in self[self.leader()].server.changes.status().nodes)
+
+        self.run_until(lambda: self[name].accepts_clients and is_alive(), f"{name} has joined")
+        return name
+
+    def transfer(self, shard: int, name: str) -> None:
+        """Makes a node the shard's leader."""
+
+        def leads() -> bool:
+            leader = self.leader(shard)
+            group = self.replica(leader, shard).group
+            if leader != name and not group.transferring:
+                self.act(leader, partial(group.transfer, name))
+                self.run(POLL_S)
+            return leader == name
+
+        self.run_until(leads, f"{name} leads shard {shard}")
+
+    # -- faults
+
+    def kill(self, names: str, *, power: bool = False) -> None:
+        """Ends the nodes' processes as `kill -9` does. With `power`, their disks also lose unsynced data."""
+        for name in names:
+            self[name].kill(power=power)
+
+    def start(self, names: str) -> None:
+        """Starts nodes, with their `options`, and does not wait."""
+        for name in names:
+            self[name].start()
+
+    def restart(self, names: str, *, power: bool = False) -> None:
+        self.kill(names, power=power)
+        self.start(names)
+
+    def partition(self, *groups: str, notice: bool = False) -> None:
+        """Cuts the links between nodes that share no group. With `notice`, both ends see a reset at once."""
+        self.world.network.partition(*groups, notice=notice)
+
+    def isolate(self, names: str, *, notice: bool = False) -> None:
+        self.partition(names, "".join(name for name in self.world.names if name not in names), notice=notice)
+
+    def heal(self) -> None:
+        self.world.network.heal()
+
+    def hold(self, sources: str = "", targets: str = "", where: Callable[[Any], object] = lambda _: True) -> Hold:
+        """Holds back the messages between these nodes (by default all) that `where` selects. The links stay up.
+
+        A message is a list that starts with its kind and its shard.
+        """
+        return self.world.network.hold(sources, targets, where)

@@ -1,0 +1,205 @@
+"""Client connections to simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import redis
+
+if TYPE_CHECKING:
+    from tests.sim.node import SimNode
+
+LATENCY_S = 0.0001
+REPLY_S = 60.0
+
+
+class Transport:
+    """The server's end of a connection. Its output goes straight to `receive`."""
+
+    def __init__(self, receive: Callable[[bytes], None], port: int = 1) -> None:
+        self._receive = receive
+        self._addresses = {"sockname": ("127.0.0.1", 1), "peername": ("127.0.0.1", port)}
+        self.closed = False
+
+    def write(self, data: bytes) -> None:
+        self._receive(data)
+
+    def close(self) -> None:
+        self.closed = True
+
+    def abort(self) -> None:
+        self.close()
+
+    def is_closing(self) -> bool:
+        return self.closed
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def get_extra_info(self, name: str) -> Any:
+        return self._addresses.get(name)
+
+    def set_write_buffer_limits(self, high: int) -> None: ...
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+
+class _FlowControlledTransport(Transport):
+    """A transport that pauses reading, buffers output for a client that does not read, and reports its end."""
+
+    def __init__(self, client: Socket, protocol: asyncio.Protocol, port: int) -> None:
+        super().__init__(client.received.extend, port)
+        self.protocol = protocol
+        self._loop = client.node.loop
+        self._input: deque[bytes] = deque()  # an empty chunk is the client's FIN
+        self._is_reading = True
+        self._unsent: bytearray | None = None  # not None while the client does not read
+        self._high_bytes = 0
+
+    def arrive(self, data: bytes) -> None:
+        self._input.append(data)
+        self._read()
+
+    def _read(self) -> None:
+        while self._input and self._is_reading and not self.closed:
+            if data := self._input.popleft():
+                self.protocol.data_received(data)
+            elif not self.protocol.eof_received():
+                self.close()
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self._loop.call_soon(self._read)
+
+    def write(self, data: bytes) -> None:
+        if self.closed:
+            return
+        if self._unsent is None:
+            super().write(data)
+            return
+        was_full = self._is_full
+        self._unsent += data
+        if self._is_full and not was_full:
+            self.protocol.pause_writing()
+
+    @property
+    def _is_full(self) -> bool:
+        return self.get_write_buffer_size() > self._high_bytes
+
+    def set_write_buffer_limits(self, high: int) -> None:
+        self._high_bytes = high
+
+    def get_write_buffer_size(self) -> int:
+        return len(self._unsent or b"")
+
+    def hold_output(self) -> None:
+        self._unsent = self._unsent or bytearray()
+
+    def release_output(self) -> None:
+        was_full, unsent, self._unsent = self._is_full, self._unsent, None
+        self._receive(unsent or b"")
+        if was_full and not self.closed:
+            self.protocol.resume_writing()
+
+    def close(self) -> None:
+        if not self.closed:
+            self.closed = True
+            self._loop.call_soon(self.protocol.connection_lost, None)
+
+    def abort(self) -> None:
+        self._unsent = None
+        self.close()
+
+
+class Socket:
+    """The client's end of a connection, with the methods of a blocking socket. Simulated time passes while it waits.
+
+    `accept` returns the server's protocol for the connection. `port` is the client's own.
+    """
+
+    def __init__(self, node: SimNode, accept: Callable[[], asyncio.Protocol], port: int) -> None:
+        if not node.up:
+            raise ConnectionRefusedError(f"{node.name} is down")
+        self.node = node
+        self.received = bytearray()
+        self._incarnation = node.incarnation
+        self._timeout_s: float | None = REPLY_S
+        self._transport = transport = _FlowControlledTransport(self, accept(), port)
+        self._at_server(partial(transport.protocol.connection_made, transport))
+
+    @property
+    def protocol(self) -> Any:
+        """The server's object for this connection."""
+        return self._transport.protocol
+
+    @property
+    def is_closed(self) -> bool:
+        return self._transport.closed or self.node.incarnation != self._incarnation
+
+    def _at_server(self, action: Callable[[], None]) -> None:
+        world = self.node.world
+        if self.node.incarnation == self._incarnation:
+            world.at(world.now + LATENCY_S, self.node, action)
+
+    def sendall(self, data: bytes) -> None:
+        """Sends without letting time pass, so that the commands of several clients can arrive together."""
+        self._at_server(partial(self._transport.arrive, bytes(data)))
+
+    def wait(self, seconds: float | None) -> bool:
+        """Waits until `recv` would not block, and returns whether that is so."""
+        seconds = REPLY_S if seconds is None else seconds
+        return self.node.world.step_until(lambda: bool(self.received) or self.is_closed, seconds)
+
+    def recv(self, size: int) -> bytes:
+        if not self.wait(self._timeout_s):
+            raise TimeoutError(f"no reply from {self.node.name} within {self._timeout_s} simulated seconds")
+        data = bytes(self.received[:size])
+        del self.received[:size]
+        return data
+
+    def recv_into(self, buffer: bytearray) -> int:
+        data = self.recv(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def settimeout(self, seconds: float | None) -> None:
+        self._timeout_s = seconds
+
+    def stop_reading(self) -> None:
+        """Leaves all further output in the server's write buffer, as if the kernel's buffers were full."""
+        self._transport.hold_output()
+
+    def resume_reading(self) -> None:
+        self._at_server(self._transport.release_output)
+
+    def shutdown(self, _how: int) -> None:
+        self._at_server(partial(self._transport.arrive, b""))
+
+    def close(self) -> None:
+        """Resets the connection once the server has received what was sent."""
+        self._at_server(self._transport.abort)
+
+
+class RedisConnection(redis.Connection):
+    """A redis-py connection over a `Socket`."""
+
+    def __init__(self, connect: Callable[[], Socket], **options: Any) -> None:
+        super().__init__(**options)
+        self._connect = connect
+
+    def can_read(self, timeout: float = 0) -> bool:
+        if self._sock is None:
+            self.connect()
+        return self._parser._reader.has_data() or self._sock.wait(timeout)
