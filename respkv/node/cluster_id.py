@@ -19,7 +19,6 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from respkv.cluster.timeofday import wall_ms
 from respkv.node import claims, manifest
 from respkv.node.claims import Claim, State
 from respkv.node.manifest import Manifest
@@ -27,10 +26,10 @@ from respkv.node.manifest import Manifest
 _DATED: Final = re.compile(r"[0-9a-f]{24}([0-9a-f]{12})")
 
 
-def generate(founder: Manifest) -> str:
-    """Returns a new cluster id. `founder` is the manifest of the node that generates it."""
+def generate(founder: Manifest, unix_ms: int) -> str:
+    """Returns the id of a cluster founded at `unix_ms`. `founder` is the manifest of the node that generates it."""
     has_older_data = not founder.replaces or bool(founder.restored_from)
-    return manifest.new_id() + ("" if has_older_data else f"{wall_ms():012x}")
+    return manifest.new_id() + ("" if has_older_data else f"{unix_ms:012x}")
 
 
 def founded_ms(cluster: str) -> int:
@@ -44,19 +43,20 @@ def is_newer(cluster: str, other: str) -> bool:
     return founded_ms(cluster) > founded_ms(other)
 
 
-def choose(exchanged: Iterable[tuple[Claim, Claim]], peer_count: int, stored: Manifest) -> str | None:
+def choose(exchanged: Iterable[tuple[Claim, Claim]], peer_count: int, stored: Manifest, unix_ms: int) -> str | None:
     """Returns the cluster id that a node without one should store, or None if it has to wait.
 
     Args:
         exchanged: for each connected peer, the claim that this node sent and the one that it received.
         peer_count: the number of other members, connected or not.
         stored: this node's manifest.
+        unix_ms: the current time.
     """
     ids = [peer.cluster for own, peer in exchanged if peer.state is State.MEMBER and _are_compatible(own, peer)]
     counts = Counter(filter(None, ids))
     has_all_claims = len(ids) == peer_count
     if not counts:
-        return generate(stored) if has_all_claims and stored.node == stored.members[0] else None
+        return generate(stored, unix_ms) if has_all_claims and stored.node == stored.members[0] else None
     [(cluster, nodes)] = counts.most_common(1)
     return cluster if 2 * nodes > peer_count or (has_all_claims and len(counts) == 1) else None
 

@@ -178,13 +178,13 @@ class NodeCore:
         self.journal.on_failure = environment.fatal
         self.pace = BatchPacer(environment.clock.now)
         self.scheduler = Scheduler(environment.call_soon, self.pace, environment.fatal)
-        self.time_of_day = TimeOfDay(config.node)
+        self.time_of_day = TimeOfDay(config.node, clock=environment.clock, tunables=environment.tunables)
         self.maps.watch(self.time_of_day.follow)
         self._environment = environment
         self._shard_count = shard_count.ShardCountGuess(config, topology, environment.disk)
         self._is_restarting = False
         self._ticks = 0
-        self._majority_log = MajorityLog(config.node)
+        self._majority_log = MajorityLog(config.node, environment.tunables)
         self._prepared_log = PreparedLog()
         self.peers = environment.make_peers(self)
         self.replica_set = self._make_replica_set(directory.identity)
@@ -193,7 +193,9 @@ class NodeCore:
         self._headroom = DiskSpaceMonitor(live, environment.disk, self.handles)
         groups = self.replica_set.groups
         self.journal_sync = JournalSync(live, self.journal, groups, environment.make_syncer)
-        self._idle_journal = IdleJournal(self.journal, environment.worker.submit, self._persist, environment.clock.now)
+        self._idle_journal = IdleJournal(
+            self.journal, environment.worker.submit, self._persist, environment.clock, environment.tunables
+        )
         self.vetting = Vetting(
             config.dir,
             directory.manifest,
@@ -204,6 +206,7 @@ class NodeCore:
             groups=groups,
             links=self.peers,
             disk=environment.disk,
+            clock=environment.clock,
             may_bootstrap=may_bootstrap(config),
         )
         self.peers.gate = self._gossip = self._make_gossip()
@@ -234,7 +237,8 @@ class NodeCore:
             worker=environment.worker,
             fatal=environment.fatal,
             disk=environment.disk,
-            now=environment.clock.now,
+            clock=environment.clock,
+            tunables=environment.tunables,
             identity=identity,
             pace=self.pace,
             unix_ms=self.time_of_day.now_ms,
@@ -250,7 +254,8 @@ class NodeCore:
             make_replica=make_replica,
             disk=environment.disk,
             worker=environment.worker,
-            now=environment.clock.now,
+            clock=environment.clock,
+            tunables=environment.tunables,
             fatal=environment.fatal,
         )
 
@@ -296,6 +301,8 @@ class NodeCore:
             self.peers,
             wake=self.scheduler.schedule,
             control=NodeControl(stop=environment.stop, sync_journal=self.journal_sync.request),
+            clock=environment.clock,
+            tunables=environment.tunables,
         )
         shared_users = users.SharedUsers(
             server.access,

@@ -11,10 +11,8 @@ from collections.abc import Callable
 
 from respkv.raft.journal import Journal
 from respkv.raft.journal_resizer import Submit
-
-IDLE_S = 15.0
-IDLE_BYTES = 256 << 10
-"""A journal is idle if at most this much was written to it in `IDLE_S`, so that occasional writes do not count."""
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 
 class IdleJournal:
@@ -25,19 +23,22 @@ class IdleJournal:
         persist: requests that buffered records are written and the journal is synced, whatever `appendfsync` is.
     """
 
-    def __init__(self, journal: Journal, submit: Submit, persist: Callable[[], None], now: Callable[[], float]) -> None:
+    def __init__(
+        self, journal: Journal, submit: Submit, persist: Callable[[], None], clock: Clock, tunables: Tunables
+    ) -> None:
         self._journal = journal
         self._submit = submit
         self._persist = persist
-        self._now = now
-        self._period_began_at = now()
+        self._now = clock.now
+        self._tunables = tunables
+        self._period_began_at = clock.now()
         self._written_before = journal.written_bytes
 
     def poll(self) -> None:
         """Updates `is_idle` and resizes the journal. Call it about twice a second, after old segments were freed."""
         journal, now = self._journal, self._now()
-        is_busy = journal.written_bytes - self._written_before > IDLE_BYTES
-        if is_busy or now - self._period_began_at >= IDLE_S:
+        is_busy = journal.written_bytes - self._written_before > self._tunables.journal_idle_bytes
+        if is_busy or now - self._period_began_at >= self._tunables.journal_idle_after_s:
             journal.is_idle = not is_busy
             self._period_began_at, self._written_before = now, journal.written_bytes
         if not journal.is_idle:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import hmac
 import os
-import time
 from typing import Final
 
 import msgspec
@@ -24,6 +23,7 @@ from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
 from respkv.net.listener import listen
 from respkv.shard.replica.repair import StartError
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -32,7 +32,7 @@ RETRY_S: Final = 0.5
 REPLY_S: Final = 15.0
 
 
-async def join(config: Config) -> ClusterMap:
+async def join(config: Config, clock: Clock) -> ClusterMap:
     """Adds this node to the cluster of the members in `config.join` and returns the map that includes it.
 
     Raises:
@@ -41,9 +41,9 @@ async def join(config: Config) -> ClusterMap:
     """
     members = _members(config)
     await _check_ports(config)
-    deadline = time.monotonic() + GIVE_UP_S
+    deadline = clock.now() + GIVE_UP_S
     failures: dict[str, str] = {}
-    while time.monotonic() < deadline:
+    while clock.now() < deadline:
         for member in members:
             try:
                 return _ask(config, member)

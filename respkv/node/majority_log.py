@@ -14,10 +14,10 @@ import structlog
 from respkv.cluster.link_failures import Failure
 from respkv.cluster.topology import Topology
 from respkv.raft.group import Group
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
-FIRST_S: Final = 15.0  # longer than an ordinary restart
 REPEAT_S: Final = 300.0
 _UNKNOWN: Final = Failure("not connected", may_be_lost=True)
 _RECONNECT: Final = "start or reconnect the unreachable nodes"
@@ -30,7 +30,8 @@ _RECOVER: Final = (
 class MajorityLog:
     """Logs the event `no_majority` for any shard, including those without a replica on the local node, `node`."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, tunables: Tunables) -> None:
+        self._first_s = tunables.no_majority_log_after_s
         self._node = node
         self._due_at: float | None = None
 
@@ -62,7 +63,7 @@ class MajorityLog:
         if not shards:
             self._due_at = None
         elif self._due_at is None:
-            self._due_at = now + FIRST_S
+            self._due_at = now + self._first_s
         elif now >= self._due_at:
             self._due_at = now + REPEAT_S
             _log(shards, dict(sorted(unreachable.items())), may_be_lost=may_be_lost)

@@ -17,7 +17,6 @@ import gc
 import itertools
 import os
 import signal
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -53,9 +52,9 @@ from respkv.shard.protocol.entry import FORMAT
 from respkv.shard.replica.repair import CANNOT_REPAIR, StartError
 from respkv.storage.errors import Damaged, Locked, StorageError
 from respkv.system import platform, signals
-from respkv.system.clock import SYSTEM_CLOCK
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.system.threads import Syncer, Worker
-from respkv.tunables import Tunables
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
@@ -83,7 +82,14 @@ class Node:
 
     core: NodeCore
 
-    def __init__(self, config: Config, joined: ClusterMap | None = None) -> None:
+    def __init__(
+        self,
+        config: Config,
+        joined: ClusterMap | None = None,
+        *,
+        clock: Clock = SYSTEM_CLOCK,
+        tunables: Tunables = DEFAULT_TUNABLES,
+    ) -> None:
         self.restarts = False
         manifest.refuse_newer_formats(config.dir)
         self.config = config = startup.resolve(config, joined)
@@ -91,8 +97,8 @@ class Node:
         self.live.guard(engines.check_settings)
         self.live.watch(lambda current: set_level(current.log_level))
         self._joined = joined
-        self._clock = SYSTEM_CLOCK
-        self._tunables = Tunables.from_environment()
+        self._clock = clock
+        self._tunables = tunables
         self._loop = asyncio.get_running_loop()
         self._disk = FdReserveDisk()
         self._stopping = asyncio.Event()
@@ -166,7 +172,7 @@ class Node:
             call_soon=self._loop.call_soon,
             disk=self._disk,
             worker=self._worker,
-            make_syncer=lambda done: Syncer(self._loop, done, self._disk.sync, self._record_fsync),
+            make_syncer=lambda done: Syncer(self._loop, done, self._disk.sync, self._record_fsync, clock=self._clock),
             make_peers=self._make_peers,
             fatal=self.fatal,
             stop=self.stop,
@@ -189,6 +195,8 @@ class Node:
             tls=tls.peer_contexts(config),
             on_peer_time=core.time_of_day.on_peer_time,
             on_topology_mismatch=core.on_topology_mismatch,
+            clock=self._clock,
+            tunables=self._tunables,
         )
 
     async def _join_or_refuse(self) -> None:
@@ -197,9 +205,9 @@ class Node:
         A node that uses the publicly known cluster secret of the example configuration may create a cluster only on
         loopback addresses. Raises StartError on timeout.
         """
-        deadline = self._loop.time() + JOIN_S
+        deadline = self._clock.now() + JOIN_S
         while self.core.vetting.state is State.JOINING:
-            if self._loop.time() > deadline:
+            if self._clock.now() > deadline:
                 await self.core.peers.stop()
                 self._remove_pid()
                 raise StartError(FOUNDING_REFUSED)
@@ -268,9 +276,9 @@ class Node:
             self.core.tick()
             if count % SLOW_TICK_EVERY == 0:
                 self._share_descriptors()
-            due_at = self._loop.time() + TICK_S
+            due_at = self._clock.now() + TICK_S
             await asyncio.sleep(TICK_S)
-            self.core.server.timekeeper.tick(self._loop.time() - due_at)
+            self.core.server.timekeeper.tick(self._clock.now() - due_at)
 
     async def _maintain(self) -> None:
         trimmed, commands, secrets = 0, 0, SecretReloader(self.live)
@@ -286,7 +294,7 @@ class Node:
     async def _watch_users(self) -> None:
         server = self.core.server
         credentials = CredentialsLog(server.access, self.config)
-        resets = ResetRequests(self.config.dir, server.access, server.shared_users)
+        resets = ResetRequests(self.config.dir, server.access, server.shared_users, self._clock)
         while True:
             credentials.poll()
             resets.poll()
@@ -356,7 +364,7 @@ class Node:
         self._listeners.close()
         server.acks.stop()
         server.shared_users.stop()
-        deadline = time.monotonic() + STOP_S
+        deadline = self._clock.now() + STOP_S
         await self._wait_while(self._is_transferring, deadline)
         server.close_blocked()
         for connection in list(server.clients.values()):
@@ -381,7 +389,7 @@ class Node:
 
     async def _wait_while(self, condition: Callable[[], bool], deadline: float) -> None:
         self._give_up_leadership()
-        while time.monotonic() < deadline and condition():
+        while self._clock.now() < deadline and condition():
             await asyncio.sleep(0.01)
             self._give_up_leadership()  # in case it was transferred back in the meantime
 
@@ -450,14 +458,14 @@ def _with_remedy(error: BaseException) -> str:
 async def _run_once(config: Config, on_listening: Callable[[], None]) -> bool:
     """Runs a node until it stops, and returns whether it must be started again."""
     prepare_directory(config)
-    joined = None
+    clock, tunables, joined = SYSTEM_CLOCK, Tunables.from_environment(), None
     if startup.must_join(config):
         from respkv.node.join import join
 
-        joined = await join(config)
+        joined = await join(config, clock)
     elif startup.must_wait_for_members(config):
-        joined = await standalone.wait_for_members(config, agreement(config))
-    node = Node(config, joined)
+        joined = await standalone.wait_for_members(config, agreement(config), clock, tunables)
+    node = Node(config, joined, clock=clock, tunables=tunables)
     signals.install_handlers(node.on_signal)
     await node.start()
     on_listening()

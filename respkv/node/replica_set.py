@@ -52,7 +52,9 @@ from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.repair import delete_directory, quarantine_directory
 from respkv.shard.replica.replica import Replica
+from respkv.system.clock import Clock
 from respkv.system.threads import Worker
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -93,7 +95,8 @@ class ReplicaSet:
         make_replica: MakeReplica,
         disk: Disk,
         worker: Worker,
-        now: Callable[[], float],
+        clock: Clock,
+        tunables: Tunables,
         fatal: Callable[[BaseException], None],
     ) -> None:
         self.replicas: dict[int, Replica] = {}
@@ -105,7 +108,9 @@ class ReplicaSet:
         self._map = cluster_map
         self._journal = journal
         self._identity = identity
-        self._now = now
+        self._make_handle = partial(
+            ShardHandle, send=peers.send, wake=scheduler.schedule, clock=clock, tunables=tunables
+        )
         self._peers = peers
         self._scheduler = scheduler
         self._make_replica = make_replica
@@ -148,7 +153,7 @@ class ReplicaSet:
         node = self._config.node
         for shard in self._map.topology.shards[len(self.handles) :]:
             placed = replace(shard, replicas=shard.replicas or (node,))  # so that a removed shard forwards nothing
-            handle = ShardHandle(placed, node, send=self._peers.send, wake=self._scheduler.schedule, now=self._now)
+            handle = self._make_handle(placed, node)
             handle.hooks.step_down_recipients = self._step_down_recipients
             handle.hooks.peer_version = self._peers.version_of
             self.handles.append(handle)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -22,6 +21,7 @@ from respkv.fileio.disk import replace_file
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import SharedUsers
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -42,9 +42,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 class ResetRequests:
     """Carries out the requests in the data directory `directory`, one at a time."""
 
-    def __init__(self, directory: Path, access: Access, shared_users: SharedUsers) -> None:
+    def __init__(self, directory: Path, access: Access, shared_users: SharedUsers, clock: Clock) -> None:
         self._file = directory / REQUEST_FILE
         self._access = access
+        self._clock = clock
         self._shared_users = shared_users
         self._is_busy = False
 
@@ -68,7 +69,7 @@ class ResetRequests:
         except OSError:
             return False
         is_request = stat.S_ISREG(status.st_mode) and status.st_size == 0
-        return is_request and status.st_uid in owners and time.time() - status.st_mtime < TIMEOUT_S
+        return is_request and status.st_uid in owners and self._clock.unix_s() - status.st_mtime < TIMEOUT_S
 
     def _on_reply(self, configured: Users, reply: Reply) -> None:
         self._is_busy = False

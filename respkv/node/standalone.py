@@ -6,7 +6,7 @@ replicated record of nodes and replicas) lists its id and address.
 
 | the member's map arrives                | consequence                                                          |
 | --------------------------------------- | -------------------------------------------------------------------- |
-| within `WAIT_S` of a start without data | the node starts with that map, as after `--join`, and is refilled    |
+| shortly after a start without data      | the node starts with that map, as after `--join`, and is refilled    |
 | after the node has opened its directory | the node stops, and a marker file keeps it from starting again       |
 
 *Refilled* means that the shards' leaders send it their data. A node without a cluster secret has no peer listener and
@@ -24,7 +24,6 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from respkv.cluster.connector import HEAD_START_S, REDIAL_MAX_S
 from respkv.cluster.frames import Message
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.messages import MAP, STATUS, Status, decode_map
@@ -35,10 +34,11 @@ from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.net import tls
 from respkv.node.manifest import WrongDirectory
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
-WAIT_S: Final = 2 * (REDIAL_MAX_S + HEAD_START_S)
 MARKER: Final = "forked"  # a file in the data directory
 
 
@@ -66,8 +66,8 @@ def _is_local(host: str) -> bool:
     return True
 
 
-async def wait_for_members(config: Config, agreement: str) -> ClusterMap | None:
-    """Listens on the peer port for up to `WAIT_S`, and returns the map of a cluster that lists this node, if any.
+async def wait_for_members(config: Config, agreement: str, clock: Clock, tunables: Tunables) -> ClusterMap | None:
+    """Listens on the peer port for a short time, and returns the map of a cluster that lists this node, if any.
 
     It does not touch the data directory. `agreement` is the text of the settings that all nodes must share.
     """
@@ -82,13 +82,15 @@ async def wait_for_members(config: Config, agreement: str) -> ClusterMap | None:
         disconnected=lambda _name: None,
         dirty=lambda: None,
         tls=tls.peer_contexts(config),
+        clock=clock,
+        tunables=tunables,
     )
     peers.use_secrets(config)
     peers.gate = receiver = _MapReceiver(config, peers, topology.fingerprint)
     await peers.start(config.bind_addresses, config.peer_port)
     try:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(tunables.wait_for_members_s):
                 await receiver.has_map.wait()
     finally:
         await peers.stop()

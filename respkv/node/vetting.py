@@ -47,7 +47,6 @@ from msgspec.structs import replace
 from respkv.cluster.frames import Message
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.messages import ACKNOWLEDGED, PING, PingWithClaim
-from respkv.cluster.timeofday import wall_ms
 from respkv.fileio.disk import Disk
 from respkv.net.schema import decode_field
 from respkv.node import claims, cluster_id, manifest, refounding
@@ -62,6 +61,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE
 from respkv.raft.validation import check
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -134,10 +134,12 @@ class Vetting:
         groups: Mapping[int, Group],
         links: Links,
         disk: Disk,
+        clock: Clock,
         may_bootstrap: bool = True,
     ) -> None:
         self._directory = directory
         self._disk = disk
+        self._unix_ms = clock.unix_ms
         self.refounders = refounding.Refounders()
         self._store = ManifestStore(directory, found, identity, disk)
         self._map = cluster_map
@@ -175,7 +177,7 @@ class Vetting:
         if self._others:
             self._store.forget_owner(self._node)
         else:
-            found = replace(found, cluster=found.cluster or cluster_id.generate(found), joined=True)
+            found = replace(found, cluster=found.cluster or cluster_id.generate(found, self._unix_ms()), joined=True)
         self._store.begin_run(found, self._others)
 
     @property
@@ -283,7 +285,7 @@ class Vetting:
         else:
             is_known = name in (*self._map.node_ids, *self._map.removed)
             is_refounded = not is_known and refounding.must_yield(
-                self.manifest, theirs, wall_ms(), is_empty=self._is_empty()
+                self.manifest, theirs, self._unix_ms(), is_empty=self._is_empty()
             )
         if is_refounded and self.state is State.MEMBER:
             refounding.stop(self._directory, self.manifest, name, theirs.cluster, self._disk)
@@ -446,7 +448,7 @@ class Vetting:
             claim = self._claim_for(name)
             if claim != peer.sent:
                 peer.sent = claim
-                self._links.send_control(name, PingWithClaim(PING, wall_ms(), msgspec.msgpack.encode(claim)))
+                self._links.send_control(name, PingWithClaim(PING, self._unix_ms(), msgspec.msgpack.encode(claim)))
 
     def _accepts(self, name: str, peer: _Peer) -> bool:
         mine, theirs = peer.sent, peer.claim
@@ -501,5 +503,5 @@ class Vetting:
         if self.manifest.cluster or self.state is not State.MEMBER:
             return
         exchanged = [(peer.sent, peer.claim) for peer in self._peers.values() if peer.sent and peer.claim]
-        if cluster := cluster_id.choose(exchanged, len(self._others), self.manifest):
+        if cluster := cluster_id.choose(exchanged, len(self._others), self.manifest, self._unix_ms()):
             self._store.store(replace(self.manifest, cluster=cluster))

@@ -20,6 +20,7 @@ from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import renamed
 from respkv.server.limits import fd_budget
 from respkv.system import threads
+from respkv.system.clock import SYSTEM_CLOCK
 
 
 def check(config: Config) -> None:
@@ -49,7 +50,7 @@ def warnings(config: Config) -> dict[str, str]:
 
 def _check_users(config: Config) -> None:
     try:
-        Access(Live(config), {})
+        Access(Live(config), {}, SYSTEM_CLOCK)
     except UsersError as error:
         raise ConfigError("user" if config.aclfile is None else "aclfile", error.reason) from None
 

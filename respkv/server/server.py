@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -73,6 +72,8 @@ from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -106,6 +107,8 @@ class Server:
         *,
         wake: Callable[[], None],
         control: NodeControl,
+        clock: Clock,
+        tunables: Tunables,
     ) -> None:
         self.config = config
         self.maps = maps
@@ -116,23 +119,25 @@ class Server:
         self.journal = journal
         self.peers = peers
         self.control = control
+        self.clock = clock
+        self._tunables = tunables
         self._wake = wake
         self.fault: Callable[[Connection, Exception], None] = drop_connection
-        self.process = ProcessInfo()
+        self.process = ProcessInfo(clock)
         self.snapshots = BackupSnapshots()
         self.debug_flags = DebugFlags()
         self._peer_versions: dict[str, int] = {}  # the cluster version that each peer supported when last connected
-        self.stats = Stats()
+        self.stats = Stats(clock)
         self.migration_stats = MigrationStats()
-        self.timekeeper = Timekeeper(self.stats)
+        self.timekeeper = Timekeeper(self.stats, clock)
         self.endpoints = Endpoints(topology, node, self._broadcast)
         self.router = SlotRouter(
             topology, node, self.handles, peers.links, self.endpoints.moved, self._has_transactions
         )
         self.cluster_view = ViewRouter(self.router)
         self.cross_shard = CrossShard(node, self.handles, self.router.ownership, peers.send, self.router.is_reachable)
-        self.acks = Acks(node, self.handles, peers.send)
-        self.evictor = Evictor(node, self.handles, self.replicas, self._broadcast, self.timekeeper.latency.note)
+        self.acks = Acks(node, self.handles, peers.send, tunables)
+        self.evictor = Evictor(node, self.handles, self.replicas, self._broadcast, self.timekeeper.latency.note, clock)
         self._build_clients(wake)
         self._build_events()
         self._build_dispatch(wake)
@@ -145,6 +150,7 @@ class Server:
             readiness=self.readiness,
             access=self.access,
             data_clients=self.clients,
+            clock=clock,
         )
         for handle in self.handles:
             self._set_hooks(handle)
@@ -164,6 +170,8 @@ class Server:
             transactions=self.cross_shard.coordinator,
             stats=self.migration_stats,
             wake=self._wake,
+            clock=self.clock,
+            tunables=self._tunables,
         )
         self.metric_sources = MetricSources(
             access=self.access,
@@ -172,6 +180,7 @@ class Server:
             channels=self.channels,
             client_limits=self.client_limits,
             clients=self.clients,
+            clock=self.clock,
             config=self.config,
             cross_shard=self.cross_shard.stats,
             evictor=self.evictor,
@@ -201,6 +210,7 @@ class Server:
             Changes: self.changes,
             Channels: self.channels,
             ClientRegistry: self.clients,
+            Clock: self.clock,
             ViewRouter: self.cluster_view,
             CrossShardRoute: self.cross_shard_route,
             Cuts: self.cross_shard.cuts,
@@ -232,29 +242,29 @@ class Server:
     def _build_clients(self, wake: Callable[[], None]) -> None:
         self.limits = Limits()
         self.writer = ReplyWriter(self.stats, wake)
-        self.outbox = Outbox(wake)
-        self.clients = ClientRegistry(self.config, self.stats, self.writer, self.outbox.waiting_bytes)
-        self.client_limits = ClientLimits(self.clients)
-        self.traffic = Traffic(self.clients, self.peers)
-        self.access = Access(self.config, self.clients)
+        self.outbox = Outbox(wake, self.clock)
+        self.clients = ClientRegistry(self.config, self.stats, self.writer, self.outbox.waiting_bytes, self.clock)
+        self.client_limits = ClientLimits(self.clients, self._tunables)
+        self.traffic = Traffic(self.clients, self.peers, self.clock)
+        self.access = Access(self.config, self.clients, self.clock)
         self.access.line_of = partial(client_line, self.clients, self.router)
-        self.gate = Gate(self.maps, self.handles, self.clients, self.migration_stats)
+        self.gate = Gate(self.maps, self.handles, self.clients, self.migration_stats, self.clock)
         self.clients.on_remove += [self.outbox.forget, self._release, self.gate.forget]
 
     def _build_events(self) -> None:
         clients, handles = self.clients, self.handles
         self.channels = Channels(self.outbox.push)
         self.access.subscriptions_of = self.channels.subscriptions_of
-        self.peer_messages = messages = PeerMessages(self.peers)
+        self.peer_messages = messages = PeerMessages(self.peers, self.clock, self._tunables)
         self.messaging = Messaging(self.channels, messages)
         run_id = self.process.run_id
         self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
-        self.feed = Feed(self.node, handles, messages, self.tracking)
+        self.feed = Feed(self.node, handles, messages, self.tracking, self.clock, self._tunables)
         misses = partial(clients.set_slow_path, slow_path.MISS_EVENTS)
         self.notifier = Notifier(handles, self.channels, messages, self.feed, misses, self.cluster_view.is_replica_of)
-        self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED))
+        self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED), self.clock)
         self.script_flushes = ScriptFlushLog(self.node, handles, self.peers)
-        self.pause = Pause(messages, self._pause_changed)
+        self.pause = Pause(messages, self._pause_changed, self.clock)
         clients.on_unsubscribe.append(self._unsubscribe)
         clients.on_remove.append(self.pause.forget)
 
@@ -265,12 +275,14 @@ class Server:
             self.renamed.update(without("scripting"))
         self.clients.set_slow_path(slow_path.RENAMED, on=not self.renamed.keys().isdisjoint(PLAIN))
         self.readiness = Readiness(
-            config, self.router.topology.live_shards, self.handles, self.peers.links, self.access
+            config, self.router.topology.live_shards, self.handles, self.peers.links, self.access, self.clock
         )
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
         self.handlers = Handlers(self.timekeeper)
-        self.cross_shard_route = CrossShardRoute(self.router, self.cross_shard, self.gate, self._is_version_2)
+        self.cross_shard_route = CrossShardRoute(
+            self.router, self.cross_shard, self.gate, self._is_version_2, self.clock, self._tunables
+        )
         general = GeneralRoute(
             cross_shard=self.cross_shard_route,
             view=self.cluster_view,
@@ -492,10 +504,10 @@ class Server:
     def remove_expired(self) -> None:
         """Proposes the removal of expired keys in the shards that this node leads, except during CLIENT PAUSE."""
         if not self.pause.active:
-            began_at = time.perf_counter()
+            began_at = self.clock.now()
             for handle in self.handles:
                 handle.remove_expired()
-            self.stats.expire_s += time.perf_counter() - began_at
+            self.stats.expire_s += self.clock.now() - began_at
 
     def _pause_changed(self, active: bool) -> None:
         self.clients.set_slow_path(slow_path.PAUSED, active)

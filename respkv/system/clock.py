@@ -26,5 +26,8 @@ class Clock:
     def unix_ms(self) -> int:
         return int(self.unix_s() * 1000)
 
+    def unix_us(self) -> int:
+        return int(self.unix_s() * 1_000_000)
+
 
 SYSTEM_CLOCK: Final = Clock(platform.monotonic_s, time.time)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,6 +16,7 @@ from typing import Final
 
 from respkv.config import ConfigError
 from respkv.system import platform
+from respkv.system.clock import Clock
 
 Job = Callable[[], None]
 Done = Callable[[BaseException | None], None]
@@ -168,7 +168,10 @@ class Syncer:
         done: Callable[[int, BaseException | None], None],
         sync: Callable[[int], None] = platform.sync_data,
         observe: Callable[[float], None] = lambda _: None,
+        *,
+        clock: Clock,
     ) -> None:
+        self._now = clock.now
         self._loop = loop
         self._done = done
         self._sync = sync
@@ -223,13 +226,13 @@ class Syncer:
 
     def _sync_all(self, descriptors: tuple[int, ...]) -> tuple[BaseException | None, float]:
         error: BaseException | None = None
-        started = time.monotonic()
+        started = self._now()
         try:
             for descriptor in descriptors:
                 self._sync(descriptor)
         except BaseException as caught:  # noqa: BLE001 - passed to the loop
             error = caught
-        return error, time.monotonic() - started
+        return error, self._now() - started
 
     def _on_thread_done(self, sequence: int, error: BaseException | None, seconds: float) -> None:
         self._completed = sequence
@@ -245,8 +248,8 @@ class Syncer:
         if seconds >= STALL_S:
             self._is_fast = False
             self._durations_s.clear()
-            self._backoff_until = time.monotonic() + BACKOFF_FACTOR * (seconds - STALL_S)
-        elif time.monotonic() >= self._backoff_until:
+            self._backoff_until = self._now() + BACKOFF_FACTOR * (seconds - STALL_S)
+        elif self._now() >= self._backoff_until:
             self._durations_s.append(seconds)
             if len(self._durations_s) == SAMPLES:
                 self._is_fast = sorted(self._durations_s)[SAMPLES // 4] < FAST_SYNC_S

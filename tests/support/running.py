@@ -35,10 +35,10 @@ from tests.support.wire import HOST, Wire
 TEST_OPTIONS = {"cluster-timeout-ms": "20000", "journal-segment-bytes": "4mb"}
 # The timeouts that have no option. After each of them a node continues without a slow peer or shard.
 LONG_TIMEOUTS = {
-    "respkv.server.events.peer_messages.RESPONSE_TIMEOUT_S": 20.0,  # PUBLISH and PUBSUB omit the peer's subscribers
-    "respkv.server.events.changes.READY_S": 20.0,  # CLIENT TRACKING replies early, and a full invalidation follows
-    "respkv.server.events.changes.SILENT_S": 20.0,  # tracking clients get a full invalidation
-    "respkv.server.host.acks.REQUEST_TIMEOUT_S": 20.0,  # WAIT counts no followers
+    "peer_response_timeout_s": 20.0,  # PUBLISH and PUBSUB omit the peer's subscribers
+    "tracking_ready_timeout_s": 20.0,  # CLIENT TRACKING replies early, and a full invalidation follows
+    "tracking_silence_s": 20.0,  # tracking clients get a full invalidation
+    "acks_timeout_s": 20.0,  # WAIT counts no followers
     "respkv.shard.cross_shard.participant.SETTLE_OVERDUE_S": 20.0,  # INFO misses the last cross-shard write
 }
 _SERVER = [sys.executable, "-m", "tests.support.with_constants", json.dumps(LONG_TIMEOUTS), "server"]

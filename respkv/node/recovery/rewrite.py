@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -37,6 +36,7 @@ from respkv.raft.journal_files import JournalInUse
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import QUARANTINE_SUFFIX, quarantine_directory
+from respkv.system.clock import SYSTEM_CLOCK
 
 _SEGMENT_BYTES: Final = 1 << 20  # the node replaces this segment when it starts
 _HEADROOM_BYTES: Final = 256 << 20  # the default of `disk-headroom-bytes`
@@ -142,14 +142,14 @@ def _open_journal(directory: Path, disk: Disk) -> Journal:
     """Opens the journal. If it is corrupt, its segment files are quarantined; the rest of `journal/` has to stay."""
     path = directory / "journal"
     try:
-        return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk)
+        return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, clock=SYSTEM_CLOCK)
     except JournalCorrupt:
-        quarantine = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(time.time())}")
+        quarantine = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(SYSTEM_CLOCK.unix_s())}")
     make_directory(quarantine, disk)
     for _, segment in reversed(list_segments(path)):
         disk.rename(segment, quarantine / segment.name)
     disk.sync_dir(path)
-    return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk)
+    return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, clock=SYSTEM_CLOCK)
 
 
 def _discard(path: Path, shard: int, journal: Journal, identity: Identity, disk: Disk) -> None:

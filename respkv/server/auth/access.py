@@ -10,7 +10,6 @@ A node that does not yet know whether a record exists (`known`) authenticates no
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -30,6 +29,7 @@ from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
 from respkv.server.auth.configured import ConfiguredUsers
 from respkv.server.clients.connection import Connection
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -51,7 +51,7 @@ class Access:
     Raises UsersError if the configured users are invalid.
     """
 
-    def __init__(self, config: Live, clients: Mapping[int, Connection]) -> None:
+    def __init__(self, config: Live, clients: Mapping[int, Connection], clock: Clock) -> None:
         self.denials = Denials()
         self.known = True
         self.record: SystemRecord = NONE
@@ -59,6 +59,7 @@ class Access:
         self.line_of: Callable[[Connection, str], bytes] = lambda _connection, _command: b""  # as in CLIENT LIST
         self._live = config
         self._clients = clients
+        self._clock = clock
         self._password = config.config.requirepass
         self._local_default = default_user(self._password)
         self.configured = ConfiguredUsers(config)
@@ -274,14 +275,14 @@ class Access:
         if denial is None:
             return None
         what = _denied_object(denial, spec, args)
-        entry = Entry(denial.reason, LUA, what, name, b"", time.time())
+        entry = Entry(denial.reason, LUA, what, name, b"", self._clock.unix_s())
         self.denials.add(entry, self._live.config.acllog_max_len)
         return errors.generic(f"The user executing the script {_SCRIPT_REASONS[denial.reason]}")
 
     def _log_denial(
         self, connection: Connection, denial: Denial, context: bytes, command: str, object: bytes, user: bytes
     ) -> None:
-        entry = Entry(denial.reason, context, object, user, self.line_of(connection, command), time.time())
+        entry = Entry(denial.reason, context, object, user, self.line_of(connection, command), self._clock.unix_s())
         self.denials.add(entry, self._live.config.acllog_max_len)
 
 

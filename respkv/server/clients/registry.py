@@ -9,12 +9,12 @@ import structlog
 
 from respkv import errors
 from respkv.config.live import Live
-from respkv.raft.group import Clock
 from respkv.reply import RespError
 from respkv.server.clients.buffers import Buffers, measure
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.sockets import keep_alive
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -35,8 +35,14 @@ class ClientRegistry(Mapping[int, Connection]):
     """
 
     def __init__(
-        self, config: Live, stats: ConnectionCounters, writer: ReplyWriter, message_bytes: Callable[[Connection], int]
+        self,
+        config: Live,
+        stats: ConnectionCounters,
+        writer: ReplyWriter,
+        message_bytes: Callable[[Connection], int],
+        clock: Clock,
     ) -> None:
+        self.clock = clock
         self.slow_path_reasons = 0
         self.on_unsubscribe: list[Callable[[Connection], None]] = []
         self.on_remove: list[Callable[[Connection], None]] = []
@@ -72,7 +78,9 @@ class ClientRegistry(Mapping[int, Connection]):
             return errors.max_clients() if is_full else errors.protected_mode()
         keep_alive(connection.socket, config.tcp_keepalive_s)
         self._stats.connections += 1
-        self._connections[connection.session.id] = connection
+        session = connection.session
+        session.created_at = session.last_at = self.clock.now()
+        self._connections[session.id] = connection
         return None
 
     def unsubscribe(self, connection: Connection) -> None:
@@ -117,7 +125,7 @@ class ClientRegistry(Mapping[int, Connection]):
         limit = self._config.config.timeout_s
         if not limit:
             return
-        oldest = Clock.now() - limit
+        oldest = self.clock.now() - limit
         for connection in list(self.values()):
             session = connection.session
             is_waiting = connection.reply_queue or connection.is_held or session.id in exempt

@@ -21,10 +21,10 @@ import structlog
 
 from respkv.reply_limit import ALLOWANCE_BYTES
 from respkv.server.session.session import Session
+from respkv.tunables import DEFAULT_TUNABLES
 
 log = structlog.get_logger()
 
-LIMIT_BYTES: Final = 1 << 30
 STALLED_POLLS: Final = 10
 """A client that has read nothing for this many polls (five seconds) may be disconnected to make room."""
 
@@ -57,7 +57,7 @@ class ReplyMemory:
     """Accounts for undelivered replies. `evicted` counts the clients that it has disconnected."""
 
     def __init__(self) -> None:
-        self.limit_bytes = LIMIT_BYTES
+        self.limit_bytes = DEFAULT_TUNABLES.reply_memory_bytes  # until `ClientLimits.configure` sets it
         self.evicted = 0
         self._usage: defaultdict[Client, _Usage] = defaultdict(_Usage)
         self._new: list[_Usage] = []

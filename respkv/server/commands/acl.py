@@ -8,7 +8,6 @@ SAVE use this node's `aclfile`, and LOAD applies its users to all nodes. ACL LOG
 from __future__ import annotations
 
 import secrets
-import time
 from pathlib import Path
 
 import structlog
@@ -28,6 +27,7 @@ from respkv.server.auth.renaming import RenamedCommands, original
 from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -314,7 +314,7 @@ def acl_save(call: Call, live: Live, access: Access) -> Reply:
     complexity="O(N) for N entries",
     syntax="[operation: count:integer | RESET]",
 )
-def acl_log(call: Call, access: Access) -> Reply:
+def acl_log(call: Call, access: Access, clock: Clock) -> Reply:
     at_most(call, 3)
     denials, count = access.denials, _DEFAULT_LOG_COUNT
     if len(call.args) == 3:
@@ -322,7 +322,7 @@ def acl_log(call: Call, access: Access) -> Reply:
             denials.clear()
             return OK
         count = integer(call.args[2])
-    return list(denials.report(count, time.time()))
+    return list(denials.report(count, clock.unix_s()))
 
 
 declare_help(

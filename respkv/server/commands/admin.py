@@ -9,7 +9,6 @@ automatic merge.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 
 from respkv import errors
@@ -24,6 +23,7 @@ from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.host.process import NodeControl
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.routing import SlotRouter
+from respkv.system.clock import Clock
 
 _POLL_S = 0.005
 
@@ -40,9 +40,9 @@ _tasks: set[asyncio.Task[None]] = set()  # the event loop holds only weak refere
     summary="Return the time of this node",
     tips="nondeterministic_output",
 )
-def time_(call: Call) -> Reply:
+def time_(call: Call, clock: Clock) -> Reply:
     """Returns this node's clock. Expiry uses the clock of the shard's leader, which may differ."""
-    seconds, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
+    seconds, microseconds = divmod(clock.unix_us(), 1_000_000)
     return [b"%d" % seconds, b"%d" % microseconds]
 
 

@@ -12,7 +12,6 @@ from functools import partial
 from respkv import errors
 from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
 from respkv.commands.core.table import command
-from respkv.raft.group import Clock
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.auth.access import Access
 from respkv.server.clients.batches import PipelineBatch
@@ -180,7 +179,7 @@ def client_list(call: Call, router: SlotRouter, clients: ClientRegistry, access:
 
 
 def _listing(call: Call, router: SlotRouter, clients: ClientRegistry, connections: Iterable[Connection]) -> Verbatim:
-    now, listed = Clock.now(), list(connections)
+    now, listed = clients.clock.now(), list(connections)
     lines = [
         line_of(router, c, now, command_name(call.args), _with_current_command(call, held))
         if c is call.connection

@@ -10,7 +10,6 @@ from typing import Final
 
 from respkv import errors
 from respkv.commands.core.args import integer_or_error
-from respkv.raft.group import Clock
 from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.registry import ClientRegistry
@@ -76,7 +75,7 @@ def chosen(
             kind = option.removeprefix(b"NOT-")
             if kind in (b"MAXAGE", b"IDLE") and kind != option:
                 raise errors.syntax()
-            predicates[option] = _predicate(router, access, kind, values[0])
+            predicates[option] = _predicate(router, access, kind, values[0], clients.clock.now())
         at += 1 + len(values)
     found = [connection for connection in candidates if _matches(predicates, connection)]
     return [connection for connection in found if not (skip_me and connection is call.connection)]
@@ -96,7 +95,7 @@ def _by_id(requested: set[int]) -> Predicate:
     return lambda connection: connection.session.id in requested
 
 
-def _predicate(router: SlotRouter, access: Access, option: bytes, value: bytes) -> Predicate:
+def _predicate(router: SlotRouter, access: Access, option: bytes, value: bytes, now: float) -> Predicate:
     """Returns the predicate for one filter. Raises RespError for an unknown filter or an invalid value."""
     if option in _STRING_FIELDS:
         if option == b"USER" and value not in access.users:
@@ -114,7 +113,7 @@ def _predicate(router: SlotRouter, access: Access, option: bytes, value: bytes) 
             raise errors.generic(f"Unknown flags found in the provided filter: {errors.quoted(value)}")
         return lambda connection: flags <= set(flags_of(router, connection) or "N")
     if option in (b"MAXAGE", b"IDLE"):
-        return _by_time(option.decode().lower(), value)
+        return _by_time(option.decode().lower(), value, now)
     raise errors.syntax()
 
 
@@ -126,12 +125,12 @@ def _by_type(name: bytes) -> Predicate:
     return lambda connection: requested == ("normal" if connection.session.subscriptions is None else "pubsub")
 
 
-def _by_time(name: str, text: bytes) -> Predicate:
+def _by_time(name: str, text: bytes, now: float) -> Predicate:
     """Returns the predicate for MAXAGE or IDLE: connected, or idle, for at least the given number of seconds."""
     seconds = integer_or_error(text, f"{name} is not an integer or out of range")
     if seconds < 1:
         raise errors.generic(f"{name} should be greater than 0")
-    latest = Clock.now() - seconds
+    latest = now - seconds
     if name == "idle":
         return lambda connection: connection.session.last_at <= latest
     return lambda connection: connection.session.created_at <= latest

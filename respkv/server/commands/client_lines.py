@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from respkv.keyspace.system import client_key
-from respkv.raft.group import Clock
 from respkv.server.clients.buffers import Buffers
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.registry import ClientRegistry
@@ -14,7 +13,7 @@ from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 def client_line(clients: ClientRegistry, router: SlotRouter, connection: Connection, command: str) -> bytes:
     """Returns the CLIENT LIST line, without a newline, of a client that is executing `command`."""
     [held] = clients.buffers([connection])
-    return line_of(router, connection, Clock.now(), command, held)
+    return line_of(router, connection, clients.clock.now(), command, held)
 
 
 def line_of(router: SlotRouter, connection: Connection, now: float, last_command: str, held: Buffers) -> bytes:

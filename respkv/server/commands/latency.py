@@ -15,6 +15,7 @@ from respkv.server.dispatch.call import Call
 from respkv.server.metrics.latency import graph, report
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.system.clock import Clock
 
 _DEFAULT_SLOWLOG_COUNT = 10
 _FLAGS = "admin noscript loading stale"
@@ -66,12 +67,12 @@ def latency_history(call: Call, timekeeper: Timekeeper) -> Reply:
     summary="Draw the latency spikes of one event",
     syntax="event",
 )
-def latency_graph(call: Call, timekeeper: Timekeeper) -> Reply:
+def latency_graph(call: Call, timekeeper: Timekeeper, clock: Clock) -> Reply:
     name = _text(call.args[2])
     event = timekeeper.latency.events.get(name)
     if event is None:
         raise errors.generic(f"No samples available for event '{errors.quoted(call.args[2])}'")
-    return Verbatim(graph(name, event).encode())
+    return Verbatim(graph(name, event, int(clock.unix_s())).encode())
 
 
 @command(

@@ -17,7 +17,6 @@ from respkv import errors
 from respkv.commands.core.args import at_least, integer, integer_between, integer_or_error
 from respkv.commands.core.table import command
 from respkv.config.live import Live
-from respkv.raft.group import Clock
 from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.clients.registry import ClientRegistry
@@ -89,9 +88,10 @@ def _start(
     timeout_ms = integer_or_error(timeout, "timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise errors.generic("timeout is negative")
-    deadline = Clock.now() + timeout_ms / 1000 if timeout_ms else _FOREVER
+    now = clients.clock.now()
+    deadline = now + timeout_ms / 1000 if timeout_ms else _FOREVER
     handles = _written_shards(call, router, view)
-    waiting = _Waiting(call, Clock.now() if call.in_transaction else deadline, handles, router, clients, acks)
+    waiting = _Waiting(call, now if call.in_transaction else deadline, handles, router, clients, acks)
     answer = call.later()
 
     async def wait_and_reply() -> None:
@@ -147,7 +147,7 @@ class _Waiting:
     def _should_stop(self) -> bool:
         """Returns whether the wait has timed out, or the client has disconnected or been unblocked."""
         gone = self._call.session.id not in self._clients or self._call.connection.half_closed
-        return gone or self._unblocked.done() or Clock.now() >= self._deadline
+        return gone or self._unblocked.done() or self._clients.clock.now() >= self._deadline
 
     def _is_removed(self, shard: int) -> bool:
         return self._router.topology.shards[shard].is_removed
@@ -155,7 +155,7 @@ class _Waiting:
     async def followers(self, required: int) -> int | None:
         """Returns the minimum number of up-to-date followers over the shards, or None after CLIENT UNBLOCK ERROR."""
         if self._barrier is not None:
-            remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - Clock.now())
+            remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - self._clients.clock.now())
             ends: list[asyncio.Future[Any]] = [self._barrier.completed, self._unblocked]
             await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         shards = [handle.shard for handle in self._handles]

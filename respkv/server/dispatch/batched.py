@@ -29,7 +29,6 @@ from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.system import UNRESERVED, bucket_of, prefix_of
 from respkv.keyspace.values import KEY_BYTES_MAX
-from respkv.raft.group import Clock
 from respkv.reply import RespError
 from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
@@ -121,6 +120,7 @@ class BatchedRoute:
         self._router = router
         self._cross_shard = cross_shard
         self._timekeeper = timekeeper
+        self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
 
     def resolve(self, commands: list[list[bytes]]) -> list[KeyedCommand | None]:
@@ -212,7 +212,7 @@ class BatchedRoute:
                 if type(value) is tuple and handle.machine is not None:
                     value = handle.machine.live_value(value, now)
                 if value is None:
-                    value, clock = self._get_uncached(connection, args, handle, clock or Clock.now())
+                    value, clock = self._get_uncached(connection, args, handle, clock or self._now())
                     if value is None:
                         reply = NIL2 if connection.session.protocol == 2 else NIL3
                         misses += 1
@@ -249,7 +249,7 @@ class BatchedRoute:
             value = handle.get_plain(bucket_of(args[1]), args[1])
         except Damaged:
             value = False
-        ended_at = Clock.now()
+        ended_at = self._now()
         if ended_at - began_at >= COSTLY_S:
             self._timekeeper.took(connection, _GET, args, ended_at - began_at)
         return value, ended_at
@@ -268,7 +268,7 @@ class BatchedRoute:
         if handle is None:
             return None, 0.0
         keys = args[1 :: command.key_step] if command.key_step else args[1:2]
-        began_at = began_at or Clock.now()
+        began_at = began_at or self._now()
         try:
             reply: Any = read_local(handle, spec, args, keys, now)
         except RespError as error:
@@ -282,7 +282,7 @@ class BatchedRoute:
         if len(encoded) > LARGE_REPLY_BYTES and not connection.admit_reply(len(encoded), is_read=True):
             self._timekeeper.failed(args, reply := backlog_full())
             encoded = encode(reply, session.protocol)
-        ended_at = Clock.now()
+        ended_at = self._now()
         if ended_at - began_at >= COSTLY_S:
             self._timekeeper.took(connection, spec, args, ended_at - began_at)
         handle.command_counts[session.cluster_view] += 1
@@ -333,7 +333,7 @@ class BatchedRoute:
 
     def _read_next(self, batch: PipelineBatch, command: KeyedCommand, args: list[bytes]) -> bool:
         """Answers a pipeline's next command, which is a read. Returns False if it needs the general route."""
-        replies = self.read([batch.connection], [command], [args], Clock.now(), FOREVER, in_order=True)
+        replies = self.read([batch.connection], [command], [args], self._now(), FOREVER, in_order=True)
         batch.replies += cast("list[bytes]", replies)
         return bool(replies)
 

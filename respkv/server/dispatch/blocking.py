@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import spec_keys
 from respkv.commands.waiting import Wait
 from respkv.reply import NULL_ARRAY, Reply, RespError
@@ -104,12 +103,19 @@ def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
 class BlockedCall:
     """A client's blocking command: the `BlockedCommand` in `Connection.blocked` until it is answered.
 
-    `wait` holds its timeout, and `access` checks ACL permissions. `route` returns the function that submits a call to
-    the current owners of its keys. If it raises RespError, so does the constructor.
+    `arrived_ms` is a Unix time, `wait` holds its timeout, and `access` checks ACL permissions. `route` returns the
+    function that submits a call to the current owners of its keys. If it raises RespError, so does the constructor.
     """
 
     def __init__(
-        self, call: Call, wait: Wait, access: Access, gate: Gate, hooks: Hooks, route: Callable[[Call], Submit]
+        self,
+        call: Call,
+        arrived_ms: int,
+        wait: Wait,
+        access: Access,
+        gate: Gate,
+        hooks: Hooks,
+        route: Callable[[Call], Submit],
     ) -> None:
         submit, connection = route(call), call.connection
         self.sequence = next(_sequence)
@@ -119,7 +125,7 @@ class BlockedCall:
         self._gate = gate
         self._hooks = hooks
         self._route = route
-        self._arrived_ms = wall_ms()
+        self._arrived_ms = arrived_ms
         self._answer = call.later_exclusive()
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: Waiting | None = None  # None while the command is in no wait queue

@@ -20,7 +20,6 @@ from respkv import errors
 from respkv.commands.core.table import Spec, resolve
 from respkv.commands.keys.sort import SORTS, indirect_key_option
 from respkv.keyspace.system import client_key
-from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
@@ -49,8 +48,9 @@ from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import TENTATIVE, command_of, sent_by
 from respkv.shard.protocol.transaction import Watched, exec_args
 from respkv.shard.state.scripts import runs_scripts
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
-RETRY_S: Final = 0.05  # the pause before a transaction is resubmitted because one of its shards is unavailable
 RECHECK_S: Final = 0.001
 _INSPECTING: Final = frozenset(
     ("info", "debug", "memory|stats", "cluster|countkeysinslot", "cluster|getkeysinslot", "cluster|slot-stats")
@@ -70,9 +70,19 @@ class CrossShardRoute:
     for `gate`, because it may follow an earlier step of its command.
     """
 
-    def __init__(self, router: SlotRouter, service: CrossShard, gate: Gate, is_upgraded: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        router: SlotRouter,
+        service: CrossShard,
+        gate: Gate,
+        is_upgraded: Callable[[], bool],
+        clock: Clock,
+        tunables: Tunables,
+    ) -> None:
         self.router = router
         self.gate = gate
+        self.now = clock.now
+        self.retry_s = tunables.cross_shard_retry_s
         self.stats = service.stats
         self._service = service
         self.is_upgraded = is_upgraded
@@ -217,7 +227,7 @@ class _Submission:
         self._done = done
         self._on_overdue = on_overdue
         self._coordinator = route.router.handles[COORDINATOR_SHARD]
-        self._deadline = Clock.now() + self._coordinator.timeout_s
+        self._deadline = route.now() + self._coordinator.timeout_s
         self._is_retried = False
         self._operation: list[bytes] = []
         self._scripts: list[int] = []  # their hashes
@@ -307,8 +317,8 @@ class _Submission:
             self._note_shards(used)
             self._done(result)
         elif (cause := unavailable_cause(reply)) is not None:
-            if not self._is_retried and Clock.now() >= self._deadline:  # the time has gone into executing it
-                self._deadline = Clock.now() + self._coordinator.timeout_s
+            if not self._is_retried and self._route.now() >= self._deadline:  # the time has gone into executing it
+                self._deadline = self._route.now() + self._coordinator.timeout_s
             self._is_retried = True
             self._retry_later(cause or "a shard of this transaction is unavailable")
         else:
@@ -328,7 +338,7 @@ class _Submission:
             (route.spanning_scripts.note_local if is_local else route.spanning_scripts.note_spanning)(self._scripts)
 
     def _retry_later(self, reason: str) -> None:
-        if Clock.now() + RETRY_S >= self._deadline:
+        if self._route.now() + self._route.retry_s >= self._deadline:
             self._done(errors.cluster_down(reason))
         else:
-            asyncio.get_running_loop().call_later(RETRY_S, self._send)
+            asyncio.get_running_loop().call_later(self._route.retry_s, self._send)

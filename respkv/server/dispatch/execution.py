@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
 from itertools import chain
-from time import perf_counter
 from typing import Any
 
 from respkv import errors
@@ -215,10 +214,10 @@ class Execution(MultiStepCall):
             if work.watched or work.is_write or has_writes_in_flight(connection, self._batch, handle):
                 handle.write(self, ~shard, for_shard(session, args, 0))
             else:
-                began_at = perf_counter()
+                began_at = self._timekeeper.clock.now()
                 handle.read(self, ~shard, args)
                 if shard in self._results or not handle.leads:  # otherwise it runs, and is timed, as a log entry
-                    self._timekeeper.log(connection, TRANSACTION, perf_counter() - began_at)
+                    self._timekeeper.log(connection, TRANSACTION, self._timekeeper.clock.now() - began_at)
         self.pending -= 1
 
     def _collect(self) -> None:
@@ -263,14 +262,14 @@ class Execution(MultiStepCall):
     def _run_timed(self, call: Call) -> Reply | Later:
         """Runs a server command, counted and timed separately from EXEC. An error becomes the reply."""
         timekeeper = self._timekeeper
-        outer, began_at = timekeeper.running, perf_counter()
+        outer, began_at = timekeeper.running, timekeeper.clock.now()
         try:
             reply = self._handlers.run(call)
         except RespError as error:
             reply = error.with_traceback(None)
         except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
             reply = internal_error(call.connection, call.args, fault)
-        timekeeper.ran(call.connection, call.args, perf_counter() - began_at, later=reply is LATER)
+        timekeeper.ran(call.connection, call.args, timekeeper.clock.now() - began_at, later=reply is LATER)
         if type(reply) is RespError:
             timekeeper.failed(call.args, reply)
         timekeeper.running = outer

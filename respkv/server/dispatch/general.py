@@ -17,7 +17,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from time import perf_counter
 from typing import Final
 
 import structlog
@@ -30,7 +29,6 @@ from respkv.commands.waiting import Wait, wait_of
 from respkv.config.live import Live
 from respkv.keyspace.system import check_keys
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.raft.group import Clock
 from respkv.reply import QUEUED, Reply, RespError
 from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import encode
@@ -117,6 +115,7 @@ class GeneralRoute:
         self._access = access
         self._hooks = hooks
         self._timekeeper = timekeeper
+        self._now = timekeeper.clock.now
         self._readiness = readiness
         self._renamed = renamed
         self._handlers = handlers
@@ -179,7 +178,7 @@ class GeneralRoute:
         connection, timekeeper, token = batch.connection, self._timekeeper, len(batch.replies)
         batch.replies.append(b"")
         timekeeper.running = None
-        began_at = perf_counter()
+        began_at = self._now()
         try:
             if isinstance(call, RespError):
                 raise _rejection(connection, find(args[0]), call)
@@ -196,7 +195,7 @@ class GeneralRoute:
             reply = error.with_traceback(None)
         except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
             reply = internal_error(connection, args, fault)
-        took_s = perf_counter() - began_at
+        took_s = self._now() - began_at
         timekeeper.ran(connection, args, took_s, later=reply is LATER)
         timekeeper.stats.batched_s -= took_s
         if not isinstance(reply, Later):
@@ -239,7 +238,7 @@ class GeneralRoute:
         transaction = connection.session.transaction
         if transaction is None or connection.slow_path_reasons & ~_QUEUES_DIRECTLY or self._renamed:
             return False
-        began_at = perf_counter()
+        began_at = self._now()
         for args in islice(batch.commands, first, None):
             spec = COMMANDS.get(args[0])
             if spec is None or spec.kind != "data" or spec.subcommands or "blocking" in spec.flags:
@@ -252,7 +251,7 @@ class GeneralRoute:
             except RespError as error:
                 self._timekeeper.failed(args, error, ran=False)
                 replies.append(encode(_rejection(connection, spec, error), batch.protocol))
-        self._timekeeper.stats.batched_s -= perf_counter() - began_at
+        self._timekeeper.stats.batched_s -= self._now() - began_at
         return len(replies) > first
 
     def _queue(self, transaction: Transaction, connection: Connection, spec: Spec, args: list[bytes]) -> None:
@@ -314,7 +313,8 @@ class GeneralRoute:
 
     def _block(self, call: Call, wait: Wait) -> Later:
         """Submits a command that may wait for its keys."""
-        BlockedCall(call, wait, self._access, self._gate, self._hooks, partial(self._route_blocking, wait=wait))
+        route = partial(self._route_blocking, wait=wait)
+        BlockedCall(call, self._timekeeper.clock.unix_ms(), wait, self._access, self._gate, self._hooks, route)
         return LATER
 
     def _route_blocking(self, call: Call, wait: Wait) -> Submit:
@@ -388,7 +388,7 @@ class GeneralRoute:
         if has_writes_in_flight(connection, batch, handle):
             handle.write(batch, token, args)
             return LATER
-        reply = read_local(handle, spec, args, None, Clock.now()) if handle.serves_reads else NOT_LOCAL
+        reply = read_local(handle, spec, args, None, self._now()) if handle.serves_reads else NOT_LOCAL
         if isinstance(reply, NotLocal):
             handle.read(batch, token, args)
         elif isinstance(reply, LargeValue):

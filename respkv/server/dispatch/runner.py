@@ -15,7 +15,6 @@ from itertools import repeat, takewhile
 from typing import Any, Final
 
 from respkv.commands.core.table import find
-from respkv.raft.group import Clock
 from respkv.reply import RespError
 from respkv.resp.encoder import encode_commands
 from respkv.resp.unpipelined import single_command
@@ -63,6 +62,7 @@ class CommandRunner:
         self._writer = writer
         self._shares = shares
         self._timekeeper = timekeeper
+        self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
         self._on_fault = on_fault
 
@@ -88,7 +88,7 @@ class CommandRunner:
         lookup = self._batched.commands.get
         while arrived := self.arrived:
             self.arrived = []
-            began_at = Clock.now()  # no shard changes its state during this pass, so all reads are as of this time
+            began_at = self._now()  # no shard changes its state during this pass, so all reads are as of this time
             readers: list[Connection] = []
             resolved: list[KeyedCommand] = []
             reads: list[list[bytes]] = []
@@ -128,7 +128,7 @@ class CommandRunner:
                 self._run_unpipelined_writes(writes, began_at)
             for connection, parsed, size in others:  # in order of arrival: a PUBLISH must not overtake a SUBSCRIBE
                 self._submit(connection, parsed, size)
-            self._stats.batched_s += Clock.now() - began_at
+            self._stats.batched_s += self._now() - began_at
 
     def _submit(self, connection: Connection, commands: list[list[bytes]], size: int) -> None:
         """Counts one socket read of `size` bytes and passes its commands through the connection's flow control."""
@@ -183,11 +183,11 @@ class CommandRunner:
         shares, flow, is_single = self._shares, connection.flow, len(commands) == 1
         if connection.reply_queue and _must_wait(connection, len(commands)):
             return commands
-        began_at = 0.0 if is_single else Clock.now()
+        began_at = 0.0 if is_single else self._now()
         until = FOREVER if is_single else shares.until(began_at)
         try:
             while commands and not (flow.reasons & _STOP_REASONS or connection.closing):
-                if not is_single and Clock.now() >= until:
+                if not is_single and self._now() >= until:
                     flow.pause(YIELDED)
                     shares.defer_commands(connection)
                     break
@@ -199,21 +199,21 @@ class CommandRunner:
                 self._writer.send_queued()
         finally:
             if not is_single:
-                shares.spent_s += Clock.now() - began_at
+                shares.spent_s += self._now() - began_at
         return commands
 
     def execute_backlog(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
         """Executes commands that had to wait, and accounts for their time. Returns those that have to wait again."""
-        began_at = Clock.now()
+        began_at = self._now()
         rest = self.execute(connection, commands, 0)
-        self._stats.batched_s += Clock.now() - began_at
+        self._stats.batched_s += self._now() - began_at
         return rest
 
     def execute_segment(
         self, connection: Connection, commands: list[list[bytes]], size: int, until: float
     ) -> list[list[bytes]]:
         """Executes one segment of `size` bytes, stopping at the deadline `until`. Returns the commands that remain."""
-        batched, general, session, now = self._batched, self._general, connection.session, Clock.now()
+        batched, general, session, now = self._batched, self._general, connection.session, self._now()
         session.last_at, session.last_args = now, commands[-1][:2]
         replies: list[Any] = []
         resolved, ready = batched.resolve(commands), commands
@@ -233,7 +233,7 @@ class CommandRunner:
         batch = PipelineBatch(connection, size, replies, commands)
         reply_bytes = sum(map(len, replies))
         while len(replies) < len(commands) and not connection.closing:
-            if reply_bytes + batch.expected_bytes >= REPLY_BYTES_MAX or (replies and Clock.now() >= until):
+            if reply_bytes + batch.expected_bytes >= REPLY_BYTES_MAX or (replies and self._now() >= until):
                 break
             is_taken = (
                 batched.submit_next(batch, resolved) if session.transaction is None else general.queue_next(batch)

@@ -8,12 +8,12 @@ unsubscribed.
 A subscribed node invalidates all keys that its clients have cached from a shard when changes may have been missed:
 - the connection to the node that sent the changes broke;
 - the leader, the term or the generation changed;
-- nothing has arrived for `SILENT_S`. A leader that has lost its majority stops sending heartbeats.
+- nothing has arrived for `tracking_silence_s`. A leader that has lost its majority stops sending heartbeats.
 
 This is sufficient because the keys that a client reads are registered for invalidation before the read is sent to the
 leader. Every later change on that leader is either delivered here or causes an invalidation. If the leader receives the
 subscription after the read, its first message causes an invalidation. Changes on another leader carry another term. A
-cached value can therefore be stale while a message is in flight, and for about `SILENT_S` longer if this node is cut
+cached value can therefore be stale while a message is in flight, and for about that much longer if this node is cut
 off from the leader, but never indefinitely.
 """
 
@@ -22,13 +22,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from respkv.raft.group import Clock
 from respkv.server.events.peer_messages import Changed, PeerMessages
 from respkv.server.events.tracking import Tracking
 from respkv.shard.handle import ShardHandle
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
-SILENT_S: Final = 1.5
-READY_S: Final = 0.5
 LINGER_S: Final = 10.0
 
 _Source = tuple[str, int, int]  # node, term, generation
@@ -44,7 +43,13 @@ class Feed:
     """
 
     def __init__(
-        self, node: str, handles: Sequence[ShardHandle], peer_messages: PeerMessages, tracking: Tracking
+        self,
+        node: str,
+        handles: Sequence[ShardHandle],
+        peer_messages: PeerMessages,
+        tracking: Tracking,
+        clock: Clock,
+        tunables: Tunables,
     ) -> None:
         self.caches = False
         self.watchers: set[str] = set()
@@ -53,6 +58,9 @@ class Feed:
         self._handles = handles
         self._peer_messages = peer_messages
         self._tracking = tracking
+        self._now = clock.now
+        self._silence_s = tunables.tracking_silence_s
+        self._ready_timeout_s = tunables.tracking_ready_timeout_s
         self._generations: dict[tuple[str, int], int] = {}
         self._sources: list[_Source | None] = [None] * len(handles)
         self._received_at = [float("-inf")] * len(handles)
@@ -117,7 +125,7 @@ class Feed:
             group = handle.group
             if group is None or not group.readable:
                 continue
-            if not group.is_replicated or group.confirmed > Clock.now() - SILENT_S / 2:
+            if not group.is_replicated or group.confirmed > self._now() - self._silence_s / 2:
                 found.append((handle.shard, group.term))
         return found
 
@@ -125,7 +133,7 @@ class Feed:
 
     def begin(self) -> bool:
         """Subscribes this node to changes. Returns whether it already receives them from every shard's leader."""
-        self._needed_at = Clock.now()
+        self._needed_at = self._now()
         if not self.caches:
             self.caches = True
             self.wants_changed()
@@ -134,12 +142,12 @@ class Feed:
         return self._has_all_sources
 
     def when_ready(self, call: Callable[[], None]) -> None:
-        """Calls `call` once this node receives changes from every shard's leader, or after `READY_S` at the latest."""
-        self._ready.append((Clock.now() + READY_S, call))
+        """Calls `call` once this node receives changes from every shard's leader, or after a timeout."""
+        self._ready.append((self._now() + self._ready_timeout_s, call))
 
     def _note_source(self, shard: int, source: _Source) -> None:
         known = self._sources[shard]
-        self._received_at[shard] = Clock.now()
+        self._received_at[shard] = self._now()
         if known != source:
             self._sources[shard] = source
             self._tracking.invalidate_shard(shard)
@@ -162,7 +170,7 @@ class Feed:
                 self._drop_source(shard)
 
     def _call_ready(self) -> None:
-        now, done = Clock.now(), self._has_all_sources
+        now, done = self._now(), self._has_all_sources
         calls = [call for until, call in self._ready if done or until <= now]
         self._ready = [] if done else [(until, call) for until, call in self._ready if until > now]
         for call in calls:
@@ -181,9 +189,9 @@ class Feed:
                 self._send(peer, shard, term, [], whole=False)
         if not self.caches:
             return
-        now = Clock.now()
+        now = self._now()
         for shard, source in enumerate(self._sources):
-            if source is not None and now - self._received_at[shard] > SILENT_S:
+            if source is not None and now - self._received_at[shard] > self._silence_s:
                 self._drop_source(shard)
         self._call_ready()
         if self._tracking.trackers:

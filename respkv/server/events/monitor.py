@@ -7,7 +7,6 @@ As in Redis, administrative commands and commands rejected before execution are 
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -16,6 +15,7 @@ from respkv.reply import Simple
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.server.events.outbox import Outbox
+from respkv.system.clock import Clock
 
 REDACTED: Final = b"(redacted)"
 
@@ -32,8 +32,9 @@ class Monitors:
         changed: called with True when a monitor is added, and with False when the last one is removed.
     """
 
-    def __init__(self, outbox: Outbox, changed: Callable[[bool], None]) -> None:
+    def __init__(self, outbox: Outbox, changed: Callable[[bool], None], clock: Clock) -> None:
         self._outbox = outbox
+        self._clock = clock
         self._changed = changed
         self.connections: dict[Connection, None] = {}
 
@@ -57,15 +58,15 @@ class Monitors:
         if "admin" in spec.flags or ("skip_monitor" in spec.flags and spec.group != "scripting"):
             return
         words = [args[0], *redacted([spec.name.encode(), *args[1:]])[1:]]  # the command may be renamed
-        text = monitor_line(time.time_ns(), database, address, words)
+        text = monitor_line(self._clock.unix_us(), database, address, words)
         line = encode(Simple(text), 2)
         for monitor in self.connections:
             self._outbox.push(monitor, line)
 
 
-def monitor_line(now_ns: int, database: int, address: str, args: Sequence[bytes]) -> bytes:
+def monitor_line(unix_us: int, database: int, address: str, args: Sequence[bytes]) -> bytes:
     """Formats a MONITOR line as Redis does: `1339518083.107412 [0 127.0.0.1:60866] "keys" "*"`."""
-    seconds, micros = divmod(now_ns // 1000, 1_000_000)
+    seconds, micros = divmod(unix_us, 1_000_000)
     words = b" ".join(b'"%b"' % printed(arg) for arg in args)
     return b"%d.%06d [%d %b] %b" % (seconds, micros, database, address.encode(), words)
 

@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection
 import structlog
 
 from respkv.config.limits import Limit
-from respkv.raft.group import Clock
 from respkv.server.clients.connection import Connection
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -27,10 +27,11 @@ class Outbox:
     `wake` schedules a loop iteration to send them. `closed` counts the clients disconnected for being too slow.
     """
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None], clock: Clock) -> None:
         self.limit = Limit()
         self.closed = 0
         self._wake = wake
+        self._now = clock.now
         self._messages: dict[Connection, list[bytes]] = {}
         self._above_since: dict[Connection, float] = {}
 
@@ -72,8 +73,8 @@ class Outbox:
         if limit.hard_bytes and waiting > limit.hard_bytes:
             self._close(connection, "hard", waiting)
         elif limit.soft_bytes and waiting > limit.soft_bytes:
-            since = self._above_since.setdefault(connection, Clock.now())
-            if Clock.now() - since > limit.soft_s:
+            since = self._above_since.setdefault(connection, self._now())
+            if self._now() - since > limit.soft_s:
                 self._close(connection, "soft", waiting)
         else:
             self._above_since.pop(connection, None)

@@ -4,7 +4,7 @@ Every message has a `shard` field, which is 0 if it concerns no shard. Delivery 
 sender. A message is lost if the link (the connection to the peer) is down, and is dropped if more than `PEER_BYTES_MAX`
 are already queued for the peer (`dropped` counts these; `EventSubscription` is exempt). A `Request` goes to all
 connected peers. It completes when each has sent a `Response` or lost its link, or after a timeout, by default
-`RESPONSE_TIMEOUT_S`.
+`Tunables.peer_response_timeout_s`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import msgspec
 import structlog
 
 from respkv.net.schema import Count, Message, parse_message
-from respkv.raft.group import Clock
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 if TYPE_CHECKING:
     from respkv.cluster.peers import Peers
@@ -34,7 +35,6 @@ CHANGED: Final = 55
 PAUSE: Final = 56
 
 PEER_BYTES_MAX = 64 << 20
-RESPONSE_TIMEOUT_S = 0.5
 _LOG_INTERVAL_S = 1.0
 
 _EventMask = Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)]
@@ -140,10 +140,12 @@ class _PendingRequest:
 class PeerMessages:
     """Sends and receives the messages of this module over one node's peer links."""
 
-    def __init__(self, peers: Peers) -> None:
+    def __init__(self, peers: Peers, clock: Clock, tunables: Tunables) -> None:
         self.dropped = 0
         self._handlers: dict[type[Message], Callable[[str, Any], Response | None]] = {}
         self._peers = peers
+        self._now = clock.now
+        self._timeout_s = tunables.peer_response_timeout_s
         self._request_ids = itertools.count(1)
         self._pending: dict[int, _PendingRequest] = {}
         self._logged_at = float("-inf")
@@ -161,8 +163,8 @@ class PeerMessages:
         """Sends `message` to `peer`. Returns False if it was dropped or the link is down."""
         if not isinstance(message, EventSubscription) and self._peers.waiting_bytes(peer) > PEER_BYTES_MAX:
             self.dropped += 1
-            if Clock.now() - self._logged_at > _LOG_INTERVAL_S:
-                self._logged_at = Clock.now()
+            if self._now() - self._logged_at > _LOG_INTERVAL_S:
+                self._logged_at = self._now()
                 log.warning("messages_dropped", peer=peer, dropped=self.dropped)
             return False
         return self._peers.send(peer, message.wire())
@@ -171,7 +173,7 @@ class PeerMessages:
         self,
         build: Callable[[int], Request],
         done: Callable[[list[Response]], None],
-        timeout_s: float = RESPONSE_TIMEOUT_S,
+        timeout_s: float | None = None,
     ) -> None:
         """Sends `build(request id)` to all connected peers, and later calls `done` with their responses.
 
@@ -180,7 +182,9 @@ class PeerMessages:
         message = build(next(self._request_ids))
         waiting = {peer for peer in self.peers if self.send(peer, message)}
         if waiting:
-            self._pending[message.request] = _PendingRequest(waiting, Clock.now() + timeout_s, done)
+            self._pending[message.request] = _PendingRequest(
+                waiting, self._now() + (timeout_s or self._timeout_s), done
+            )
         else:
             asyncio.get_running_loop().call_soon(done, [])
 
@@ -217,6 +221,6 @@ class PeerMessages:
 
     def tick(self) -> None:
         """Completes the requests that have timed out. Call a few times per second."""
-        now = Clock.now()
+        now = self._now()
         for request in [request for request, pending in self._pending.items() if pending.deadline <= now]:
             self._complete(request)

@@ -1,7 +1,7 @@
 """Counts the followers that have acknowledged a shard's log, for WAIT and WAITAOF.
 
 Only a leader knows its followers' progress, so a node sends an `AcksRequest` to the leader of each shard that it does
-not lead. A request that gets no response within `REQUEST_TIMEOUT_S` counts as zero followers, and is retried.
+not lead. A request that gets no response within `acks_timeout_s` counts as zero followers, and is retried.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import Any, Final
 from respkv.net.schema import Count, Message, parse_message
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.messages import Hint
+from respkv.tunables import Tunables
 
 ACKS_REQUEST: Final = 30
 ACKS_RESPONSE: Final = 31
 ACKS_NOT_LEADER: Final = 32
 
-REQUEST_TIMEOUT_S = 0.5
 POLL_S = 0.01
 
 Progress = tuple[int, int]
@@ -58,8 +58,11 @@ SHAPES: Final[dict[int, type[AcksRequest | AcksResponse | AcksNotLeader]]] = {
 class Acks:
     """Sends and serves one node's queries about follower progress. `waiting` counts the waiting clients."""
 
-    def __init__(self, node: str, handles: Sequence[ShardHandle], send: Callable[[str, Any], bool]) -> None:
+    def __init__(
+        self, node: str, handles: Sequence[ShardHandle], send: Callable[[str, Any], bool], tunables: Tunables
+    ) -> None:
         self.waiting = 0
+        self._timeout_s = tunables.acks_timeout_s
         self._node = node
         self._handles = handles
         self._send = send
@@ -122,7 +125,7 @@ class Acks:
             return index, 0
         answer = self._pending[request] = asyncio.get_running_loop().create_future()
         try:
-            return await asyncio.wait_for(answer, REQUEST_TIMEOUT_S) or (index, 0)
+            return await asyncio.wait_for(answer, self._timeout_s) or (index, 0)
         except TimeoutError:
             handle.leadership.no_leader_at(leader[0])
             return index, 0

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from respkv.server.host.memory import process_memory
+from respkv.system.clock import Clock
 
 
 class ProcessInfo:
     """The run ID, start time and initial memory usage of this process, for INFO and MEMORY STATS."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
         self.run_id = secrets.token_hex(20)
-        self.started_at = time.time()
+        self.started_at = clock.unix_s()
         self.startup_bytes = process_memory().used
 
 

@@ -15,9 +15,8 @@ import structlog
 
 from respkv.config import Config
 from respkv.config.limits import Limit
-from respkv.raft.group import Clock
 from respkv.server.clients.registry import ClientRegistry
-from respkv.server.clients.reply_memory import LIMIT_BYTES
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -25,7 +24,8 @@ log = structlog.get_logger()
 class ClientLimits:
     """Disconnects clients that exceed their buffer limits."""
 
-    def __init__(self, clients: ClientRegistry) -> None:
+    def __init__(self, clients: ClientRegistry, tunables: Tunables) -> None:
+        self._tunables = tunables
         self._clients = clients
         self._reply_memory = clients.reply_memory
         self._soft = Limit()
@@ -44,7 +44,7 @@ class ClientLimits:
     def configure(self, config: Config) -> None:
         self._soft = config.client_output_buffer.normal
         self._total_limit_bytes = config.maxmemory_clients.of(config.maxmemory_bytes)
-        self._reply_memory.limit_bytes = max(LIMIT_BYTES, self._total_limit_bytes)
+        self._reply_memory.limit_bytes = max(self._tunables.reply_memory_bytes, self._total_limit_bytes)
 
     def poll(self) -> None:
         self._reply_memory.poll()
@@ -55,7 +55,7 @@ class ClientLimits:
 
     def _close_slow_clients(self) -> None:
         """Closes clients that were above their soft limit for too long."""
-        now, over = Clock.now(), {}
+        now, over = self._clients.clock.now(), {}
         for client_id, connection in list(self._clients.items()):
             if connection.output_bytes <= self._soft.soft_bytes:
                 continue

@@ -19,7 +19,6 @@ leader announces that its shard is full (`ShardFull`), so that other nodes refus
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -31,7 +30,6 @@ from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.usage import NEVER, Frequency, Recency
 from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, enough, keys_bytes, victims
 from respkv.net.schema import Message, parse_message
-from respkv.raft.group import Clock
 from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.host.memory import usable_bytes
@@ -40,6 +38,7 @@ from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.replica.replica import Replica
 from respkv.storage.errors import Damaged
+from respkv.system.clock import Clock
 
 SHARD_FULL: Final = 60
 ANNOUNCE_INTERVAL_S: Final = 1.0
@@ -133,6 +132,7 @@ class Evictor:
         replicas: Sequence[Replica],
         broadcast: Callable[[Any], None],
         note: Callable[[str, float], None],
+        clock: Clock,
     ) -> None:
         self.evicted = 0
         self._node = node
@@ -140,6 +140,7 @@ class Evictor:
         self._replicas = replicas
         self._broadcast = broadcast
         self._record_latency = note
+        self._now = clock.now
         self._rng = random.Random()
         self._memory, self._data = _Limit(), _Limit()
         self._policy, self._samples = NO_EVICTION, 5
@@ -205,13 +206,13 @@ class Evictor:
 
     def _track_time_over_limit(self, over: bool) -> None:
         if over and self._over_since is None:
-            self._over_since = Clock.now()
+            self._over_since = self._now()
         elif not over:
             self._was_over_s, self._over_since = self.exceeded_s[0], None
 
     @property
     def exceeded_s(self) -> tuple[float, float]:
-        current_s = 0.0 if self._over_since is None else Clock.now() - self._over_since
+        current_s = 0.0 if self._over_since is None else self._now() - self._over_since
         return self._was_over_s + current_s, current_s
 
     def reset_stats(self) -> None:
@@ -235,13 +236,13 @@ class Evictor:
         """Starts evictions in the shards led here. Returns False if the policy forbids eviction or finds no victim."""
         if self._policy == NO_EVICTION:
             return False
-        began_at = time.perf_counter()
+        began_at = self._now()
         led = [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
         # A shard that is receiving or giving away slots may have no victims, while the other shards' leaders evict.
         found = len(led) < len(self._replicas) and all(map(_is_migrating, led)) if led else self._leaders_can_evict()
         for replica in led:
             found = self._evict(replica) or found
-        self._record_latency("eviction-cycle", time.perf_counter() - began_at)
+        self._record_latency("eviction-cycle", self._now() - began_at)
         return found
 
     def _leaders_can_evict(self) -> bool:
@@ -294,7 +295,7 @@ class Evictor:
 
     def _announce(self) -> None:
         """Tells the other nodes which of the shards led here are full, and which have stopped being so."""
-        now = Clock.now()
+        now = self._now()
         full = {each.shard for each in self._handles if each.admission.in_force("memory", ("node", "majority"))}
         led = {shard for shard in full if self._handles[shard].leads}
         for shard in sorted(self._announcing - full):
@@ -307,14 +308,14 @@ class Evictor:
 
     def _expire_announcements(self) -> None:
         """Expires `ShardFull` announcements that were not repeated: the leader is gone, or the shard is not full."""
-        oldest = Clock.now() - 3 * ANNOUNCE_INTERVAL_S
+        oldest = self._now() - 3 * ANNOUNCE_INTERVAL_S
         self._announced_full = {shard: at for shard, at in self._announced_full.items() if at >= oldest}
 
     def receive(self, peer: str, wire: Any) -> None:
         """Handles `ShardFull` from a shard's leader. Raises BadMessage, on which the caller must close the link."""
         message = parse_message(wire, SHAPES)
         if message.full:
-            self._announced_full[message.shard] = Clock.now()
+            self._announced_full[message.shard] = self._now()
         else:
             self._announced_full.pop(message.shard, None)
         self._set_full(self._full)

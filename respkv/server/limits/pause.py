@@ -14,10 +14,10 @@ from collections.abc import Callable
 from typing import Final
 
 from respkv.commands.core.table import Spec
-from respkv.raft.group import Clock
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.events.peer_messages import PauseRequest, PeerMessages, Response
+from respkv.system.clock import Clock
 
 _PEER_TIMEOUT_S: Final = 5.0  # generous, because the client relies on every node being paused
 _MAY_REPLICATE: Final = frozenset(("publish", "spublish", "pfcount"))  # not writes, but Redis may replicate them
@@ -30,10 +30,11 @@ class Pause:
         changed: called with True when a pause begins, and with False when it ends.
     """
 
-    def __init__(self, peer_messages: PeerMessages, changed: Callable[[bool], None]) -> None:
+    def __init__(self, peer_messages: PeerMessages, changed: Callable[[bool], None], clock: Clock) -> None:
         self.active = False
         self.everything = False
         self._changed = changed
+        self._now = clock.now
         self._peer_messages = peer_messages
         self._ends_at = 0.0
         self.held: dict[Connection, None] = {}  # the paused connections
@@ -42,14 +43,14 @@ class Pause:
 
     def begin(self, seconds: float, *, everything: bool) -> None:
         """Pauses writes, or all commands, for `seconds`. An active pause only becomes longer or stricter."""
-        self._ends_at = max(self._ends_at if self.active else 0.0, Clock.now() + seconds)
+        self._ends_at = max(self._ends_at if self.active else 0.0, self._now() + seconds)
         self.everything = everything or (self.active and self.everything)
         self.active = True
         self._changed(True)
 
     def tick(self) -> None:
         """Ends an expired pause and retries the connections marked for a recheck. Call about ten times per second."""
-        if self.active and self._ends_at <= Clock.now():
+        if self.active and self._ends_at <= self._now():
             self.end()
         to_recheck, self._to_recheck = self._to_recheck, {}
         for connection in to_recheck:

@@ -13,7 +13,6 @@ import resource
 import sys
 import sysconfig
 import threading
-import time
 from functools import cache
 from typing import Any, Final
 
@@ -30,7 +29,8 @@ _LRU_CLOCK_MAX: Final = (1 << 24) - 1
 
 
 def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
-    config, uptime_s = sources.config.config, int(time.time() - sources.process.started_at)
+    config, clock = sources.config.config, sources.clock
+    uptime_s = int(clock.unix_s() - sources.process.started_at)
     hz = sources.config.number("hz")
     return {
         "redis_version": REDIS_VERSION,
@@ -50,12 +50,12 @@ def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
         "process_supervised": "no",
         "run_id": sources.process.run_id,
         "tcp_port": config.cluster_port if cluster_view else config.port,
-        "server_time_usec": time.time_ns() // 1000,
+        "server_time_usec": clock.unix_us(),
         "uptime_in_seconds": uptime_s,
         "uptime_in_days": uptime_s // 86_400,
         "hz": hz,
         "configured_hz": hz,
-        "lru_clock": int(time.time()) & _LRU_CLOCK_MAX,
+        "lru_clock": int(clock.unix_s()) & _LRU_CLOCK_MAX,
         "executable": sys.executable,
         "config_file": config.file or "",
         "io_threads_active": 0,

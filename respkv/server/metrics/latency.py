@@ -14,9 +14,10 @@ only the longest spike of any one second.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from typing import Final, NamedTuple
+
+from respkv.system.clock import Clock
 
 SAMPLES_MAX: Final = 160
 _GRAPH_COLUMNS: Final = 80
@@ -46,7 +47,8 @@ class Event:
 class LatencyMonitor:
     """The latency spikes of all event types. A `threshold_ms` of 0 disables recording."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._unix_s = clock.unix_s
         self.threshold_ms = 0
         self.events: dict[str, Event] = {}
         self._recorded_s = 0.0
@@ -55,7 +57,7 @@ class LatencyMonitor:
         """Records a spike of type `event` if `seconds` reaches the threshold."""
         millis = int(seconds * 1000)
         if 0 < self.threshold_ms <= millis:
-            self.events.setdefault(event, Event()).add(int(time.time()), millis)
+            self.events.setdefault(event, Event()).add(int(self._unix_s()), millis)
             self._recorded_s += seconds
 
     def explains(self, seconds: float) -> bool:
@@ -69,16 +71,15 @@ class LatencyMonitor:
         return len(cleared)
 
 
-def graph(name: str, event: Event) -> str:
-    """Draws the spikes as LATENCY GRAPH does in Redis: one column per spike, with its age below."""
-    now = int(time.time())
+def graph(name: str, event: Event, now_s: int) -> str:
+    """Draws the spikes as LATENCY GRAPH does in Redis: one column per spike, with its age at `now_s` below."""
     shown = list(event.samples)[-_GRAPH_COLUMNS:]
     highest, lowest = max(s.millis for s in shown), min(s.millis for s in shown)
     steps = _GRAPH_ROWS * len(_GRAPH_CHARS)
     heights = [min(steps - 1, (s.millis - lowest) * steps // max(1, highest - lowest)) for s in shown]
     floors = reversed(range(0, steps, len(_GRAPH_CHARS)))
     rows = ["".join(_graph_char(height - floor) for height in heights) for floor in floors]
-    ages = [_age(now - s.at_s) for s in shown]
+    ages = [_age(now_s - s.at_s) for s in shown]
     rows += ["".join(age[i : i + 1] or " " for age in ages) for i in range(-1, max(map(len, ages)))]
     title = f"{name} - high {highest} ms, low {lowest} ms (all time high {event.max_ms} ms)"
     return "\n".join([title, "-" * _GRAPH_COLUMNS, *rows]) + "\n"

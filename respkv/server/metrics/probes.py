@@ -56,10 +56,12 @@ def response_to(args: Sequence[bytes], readiness: Readiness) -> bytes | None:
     return "\r\n".join(lines).encode() + body
 
 
-def with_probes(other: WSGIApplication, loop: asyncio.AbstractEventLoop, readiness: Readiness) -> WSGIApplication:
+def with_probes(
+    other: WSGIApplication, loop: asyncio.AbstractEventLoop, readiness: Readiness, timeout_s: float = LOOP_TIMEOUT_S
+) -> WSGIApplication:
     """Returns a WSGI application that serves the probes and passes all other paths to `other`.
 
-    It must not run on the thread of `loop`, because it waits for the loop to evaluate each probe.
+    It must not run on the thread of `loop`, because it waits up to `timeout_s` for the loop to evaluate each probe.
     """
 
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
@@ -69,9 +71,9 @@ def with_probes(other: WSGIApplication, loop: asyncio.AbstractEventLoop, readine
         result: Future[str | None] = Future()
         try:
             loop.call_soon_threadsafe(lambda: result.set_result(_problem(path, readiness)))
-            problem = result.result(LOOP_TIMEOUT_S)
+            problem = result.result(timeout_s)
         except TimeoutError:
-            problem = f"the event loop has not responded for {LOOP_TIMEOUT_S:g} seconds"
+            problem = f"the event loop has not responded for {timeout_s:g} seconds"
         except RuntimeError:  # the loop is closed
             problem = "stopping"
         status, headers, body = _response(environ["REQUEST_METHOD"], problem)

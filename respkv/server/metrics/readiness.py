@@ -30,12 +30,13 @@ from respkv import errors
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard
 from respkv.config import Config
-from respkv.raft.clock import NEVER, Clock
+from respkv.raft.clock import NEVER
 from respkv.raft.rejoin import is_voting
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import DiscardingCaller
+from respkv.system.clock import Clock
 
 GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
 _CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]
@@ -48,8 +49,11 @@ class _LeaderContact(DiscardingCaller):
     `put` receives the replies. `timeout_s` is the election timeout.
     """
 
-    def __init__(self, shard: Shard, handle: ShardHandle, node: str, links: Container[str], timeout_s: float) -> None:
+    def __init__(
+        self, shard: Shard, handle: ShardHandle, node: str, links: Container[str], timeout_s: float, clock: Clock
+    ) -> None:
         super().__init__()
+        self._clock = clock
         self.shard = shard
         self._handle = handle
         self._node = node
@@ -66,7 +70,7 @@ class _LeaderContact(DiscardingCaller):
 
     def put(self, token: int, value: Reply) -> None:
         if not (isinstance(value, RespError) and value.text.startswith(_CLUSTER_DOWN)):
-            self._seen_at = Clock.now()
+            self._seen_at = self._clock.now()
 
     def problem(self, now: float) -> str | None:
         if reason := self._check_links():
@@ -135,9 +139,11 @@ class Readiness:
         handles: Sequence[ShardHandle],
         links: Container[str],
         access: Access,
+        clock: Clock,
     ) -> None:
         self.phase: str | None = "starting"
         self._access = access
+        self._clock = clock
         self._node = config.node
         self._has_been_ready = False
         self._own_shards = tuple(shard.id for shard in shards if config.node in shard.replicas)
@@ -147,7 +153,7 @@ class Readiness:
         self._contacts = {shard.id: self._new_contact(shard) for shard in shards}
 
     def _new_contact(self, shard: Shard) -> _LeaderContact:
-        return _LeaderContact(shard, self._handles[shard.id], self._node, self._links, self._timeout_s)
+        return _LeaderContact(shard, self._handles[shard.id], self._node, self._links, self._timeout_s, self._clock)
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Adopts the shards and replicas of `cluster_map`.
@@ -163,7 +169,7 @@ class Readiness:
 
     def tick(self) -> None:
         """Collects evidence of leaders; to be called about ten times per second."""
-        now = Clock.now()
+        now = self._clock.now()
         for contact in self._contacts.values():
             contact.tick(now)
         if not self._has_been_ready:
@@ -178,7 +184,7 @@ class Readiness:
         """Returns why the node is not ready, or None if it is."""
         if self.phase is not None:
             return self.phase
-        now = Clock.now()
+        now = self._clock.now()
         contacts = [contact for contact in self._contacts.values() if contact.shard.tokens]
         for contact in contacts:
             if reason := contact.problem(now):

@@ -5,7 +5,6 @@ As in Redis, an entry has at most 32 arguments of at most 128 bytes each, with s
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
@@ -13,6 +12,7 @@ from typing import Final, NamedTuple
 
 from respkv.commands.core.table import Spec
 from respkv.server.events.monitor import redacted
+from respkv.system.clock import Clock
 
 ARGUMENTS_MAX: Final = 32
 ARGUMENT_BYTES_MAX: Final = 128
@@ -30,7 +30,8 @@ class Entry(NamedTuple):
 class Slowlog:
     """Keeps the latest `length_max` entries. Entry ids are unique while the node runs."""
 
-    def __init__(self, length_max: int) -> None:
+    def __init__(self, length_max: int, clock: Clock) -> None:
+        self._unix_s = clock.unix_s
         self._entries: deque[Entry] = deque(maxlen=length_max)
         self._next = 0
 
@@ -48,7 +49,7 @@ class Slowlog:
             self._entries.reverse()
 
     def add(self, args: Sequence[bytes], seconds: float, address: str, name: bytes) -> None:
-        entry = Entry(self._next, int(time.time()), int(seconds * 1e6), trimmed(args), address.encode(), name)
+        entry = Entry(self._next, int(self._unix_s()), int(seconds * 1e6), trimmed(args), address.encode(), name)
         self._next += 1
         self._entries.append(entry)
 

@@ -27,6 +27,7 @@ from respkv.server.routing import SlotRouter
 from respkv.server.verification.verifier import Verifier
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
+from respkv.system.clock import Clock
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +40,7 @@ class MetricSources:
     channels: Channels
     client_limits: ClientLimits
     clients: ClientRegistry
+    clock: Clock
     config: Live
     cross_shard: CrossShardStats
     evictor: Evictor

@@ -8,13 +8,13 @@ added only if it was slow.
 
 from __future__ import annotations
 
-import time
 from collections import Counter, defaultdict
 from typing import Final
 
 from respkv.commands.core.table import Spec
 from respkv.reply import RespError
 from respkv.server.metrics.histograms import LatencyHistogram
+from respkv.system.clock import Clock
 
 RATE_S: Final = 0.9  # shortest interval over which a rate is computed
 
@@ -34,7 +34,8 @@ class CommandStats:
 class Stats:
     """The counters of one node, as reported by INFO and Prometheus."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._now = clock.now
         self.tracking = True  # `latency-tracking`: whether histograms are kept
         self.reset()
 
@@ -52,11 +53,11 @@ class Stats:
         self.batched: Counter[Spec] = Counter()  # batched calls, which are not timed individually
         self.batched_s = 0.0  # the total time of those calls
         self.commands_per_s = 0
-        self._sample = (time.monotonic(), 0)
+        self._sample = (self._now(), 0)
 
     def sample(self) -> None:
         """Updates `commands_per_s`. Call about once per second."""
-        now, (then, commands) = time.monotonic(), self._sample
+        now, (then, commands) = self._now(), self._sample
         if now - then >= RATE_S:
             self.commands_per_s = round((self.commands - commands) / (now - then))
             self._sample = (now, self.commands)

@@ -22,7 +22,6 @@ import structlog
 from respkv.commands.core.table import COMMANDS, Spec, find
 from respkv.config import Config
 from respkv.keyspace.system import client_key
-from respkv.raft.clock import Clock
 from respkv.reply import RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.latency import LatencyMonitor
@@ -33,6 +32,7 @@ from respkv.shard.protocol.cross_shard import CROSS_OP
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP
 from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
+from respkv.system.clock import Clock
 
 EXACT_BELOW_US: Final = 1000
 COSTLY_S: Final = 0.00005
@@ -51,10 +51,11 @@ log = structlog.get_logger()
 class Timekeeper:
     """Records the command timings of one node. Times are in seconds unless their names say otherwise."""
 
-    def __init__(self, stats: Stats) -> None:
+    def __init__(self, stats: Stats, clock: Clock) -> None:
         self.stats = stats
-        self.slowlog = Slowlog(0)
-        self.latency = LatencyMonitor()
+        self.clock = clock
+        self.slowlog = Slowlog(0, clock)
+        self.latency = LatencyMonitor(clock)
         self.exact = False
         self.slow_s = 0.0
         self.running: Spec | None = None  # the admitted command that the general route is executing
@@ -166,7 +167,7 @@ class Timekeeper:
                 self._log_slow_command(args, seconds, address)
 
     def _log_slow_command(self, args: Sequence[bytes], seconds: float, address: str) -> None:
-        now = Clock.now()
+        now = self.clock.now()
         if now - self._logged_at < LOG_INTERVAL_S:
             self._suppressed += 1
             return

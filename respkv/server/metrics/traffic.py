@@ -7,13 +7,13 @@ Peer links count their own traffic.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from respkv.cluster.peers import Peers
 from respkv.server.clients.connection import Connection
 from respkv.system import platform
+from respkv.system.clock import Clock
 
 _REFRESH_S: Final = 1.0
 
@@ -35,7 +35,8 @@ _ZERO: Final = Flow(0, 0, 0, 0)
 class Traffic:
     """The total traffic of a node's client connections and peer links, including closed ones."""
 
-    def __init__(self, clients: Mapping[int, Connection], peers: Peers) -> None:
+    def __init__(self, clients: Mapping[int, Connection], peers: Peers, clock: Clock) -> None:
+        self._now = clock.now
         self._clients = clients
         self._peers = peers
         self._closed_bytes: Bytes = (0, 0)
@@ -50,7 +51,7 @@ class Traffic:
 
     def total(self) -> Flow:
         """Returns the bytes since startup or the last `reset`. The counts are refreshed at most once per second."""
-        now = time.monotonic()
+        now = self._now()
         if (elapsed_s := now - self._read_at) >= _REFRESH_S:
             before, self._total, self._read_at = self._total, self._read(), now
             self._per_s = tuple((new - old) / elapsed_s for old, new in zip(before, self._total, strict=True))
@@ -70,7 +71,7 @@ class Traffic:
 
     def reset(self) -> None:
         self._baseline = self._total = self._read()
-        self._read_at = time.monotonic()
+        self._read_at = self._now()
 
 
 def _sum(pairs: Iterable[Bytes]) -> Bytes:

@@ -24,7 +24,6 @@ from respkv.cluster.map_store import MapStore
 from respkv.cluster.migration import after_handover, source_report
 from respkv.cluster.reports import ClusterView
 from respkv.keyspace.system import SystemRecord
-from respkv.raft.clock import Clock
 from respkv.reply import RespError
 from respkv.server.membership.changes import Changes
 from respkv.server.migration.gate import affected_shards
@@ -36,11 +35,11 @@ from respkv.shard.migration.handover import Handover, hand_over
 from respkv.shard.migration.mover import Move
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.migration import not_caught_up
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
-FIRST_LIMIT_S = 0.25
-"""How long the gates may stay closed before the handover starts. Each retry doubles it, up to `cluster.timeout-ms`."""
 BACKOFF_FACTOR: Final = 3
 """After a failure, the gates stay open for this many times the limit."""
 CATCH_UP_S: Final = 0.05
@@ -94,6 +93,8 @@ class HandoverCoordinator:
         nodes: Callable[[], Collection[str]],
         send: Send,
         wake: Callable[[], None],
+        clock: Clock,
+        tunables: Tunables,
     ) -> None:
         self.problem = ""
         self._maps = maps
@@ -104,9 +105,10 @@ class HandoverCoordinator:
         self._nodes = nodes
         self._send = send
         self._wake = wake
+        self._now = clock.now
         self._attempt: _Attempt | None = None
         self._attempts = 0
-        self._limit_s = FIRST_LIMIT_S
+        self._limit_s = self._first_limit_s = tunables.handover_first_limit_s
         self._retry_at = float("-inf")
         self._sent: dict[str, CloseGate | OpenGate] = {}
 
@@ -117,10 +119,10 @@ class HandoverCoordinator:
             self._announce(attempt.request)
             return
         if migration is None or group is None or not group.readable or self._changes.is_map_pending:
-            self._attempt, self.problem, self._limit_s, self._retry_at = None, "", FIRST_LIMIT_S, float("-inf")
+            self._attempt, self.problem, self._limit_s, self._retry_at = None, "", self._first_limit_s, float("-inf")
             return
         if attempt is None or not self._is_current(attempt, group.term):
-            self._attempt = self._plan(migration, group.term) if Clock.now() >= self._retry_at else None
+            self._attempt = self._plan(migration, group.term) if self._now() >= self._retry_at else None
         if self._attempt is not None:
             self._continue(self._attempt)
         self._announce(OpenGate(0, group.term) if self._attempt is None else self._attempt.request)
@@ -160,14 +162,14 @@ class HandoverCoordinator:
         self._attempts += 1
         request = CloseGate(0, term, self._attempts, migration.id, self._limit_s + self._home.timeout_s)
         log.info("gates_closing", migration=migration.id, limit_ms=round(self._limit_s * 1000))
-        return _Attempt(request, handover, successor, report.keys, Clock.now() + self._limit_s)
+        return _Attempt(request, handover, successor, report.keys, self._now() + self._limit_s)
 
     def _continue(self, attempt: _Attempt) -> None:
         """Executes the handover if all gates are drained, or gives up at the deadline.
 
         A confirmation also shows that the node has the migration in its map, and so syncs every write to disk.
         """
-        missing, now = sorted(set(self._nodes()) - attempt.drained), Clock.now()
+        missing, now = sorted(set(self._nodes()) - attempt.drained), self._now()
         if not missing and now >= attempt.retry_at:
             attempt.is_in_flight = True
             log.info("handover_started", migration=attempt.request.migration)
@@ -180,8 +182,8 @@ class HandoverCoordinator:
         attempt.is_in_flight = False
         if error is None:
             self._publish(attempt)
-        elif error == not_caught_up() and Clock.now() < attempt.deadline:
-            attempt.retry_at = Clock.now() + CATCH_UP_S
+        elif error == not_caught_up() and self._now() < attempt.deadline:
+            attempt.retry_at = self._now() + CATCH_UP_S
         else:
             self._postpone(attempt, error.text.partition(" ")[2])
         self._wake()
@@ -197,8 +199,8 @@ class HandoverCoordinator:
     def _postpone(self, attempt: _Attempt, reason: str) -> None:
         self._attempt, self.problem = None, reason
         self._stats.handover_retries += 1
-        self._retry_at = Clock.now() + BACKOFF_FACTOR * self._limit_s
-        self._limit_s = min(2 * self._limit_s, max(self._home.timeout_s, FIRST_LIMIT_S))
+        self._retry_at = self._now() + BACKOFF_FACTOR * self._limit_s
+        self._limit_s = min(2 * self._limit_s, max(self._home.timeout_s, self._first_limit_s))
         log.info("handover_postponed", migration=attempt.request.migration, reason=reason)
 
 

@@ -20,7 +20,6 @@ import structlog
 from respkv.cluster.map import Migration
 from respkv.cluster.map_store import MapStore
 from respkv.commands.core.table import Spec
-from respkv.raft.clock import Clock
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.registry import ClientRegistry
@@ -29,6 +28,7 @@ from respkv.server.migration.messages import CloseGate, GateDrained, OpenGate, S
 from respkv.server.migration.stats import MigrationStats
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -69,13 +69,19 @@ class Gate:
     """
 
     def __init__(
-        self, maps: MapStore, handles: Sequence[ShardHandle], clients: ClientRegistry, stats: MigrationStats
+        self,
+        maps: MapStore,
+        handles: Sequence[ShardHandle],
+        clients: ClientRegistry,
+        stats: MigrationStats,
+        clock: Clock,
     ) -> None:
         self.unsubmitted: set[object] = set()
         self._maps = maps
         self._handles = handles
         self._clients = clients
         self._stats = stats
+        self._now = clock.now
         self._term = 0  # the highest in which a coordinator has sent a message
         self._closure: _Closure | None = None
         self._closed_at = 0.0
@@ -126,7 +132,7 @@ class Gate:
         if isinstance(message, OpenGate):
             self._open("the coordinator has opened it")
         elif migration is not None and migration.id == message.migration:
-            self._close(_Closure(coordinator, message.number, migration, Clock.now() + message.timeout_s))
+            self._close(_Closure(coordinator, message.number, migration, self._now() + message.timeout_s))
 
     def confirm_if_drained(self, send: Send) -> None:
         """Tells the coordinator, once per request, that the gate is closed and nothing is in flight."""
@@ -144,12 +150,12 @@ class Gate:
             return
         if copying is None or copying.id != closure.migration.id:
             self._open("the cluster map has changed")
-        elif Clock.now() >= closure.deadline:
+        elif self._now() >= closure.deadline:
             self._open("no coordinator has reported the outcome in time")
 
     def _close(self, closure: _Closure) -> None:
         if self._closure is None:
-            self._closed_at = Clock.now()
+            self._closed_at = self._now()
             self._stats.gate_closures += 1
             self._clients.set_slow_path(GATED, True)
             log.info("gate_closed", migration=closure.migration.id, coordinator=closure.coordinator)
@@ -159,7 +165,7 @@ class Gate:
     def _open(self, reason: str) -> None:
         if self._closure is None:
             return
-        closed_s = Clock.now() - self._closed_at
+        closed_s = self._now() - self._closed_at
         self._stats.gate_s += closed_s
         log.info("gate_opened", migration=self._closure.migration.id, closed_ms=round(closed_s * 1000), reason=reason)
         self._closure = None

@@ -26,6 +26,8 @@ from respkv.server.migration.stats import MigrationStats
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.mover import Mover, Phase
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 if TYPE_CHECKING:
     from respkv.cluster.peers import Peers
@@ -70,6 +72,8 @@ class Migrations:
         transactions: Coordinator,
         stats: MigrationStats,
         wake: Callable[[], None],
+        clock: Clock,
+        tunables: Tunables,
     ) -> None:
         self.is_active = False
         self._node = node
@@ -88,6 +92,8 @@ class Migrations:
             nodes=lambda: (*peers.links, node),
             send=self._send,
             wake=self._wake,
+            clock=clock,
+            tunables=tunables,
         )
         self._movers: list[Mover] = []
         self._change: Change | None = None  # the running change, if it moves slots

@@ -10,11 +10,11 @@ serves all keys.
 from __future__ import annotations
 
 from respkv.address import HostPort
-from respkv.cluster.timeofday import wall_ms
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.selection import Candidate, MasterSelection
 from respkv.server.session.session import Session
+from respkv.system.clock import Clock
 
 Record = dict[bytes, bytes]
 
@@ -29,13 +29,16 @@ class Records:
         down_since_ms: when each instance that is down, by role and node, was first seen so, in Unix milliseconds.
     """
 
-    def __init__(self, name: str, router: SlotRouter, endpoints: Endpoints, selection: MasterSelection) -> None:
+    def __init__(
+        self, name: str, router: SlotRouter, endpoints: Endpoints, selection: MasterSelection, clock: Clock
+    ) -> None:
         self.name = name.encode()
         self.master: Candidate | None = None
         self.down_since_ms: dict[tuple[str, str], int] = {}
         self._router = router
         self._endpoints = endpoints
         self._selection = selection
+        self._unix_ms = clock.unix_ms
 
     @property
     def own_id(self) -> str:
@@ -51,7 +54,7 @@ class Records:
             down.append(("master", own))
         elif not selection.status.since_ms:
             down.append(("slave", own))
-        self.down_since_ms = {each: self.down_since_ms.get(each) or wall_ms() for each in down}
+        self.down_since_ms = {each: self.down_since_ms.get(each) or self._unix_ms() for each in down}
 
     def replica_of(self, client: Session) -> HostPort | None:
         """Returns the master's address if `client` uses a listed replica, and otherwise None."""
@@ -135,5 +138,6 @@ class Records:
         }
         if (since_ms := self.down_since_ms.get((role, node))) is not None:
             record[b"flags"] = f"s_down,{role},disconnected".encode()
-            record[b"s-down-time"] = b"%d" % max(0, wall_ms() - since_ms)  # rueidis checks this instead of the flags
+            # rueidis checks this field instead of the flags.
+            record[b"s-down-time"] = b"%d" % max(0, self._unix_ms() - since_ms)
         return record

@@ -17,7 +17,6 @@ from respkv.acl.user import User
 from respkv.cluster.map import MEMBERSHIP_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.peers import Peers
-from respkv.cluster.timeofday import wall_ms
 from respkv.config.live import Live
 from respkv.net.schema import parse_message
 from respkv.reply import RespError
@@ -32,6 +31,7 @@ from respkv.server.sentinel.connection import SentinelConnection
 from respkv.server.sentinel.records import Records
 from respkv.server.sentinel.selection import SHAPES, Candidate, MasterSelection, Status
 from respkv.server.session.session import Session
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -50,6 +50,7 @@ class Sentinel:
         readiness: Readiness,
         access: Access,
         data_clients: ClientRegistry,
+        clock: Clock,
     ) -> None:
         settings = config.config
         self._config = config
@@ -58,12 +59,13 @@ class Sentinel:
         self._peers = peers
         self._readiness = readiness
         self._access = access
+        self._clock = clock
         self._data_clients = data_clients
         user = User(settings.sentinel_username.encode()).changed([b"on"])
         self._user = user.with_password(settings.sentinel_password)
         tls_port = 0 if settings.tls_port == settings.port else settings.tls_port
         self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
-        self._records = Records(settings.sentinel_master_name, router, endpoints, self._selection)
+        self._records = Records(settings.sentinel_master_name, router, endpoints, self._selection, clock)
         endpoints.sentinel_master = self._records.replica_of
         self._connections: set[SentinelConnection] = set()
         self._sent: dict[str, Status] = {}  # by peer: the last status sent on the current link
@@ -119,7 +121,7 @@ class Sentinel:
         members, change = {node.id for node in self._router.topology.nodes}, self._maps.current.change
         is_leaving = change is not None and self._router.node in change.leaving
         is_leaving = is_leaving or self._readiness.defers_to_healthy_node
-        self._selection.update(members, wall_ms(), is_ready=is_ready, is_leaving=is_leaving)
+        self._selection.update(members, self._clock.unix_ms(), is_ready=is_ready, is_leaving=is_leaving)
         status, peers = self._selection.status, self._peers
         for peer in peers.links:
             if self._sent.get(peer) != status and peers.version_of(peer) >= MEMBERSHIP_VERSION:

@@ -1,6 +1,6 @@
 """The state of one client: protocol, authentication, options and the fields that CLIENT LIST reports.
 
-Times are in seconds on the monotonic clock (`Clock.now`).
+Times are in seconds on the monotonic clock.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import Final
 
 from respkv.acl.user import User
 from respkv.commands.core.table import COMMANDS
-from respkv.raft.group import Clock
 from respkv.server.session.subscriptions import Subscriptions, TrackingState
 from respkv.server.session.transaction import Transaction
 from respkv.shard.protocol.transaction import Watched
@@ -45,7 +44,7 @@ class Session:
         self.address = ""
         self.local_address = ""
         self.is_unix = self.is_tls = False
-        self.created_at = self.last_at = Clock.now()
+        self.created_at = self.last_at = 0.0  # until `ClientRegistry.admit` sets them
         self.last_args: Sequence[bytes] = ()  # the leading arguments of the last command
         self.lib_name = b""
         self.lib_version = b""
