@@ -29,6 +29,7 @@ from urllib.parse import quote
 from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
 from respkv.system import launch
+from respkv.tunables import Tunables
 
 if TYPE_CHECKING:
     import redis
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
 HOST: Final = "127.0.0.1"
 LOG: Final = "respkv.log"
 _TRIES: Final = 5  # attempts with new ports, in case another process takes one first
-START_TIMEOUT_S: Final = 600.0  # opening a large directory takes minutes
-STOP_TIMEOUT_S: Final = 30.0
 _REMOVE: Final = "import shutil, sys; shutil.rmtree(sys.argv[1], ignore_errors=True)"
 _POLL_S: Final = 1.0
 _open_channels: set[socket.socket] = set()  # keeps a node running when its `Server` is garbage collected
@@ -87,6 +86,7 @@ class Server:
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None
         self._parent_pid = os.getpid()
+        self._tunables = Tunables.from_environment()
         self.start()
 
     @property
@@ -171,13 +171,13 @@ class Server:
                 launch.command("respkv.embedded", temporary, "server", *flags),
                 stdin=theirs.fileno(), stdout=output, stderr=output, start_new_session=True, env=environment,
             )  # fmt: skip
-        if not _wait_until_listening(process, self._channel):
+        if not _wait_until_listening(process, self._channel, self._tunables.embedded_start_timeout_s):
             logged = log.read_bytes()[log_offset:].decode(errors="replace").strip()
             raise ServerError(logged or f"the node exited with status {process.returncode}")
 
     def stop(self) -> None:
         """Stops the node and waits for it; acknowledged writes are on disk. A node that has not exited after
-        `STOP_TIMEOUT_S` is killed. Does nothing in a process that the program has forked."""
+        30 seconds is killed. Does nothing in a process that the program has forked."""
         if os.getpid() != self._parent_pid:
             return
         self._end_process()
@@ -189,7 +189,7 @@ class Server:
             process.terminate()
             process.send_signal(signal.SIGCONT)  # a suspended process does not handle SIGTERM
             try:
-                process.wait(STOP_TIMEOUT_S)
+                process.wait(self._tunables.embedded_stop_timeout_s)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
@@ -223,16 +223,16 @@ def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, 
     return flags, inherited | {variables[name]: value for name, value in given.items() if name in variables}
 
 
-def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.socket) -> bool:
+def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.socket, timeout_s: float) -> bool:
     """Waits until the node reports on `channel` that it is listening; returns False if it exits instead.
 
     Raises ServerError on a timeout.
     """
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + timeout_s
     channel.settimeout(_POLL_S)  # a fork of the program may hold the other end open after the node has exited
     while process.poll() is None:
         if time.monotonic() > deadline:
-            raise ServerError(f"the node did not start within {START_TIMEOUT_S:g} seconds")
+            raise ServerError(f"the node did not start within {timeout_s:g} seconds")
         with suppress(TimeoutError, subprocess.TimeoutExpired):
             if channel.recv(1):
                 return True

@@ -5,6 +5,8 @@ It fails over to another member when the one that it uses is down, partitioned o
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
 from typing import Final, TypeVar
 
 import msgspec
@@ -14,8 +16,10 @@ from respkv.admin.client import Address, Client, ClientError
 from respkv.cluster.planner import Plan
 from respkv.cluster.status import ChangeStatus, ClusterStatus
 from respkv.printable import counted
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.tunables import Tunables
 
-QUERY_TIMEOUT_S: Final = 5.0
+POLL_S: Final = 0.25
 COMMIT_TIMEOUT_S: Final = 20.0  # longer than a node waits for the outcome of a request
 _TRANSIENT_CODES: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT", "LOADING"))
 
@@ -45,12 +49,23 @@ def describe_progress(change: ChangeStatus) -> str:
 class ChangeClient:
     """Sends each command to one member, over a new connection. Every method may raise ClientError.
 
+    A command that waits for a change takes its time from `now` and `pause`, and so from `clock` and `sleep`.
+
     Attributes:
         address: the member that receives the next command.
     """
 
-    def __init__(self, first: Address) -> None:
+    def __init__(
+        self,
+        first: Address,
+        tunables: Tunables,
+        clock: Clock = SYSTEM_CLOCK,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
         self.address = first
+        self.tunables = tunables
+        self.now = clock.now
+        self._sleep = sleep
         self._first = first
         self._first_host = ""  # the host of the first node according to the map
         self._members = [first]
@@ -62,7 +77,7 @@ class ChangeClient:
         If that member has an older revision of the cluster map (the replicated record of members and replica placement)
         than was seen before, returns the earlier status and switches to the next member.
         """
-        status = self._call(ClusterStatus, QUERY_TIMEOUT_S, "STATUS")
+        status = self._call(ClusterStatus, self.tunables.change_query_timeout_s, "STATUS")
         if self._newest is not None and status.revision < self._newest.revision:
             self.switch()
             return self._newest
@@ -71,10 +86,14 @@ class ChangeClient:
         return status
 
     def plan(self, words: list[str]) -> Plan:
-        return self._call(Plan, QUERY_TIMEOUT_S, "PLAN", *words)
+        return self._call(Plan, self.tunables.change_query_timeout_s, "PLAN", *words)
 
     def confirm(self, plan: Plan, words: list[str]) -> Plan:
         return self._call(Plan, COMMIT_TIMEOUT_S, "CONFIRM", plan.token, *words)
+
+    def pause(self) -> None:
+        """Waits until the next poll or retry is due."""
+        self._sleep(POLL_S)
 
     def switch(self) -> None:
         """Sends the following commands to the next member."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -13,16 +12,13 @@ from respkv.admin.changes import ChangeClient, describe_progress, describe_step,
 from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import ask, console, print_error, say
-from respkv.cli.status import address_of
 from respkv.cluster.planner import Plan
 from respkv.cluster.status import ChangeStatus, ClusterStatus
 from respkv.config import ConfigError
 from respkv.config.load import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET
 from respkv.printable import printable
 
-POLL_S: Final = 0.25
 GIVE_UP_S: Final = 30.0  # how long to retry while no member gives an answer
-BLOCKED_S = 15.0  # how long to wait for a blocked change; longer than an election or the restart of a node
 LINE_INTERVAL_S: Final = 2.0
 _ADDRESS: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+)):([0-9]{1,5})")
 _FOLLOW: Final = "follow it with `respkv change status`, or stop it with `respkv change cancel`"
@@ -64,12 +60,11 @@ def add_shard_request(number: int | None) -> Words:
     return words
 
 
-def run(url: str, request: Words | list[str], *, yes: bool, wait: bool) -> int:
+def run(client: ChangeClient, request: Words | list[str], *, yes: bool, wait: bool) -> int:
     """Plans and confirms a membership change and, with `wait`, waits until it ends. Returns the exit status.
 
-    `url` is any member, `request` gives the arguments of CLUSTER CHANGE, and `yes` skips the confirmation prompt.
+    `request` gives the arguments of CLUSTER CHANGE, and `yes` skips the confirmation prompt.
     """
-    client = ChangeClient(address_of(url))
     try:
         status = client.status()
         words = request(status) if callable(request) else request
@@ -100,7 +95,7 @@ def _begin(client: ChangeClient, words: list[str], *, yes: bool) -> Plan | None:
     same actions.
     """
     accepted: Plan | None = None
-    deadline = time.monotonic() + GIVE_UP_S
+    deadline = client.now() + GIVE_UP_S
     while True:
         try:
             plan = client.plan(words)
@@ -111,15 +106,15 @@ def _begin(client: ChangeClient, words: list[str], *, yes: bool) -> Plan | None:
                 say(*(f"warning: {warning}" for warning in plan.warnings))
                 if not (yes or ask()):
                     return None
-                accepted, deadline = plan, time.monotonic() + GIVE_UP_S
+                accepted, deadline = plan, client.now() + GIVE_UP_S
             with _on_interrupt("interrupted; the request may have been committed: see `respkv change status`"):
                 return client.confirm(plan, words)
         except ClientError as error:
-            if not is_transient(error) or time.monotonic() > deadline:
+            if not is_transient(error) or client.now() > deadline:
                 raise
             if error.code != "TRYAGAIN":
                 client.switch()
-            time.sleep(POLL_S)
+            client.pause()
 
 
 @contextmanager
@@ -134,30 +129,30 @@ def _on_interrupt(message: str) -> Iterator[None]:
 def _wait(client: ChangeClient, change: int) -> ClusterStatus:
     """Shows the progress of the membership change with this id, and returns the cluster status once it ends.
 
-    Raises ClientError if no member answers, or if the change stays blocked for `BLOCKED_S`.
+    Raises ClientError if no member answers, or if the change stays blocked for `change_blocked_s`.
     """
-    answered_at = unblocked_at = time.monotonic()
-    with _on_interrupt(f"interrupted; the change is still running: {_FOLLOW}"), _progress() as show:
+    answered_at = unblocked_at = client.now()
+    with _on_interrupt(f"interrupted; the change is still running: {_FOLLOW}"), _progress(client.now) as show:
         while True:
             try:
                 status = client.status()
             except ClientError as error:
-                if time.monotonic() - answered_at > GIVE_UP_S:
+                if client.now() - answered_at > GIVE_UP_S:
                     raise ClientError(f"no member answers ({error}); the change is not cancelled: {_FOLLOW}") from None
                 client.switch()
             else:
-                answered_at = time.monotonic()
+                answered_at = client.now()
                 if status.change is not None and status.change.id == change:
                     show(status.change)
                     if not status.change.blocked_by:
                         unblocked_at = answered_at
-                    elif answered_at - unblocked_at >= BLOCKED_S:
+                    elif answered_at - unblocked_at >= client.tunables.change_blocked_s:
                         raise ClientError(_blocked_message(status.change))
                 elif status.revision >= change:
                     return status
                 if status.shards[0].leader is None:  # this member may be cut off from the coordinator
                     client.switch()
-            time.sleep(POLL_S)
+            client.pause()
 
 
 def _blocked_message(change: ChangeStatus) -> str:
@@ -180,11 +175,11 @@ def _report_end(status: ClusterStatus, plan: Plan, *, is_cancel: bool) -> int:
 
 
 @contextmanager
-def _progress() -> Iterator[Callable[[ChangeStatus], None]]:
+def _progress(now: Callable[[], float]) -> Iterator[Callable[[ChangeStatus], None]]:
     """Yields a callback that shows progress on standard error: a bar on a terminal, and otherwise plain lines."""
     errors = console(stderr=True)
     if not errors.is_terminal:
-        yield _ProgressLines().show
+        yield _ProgressLines(now).show
         return
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
     from rich.table import Column
@@ -204,13 +199,14 @@ class _ProgressLines:
     A line is printed when a step begins, and further ones when its progress changes, at most every `LINE_INTERVAL_S`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
         self._step = ""
         self._line = ""
         self._printed_at = 0.0
 
     def show(self, change: ChangeStatus) -> None:
-        step, line, now = describe_step(change), describe_progress(change), time.monotonic()
+        step, line, now = describe_step(change), describe_progress(change), self._now()
         if step != self._step:
             self._step, line = step, step
         elif line == self._line or now - self._printed_at < LINE_INTERVAL_S:

@@ -10,6 +10,7 @@ from cyclopts import App, Parameter
 from respkv.cli.connection import DEFAULT_URL, NO_TLS, TlsFlags, Url
 
 if TYPE_CHECKING:
+    from respkv.admin.changes import ChangeClient
     from respkv.cli.change import Words
 
 _WAITS = """
@@ -144,10 +145,18 @@ change = App(name="change", help="Shows or cancels a membership change, or upgra
 GROUPS = (node, shard, change)
 
 
+def _client(url: str, tls: TlsFlags) -> ChangeClient:
+    from respkv.admin.changes import ChangeClient
+    from respkv.cli.status import address_of
+    from respkv.tunables import Tunables
+
+    return ChangeClient(address_of(tls.url(url)), Tunables.from_environment())
+
+
 def _run(request: Words | list[str], flags: Flags) -> int:
     from respkv.cli.change import run
 
-    return run(flags.tls.url(flags.url), request, yes=flags.yes, wait=not flags.no_wait)
+    return run(_client(flags.url, flags.tls), request, yes=flags.yes, wait=not flags.no_wait)
 
 
 @node.command(name="remove", help=REMOVE)
@@ -235,7 +244,7 @@ def _status(
 ) -> int:
     from respkv.cli import change_status
 
-    return change_status.run(tls.url(url), as_json=json)
+    return change_status.run(_client(url, tls), as_json=json)
 
 
 @change.command(name="cancel", help=CANCEL)

@@ -9,14 +9,14 @@ from respkv.admin.changes import ChangeClient, describe_progress
 from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import cell, console, print_error
-from respkv.cli.status import address_of, describe_downtime
+from respkv.cli.status import describe_downtime
 from respkv.cluster.status import ClusterStatus
 from respkv.printable import printable
 
 
-def run(url: str, *, as_json: bool) -> int:
+def run(client: ChangeClient, *, as_json: bool) -> int:
     try:
-        status = ChangeClient(address_of(url)).status()
+        status = client.status()
     except ClientError as error:
         print_error(with_login_hint(str(error)))
         return 1

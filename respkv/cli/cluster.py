@@ -40,11 +40,12 @@ from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
 from respkv.config.machine import FILE as MACHINE_FILE
 from respkv.node.engines import require_installed
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 NODES_DEFAULT: Final = 3
 
 
-def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int:
+def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNABLES, *, init_only: bool = False) -> int:
     """Creates missing configuration files and runs the nodes until a signal arrives. Returns the exit status.
 
     With `init_only`, it returns after creating the files.
@@ -53,7 +54,7 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
         require_installed("--engine", flags.engine)
     check_directory(directory)
     if flags.processes is not None or (directory / MACHINE_FILE).exists():
-        return machine.run(directory, flags, init_only=init_only)
+        return machine.run(directory, flags, tunables, init_only=init_only)
     for flag, value in (("--shared-port", flags.shared_port), ("--host", flags.host), ("--join", flags.join)):
         if value is not None:
             raise ConfigError(flag, "requires --processes")
@@ -91,7 +92,8 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
         return 0
     if ignored := ignored_variables():
         say(f"ignoring variables that each node's own file sets: {', '.join(ignored)}")
-    return Supervisor({directory / name: config for name, config in configs.items()}, cluster, removed, environ).run()
+    nodes = {directory / name: config for name, config in configs.items()}
+    return Supervisor(nodes, cluster, removed, environ, tunables).run()
 
 
 def _load(directory: Path, environ: Mapping[str, str]) -> dict[str, Config]:

@@ -358,12 +358,15 @@ def _cluster(
 ) -> int:
     from respkv.cli import cluster
     from respkv.cli.cluster_files import ClusterFlags
+    from respkv.tunables import Tunables
 
     tls.export()
     wanted = ClusterFlags(
         nodes, shards, replicas, port, hosts, sentinel_port, processes, shared_port, host, join, engine
     )
-    return cluster.run(resolve_path_argument("DIR", directory), wanted, init_only=init_only)
+    return cluster.run(
+        resolve_path_argument("DIR", directory), wanted, Tunables.from_environment(), init_only=init_only
+    )
 
 
 @app.command(name="status", help=STATUS)
@@ -502,12 +505,13 @@ def _import(
     source_tls: SourceTlsFlags = NO_SOURCE_TLS,
 ) -> int:
     from respkv.cli import transfer
+    from respkv.tunables import Tunables
 
     source_url, url = source_tls.urls(source if transfer.is_address(source) else "", url, tls)
     source = source_url or source
     return transfer.run_import(
         source, url, replaces=replace, keeps_existing=keep_existing, once=once,
-        skips_unsupported=skip_unsupported, with_users=users,
+        skips_unsupported=skip_unsupported, with_users=users, tunables=Tunables.from_environment(),
     )  # fmt: skip
 
 

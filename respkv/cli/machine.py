@@ -39,6 +39,7 @@ from respkv.node.startup import changed_map
 from respkv.server.host.memory import usable_bytes
 from respkv.storage.opening import engine_of
 from respkv.system.cgroup import usable_cpus
+from respkv.tunables import Tunables
 
 SHARED_PORT_DEFAULT: Final = 6379
 AUTO: Final = "auto"
@@ -49,7 +50,7 @@ _HEADER: Final = """\
 """
 
 
-def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int:
+def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: bool = False) -> int:
     """Generates the processes' configuration files and runs them until a signal arrives. Returns the exit status.
 
     With `init_only`, it returns after generating the files.
@@ -87,7 +88,7 @@ def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int
             return 0
         if not any(map(running_pid, configs)):
             _check_shared_port(machine.config)
-        return MachineSupervisor(configs, machine.config, removed, environ).run()
+        return MachineSupervisor(configs, machine.config, removed, environ, tunables).run()
 
 
 @contextmanager

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +21,8 @@ from respkv.cli.supervisor import Process, Supervisor, is_port_in_use, last_line
 from respkv.config import Config
 from respkv.node.manifest import WRONG_DIRECTORY
 from respkv.system import platform
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.tunables import Tunables
 
 BACKOFF_MIN_S: Final = 0.5
 BACKOFF_MAX_S: Final = 30.0
@@ -72,15 +73,21 @@ class MachineSupervisor(Supervisor):
     """Keeps the nodes of one machine running. `machine` is their common configuration."""
 
     def __init__(
-        self, configs: dict[Path, Config], machine: Config, removed: Iterable[str], environ: Mapping[str, str]
+        self,
+        configs: dict[Path, Config],
+        machine: Config,
+        removed: Iterable[str],
+        environ: Mapping[str, str],
+        tunables: Tunables,
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
-        super().__init__(configs, machine.cluster, removed, environ)
+        super().__init__(configs, machine.cluster, removed, environ, tunables, clock)
         self._shared = Address.local(machine.bind_addresses[0], machine.shared_port)
         self._uses_tls = bool(machine.tls_port)
         self._backoffs = {process.name: Backoff() for process in self._processes}
 
     def _start(self, process: Process) -> None:
-        self._backoffs[process.name].started(time.monotonic())
+        self._backoffs[process.name].started(self._now())
         pid = running_pid(process.directory)
         if pid is not None and (adopted := _Adopted(pid, process.directory)).poll() is None:
             say(f"{process.name} is already running as process {pid}: adopted")
@@ -92,7 +99,7 @@ class MachineSupervisor(Supervisor):
 
     def _schedule_restart(self, process: Process, reason: str) -> None:
         backoff = self._backoffs[process.name]
-        backoff.failed(time.monotonic())
+        backoff.failed(self._now())
         say(f"{process.name}: {reason}; restarting in {backoff.delay_s:g} s")
 
     def _report_down(self, process: Process, status: int) -> None:
@@ -111,7 +118,7 @@ class MachineSupervisor(Supervisor):
     def _poll_nodes(self) -> None:
         for process in self._processes:
             due_at = self._backoffs[process.name].due_at
-            if due_at is not None and due_at <= time.monotonic() and process.name not in self._removed:
+            if due_at is not None and due_at <= self._now() and process.name not in self._removed:
                 self._start(process)
         super()._poll_nodes()
 

@@ -43,10 +43,11 @@ from respkv.log import FILE_MODE
 from respkv.node.startup import changed_map
 from respkv.printable import counted, printable
 from respkv.system import launch
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.system.signals import WITHOUT_EFFECT
+from respkv.tunables import Tunables
 
 POLL_S: Final = 0.5
-STOP_S: Final = 10.0
 READY_WARNING_S: Final = 15.0
 LOG_FILE: Final = "respkv.log"
 _LOG_TAIL_BYTES: Final = 64 << 10
@@ -185,9 +186,17 @@ class Supervisor:
     """
 
     def __init__(
-        self, configs: dict[Path, Config], cluster: Cluster, removed: Iterable[str], environ: Mapping[str, str]
+        self,
+        configs: dict[Path, Config],
+        cluster: Cluster,
+        removed: Iterable[str],
+        environ: Mapping[str, str],
+        tunables: Tunables,
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._environ = environ
+        self._stop_s = tunables.supervisor_stop_s
+        self._now = clock.now
         self._processes = [Process(directory.resolve(), config, cluster.id) for directory, config in configs.items()]
         self._cluster = cluster
         self._removed = set(removed)
@@ -196,7 +205,7 @@ class Supervisor:
         self._signals = 0
         self._ready = False
         self._warned = False
-        self._started = time.monotonic()
+        self._started = self._now()
 
     def run(self) -> int:
         """Starts the nodes, monitors them until a signal arrives, and then stops them.
@@ -319,7 +328,7 @@ class Supervisor:
         if not self._ready and self._is_ready():
             self._ready = True
             self._report_ready()
-        elif not self._ready and not self._warned and time.monotonic() > self._started + READY_WARNING_S:
+        elif not self._ready and not self._warned and self._now() > self._started + READY_WARNING_S:
             self._warned = True
             say(f"not ready yet: waiting for {' and '.join(self._waiting_for())}")
 
@@ -393,7 +402,7 @@ class Supervisor:
         return bool(running) and all(process.up for process in running) and not self._leaderless_shards()
 
     def _shut_down(self) -> int:
-        """Sends SIGTERM to the nodes started here, then SIGKILL after STOP_S seconds or on a second signal."""
+        """Sends SIGTERM to the nodes started here, then SIGKILL after `supervisor_stop_s` or on a second signal."""
         children = [process for process in self._processes if process.child is not None]
         for process in self._processes:
             if process.child is None and process.up:
@@ -402,9 +411,9 @@ class Supervisor:
             say(f"stopping {', '.join(process.name for process in children)}")
         for process in children:
             _child(process).send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + STOP_S
+        deadline = self._now() + self._stop_s
         before = self._signals
-        while time.monotonic() < deadline and self._signals == before:
+        while self._now() < deadline and self._signals == before:
             if all(_child(process).poll() is not None for process in children):
                 break
             time.sleep(0.05)

@@ -43,6 +43,7 @@ from respkv.cli.status import address_of, human_bytes
 from respkv.config import ConfigError
 from respkv.fileio.disk import naming
 from respkv.printable import counted, printable
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
 _IDLE_S: Final = 0.02
@@ -67,6 +68,7 @@ class _Import:
     keeps_existing: bool
     only_database: int | None
     tally: Tally
+    tunables: Tunables
 
     def copy(self, file: IO[bytes], name: object, admit: Admit = lambda _item: True) -> None:
         """Copies an RDB file with a progress bar. Only the keys and libraries that `admit` accepts are restored."""
@@ -74,6 +76,7 @@ class _Import:
             copy_file(
                 file, self.target, on_progress, self.unsupported, replaces=self.replaces, tally=self.tally,
                 keeps_existing=self.keeps_existing, only_database=self.only_database, admit=admit,
+                tunables=self.tunables,
             )  # fmt: skip
 
     def report(self) -> None:
@@ -125,6 +128,7 @@ def run_import(
     keeps_existing: bool = False,
     skips_unsupported: bool = False,
     with_users: bool = False,
+    tunables: Tunables = DEFAULT_TUNABLES,
 ) -> int:
     if not source and sys.stdin.isatty():
         raise ConfigError("SOURCE", "is required when standard input is a terminal")
@@ -143,7 +147,7 @@ def run_import(
     try:
         target = nodes_of(_target_address(url, only_database))
         unsupported = Unsupported(print_error, skips=skips_unsupported)
-        job = _Import(target, unsupported, replaces, keeps_existing, only_database, tally)
+        job = _Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables)
         with failing_on_eviction(target[0]), _reporting_incomplete(tally, remedy):
             if address is None:
                 _import_file(Path(source) if source else None, job, with_users=with_users)
@@ -247,7 +251,9 @@ def _import_as_replica(
     """
     addresses = list(masters.values()) or [first.address]
     with ExitStack() as closing:
-        following = Following(job.target, master_count=len(addresses), only_database=job.only_database)
+        following = Following(
+            job.target, master_count=len(addresses), only_database=job.only_database, tunables=job.tunables
+        )
         closing.enter_context(following)
         replications: list[Replication] = []
         for each in addresses:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from respkv.cluster.handshake import TLS_RECORD
-from respkv.cluster.link import HANDSHAKE_S, Link
+from respkv.cluster.link import Link
 from respkv.cluster.link_failures import FailureLog, tls_failure
 from respkv.net.tls import PeerTls
 
@@ -23,11 +23,12 @@ PENDING_MAX = 128  # connections that have sent nothing or are in the TLS handsh
 class Acceptor:
     """Turns accepted connections into links. `tls` may be replaced at any time, and applies to new connections."""
 
-    def __init__(self, tls: PeerTls, make_link: Callable[[], Link], failures: FailureLog) -> None:
+    def __init__(self, tls: PeerTls, make_link: Callable[[], Link], failures: FailureLog, handshake_s: float) -> None:
         self.tls = tls
         self._loop = asyncio.get_running_loop()
         self._make_link = make_link
         self._failures = failures
+        self._handshake_s = handshake_s
         self._pending: dict[asyncio.Task[None], None] = {}  # oldest first
 
     def accept(self) -> asyncio.Protocol:
@@ -63,7 +64,7 @@ class Acceptor:
             self._failures.refused("the peer does not use TLS, but tls-cluster is yes on this node", address)
             return
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with asyncio.timeout(self._handshake_s):
                 # The loop gets its own socket object, which it closes.
                 await self._loop.connect_accepted_socket(
                     self._make_link, socket.socket(fileno=sock.detach()), ssl=context
@@ -76,7 +77,7 @@ class Acceptor:
         readable = asyncio.Event()
         self._loop.add_reader(sock.fileno(), readable.set)
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with asyncio.timeout(self._handshake_s):
                 await readable.wait()
             return sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except OSError:

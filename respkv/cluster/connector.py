@@ -28,7 +28,7 @@ import structlog
 
 from respkv.address import HostPort
 from respkv.cluster.acceptor import Acceptor
-from respkv.cluster.link import HANDSHAKE_S, Link
+from respkv.cluster.link import Link
 from respkv.cluster.link_failures import ALIGN_TLS, Failure, FailureLog, connect_failure, tls_failure
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Node, precedes
@@ -36,15 +36,14 @@ from respkv.config import ConfigError
 from respkv.net import resolver
 from respkv.net.listener import cannot_listen, connect, listen
 from respkv.net.tls import PeerTls
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
 BACKLOG = 512
 REDIAL_MIN_S = 0.05
 REDIAL_MAX_S = 1.0
-HEAD_START_S = 0.25
-FIRST_VERSION_HEAD_START_S = 2.0
-RELISTEN_S = 5.0
+HEAD_START_S = 0.25  # for `respkv.node.standalone`, until it reads `dial_head_start_s`
 REPLACE_RETRY_S = 10.0
 REPLACE_GAP_S = 0.25  # a leader that lost several links at once would lose its majority
 
@@ -65,6 +64,7 @@ class Connector:
         configured: Iterable[Node],
         tls: PeerTls,
         failures: FailureLog,
+        tunables: Tunables,
         *,
         make_link: Callable[[str | None], Link],
         link_to: Callable[[str], Link | None],
@@ -74,7 +74,8 @@ class Connector:
         self._node = node
         self._configured = {each.id: each for each in configured}
         self._failures = failures
-        self._acceptor = Acceptor(tls, lambda: make_link(None), failures)
+        self._tunables = tunables
+        self._acceptor = Acceptor(tls, lambda: make_link(None), failures, tunables.link_handshake_s)
         self._make_link = make_link
         self._link_to = link_to
         self._bind: tuple[Sequence[str], int] | None = None  # set while the connector runs
@@ -160,7 +161,7 @@ class Connector:
                 if self._needs_listener() or error.reason != logged:
                     log.warning("peer_listener_failed", option=error.option, reason=error.reason)
                 logged = error.reason
-                await asyncio.sleep(RELISTEN_S)
+                await asyncio.sleep(self._tunables.peer_port_retry_s)
 
     # -- dialing
 
@@ -182,7 +183,9 @@ class Connector:
         """Returns how long this node waits for node `name` to dial first."""
         if precedes(self._node, name):
             return 0.0
-        return FIRST_VERSION_HEAD_START_S if self._map.version == FIRST_VERSION else HEAD_START_S
+        if self._map.version == FIRST_VERSION:
+            return self._tunables.dial_first_version_head_start_s
+        return self._tunables.dial_head_start_s
 
     async def _keep_replacing(self) -> None:
         """Redials, one at a time, the peers whose links differ from `tls-cluster` in the use of TLS."""
@@ -224,15 +227,16 @@ class Connector:
         self, name: str, address: HostPort, context: ssl.SSLContext | None, current: Link | None
     ) -> Failure | None:
         """Opens one connection to node `name`, and waits for its handshake. Returns why that failed, if it did."""
+        timeout_s = self._tunables.link_handshake_s
         try:
-            sock = await connect(self._loop, *address, timeout_s=HANDSHAKE_S)
+            sock = await connect(self._loop, *address, timeout_s, lookup_s=self._tunables.link_lookup_s)
         except OSError as error:
             return connect_failure(error)
         if self._link_to(name) is not current:  # the peer has dialed in the meantime
             sock.close()
             return None
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with asyncio.timeout(timeout_s):
                 _, link = await self._loop.create_connection(
                     lambda: self._make_link(name),
                     sock=sock,

@@ -90,8 +90,9 @@ class FrameReader:
     `trusted` is false until the peer has identified itself, which it must do in a small frame.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, message_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self.trusted = False
+        self._message_bytes_max = message_bytes_max
         self.frame_bytes = 0  # the size of the frame or fragmented message that `next` returned last
         self._parts: list[bytes] = []
         self._at = 0  # the read offset in the first part
@@ -142,7 +143,7 @@ class FrameReader:
         fragment = flags & FRAGMENT
         if not self.trusted and (length > FIRST_FRAME_BYTES_MAX or fragment):
             raise BadFrame("the first message is too long")
-        if length > FRAME_BYTES_MAX or (fragment and self._fragments_bytes + length > MESSAGE_BYTES_MAX):
+        if length > FRAME_BYTES_MAX or (fragment and self._fragments_bytes + length > self._message_bytes_max):
             raise BadFrame("a message is too long")
         if flags & (LAST | RAW) and not fragment:
             raise BadFrame("a frame has an invalid combination of flags")

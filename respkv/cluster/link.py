@@ -3,7 +3,7 @@
 
 Sending: the messages queued in one iteration are sent as one frame. Large messages are sent in fragments as the socket
 drains, so that heartbeats and other shards' messages can pass them. The link is closed if the peer sends nothing or
-reads nothing for `DEAD_AFTER_S`, or if more output arrives while over `SEND_BUFFER_BYTES_MAX` is already buffered.
+reads nothing for `link_dead_after_s`, or if more output arrives while over `SEND_BUFFER_BYTES_MAX` is already buffered.
 
 Receiving: each message costs one unit, and so does each KiB. A peer may use `ITERATION_BUDGET` units per loop
 iteration; further input waits for the next iteration, and the socket is not read meanwhile. Any invalid input closes
@@ -17,7 +17,6 @@ directory, carried in a `PING`, from which the peer can tell a stale or foreign 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol, cast
@@ -41,13 +40,12 @@ from respkv.cluster.handshake import Handshake, HandshakeError
 from respkv.cluster.link_failures import ALIGN_TLS, Failure, FailureLog
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.cluster.messages import GATE_KINDS, HELLO, LEAVING, LEFT, PING, Greeting, Hello, greeting_in, parse_ping
-from respkv.cluster.timeofday import wall_ms
 from respkv.net.schema import BadMessage
+from respkv.system.clock import Clock
 
 WRITE_BUFFER_BYTES = 1 << 20
 URGENT_KIND_MAX = 6  # Raft messages up to this kind may overtake a large message; all others keep their order
-HANDSHAKE_S = 5.0
-DEAD_AFTER_S = 4.0
+DEAD_AFTER_S = 4.0  # for `respkv.node.gossip`, until it reads `link_dead_after_s`
 SEND_BUFFER_BYTES_MAX = 1 << 30  # two values of the largest size
 ITERATION_BUDGET = 1024
 
@@ -66,6 +64,7 @@ class LinkOwner(Protocol):
     """The settings that a link needs and the events that it reports. `respkv.cluster.peers.Peers` implements it."""
 
     loop: asyncio.AbstractEventLoop
+    clock: Clock
     secret: bytes
     alternate_secret: bytes
     process: str
@@ -127,12 +126,13 @@ class Link(asyncio.Protocol):
         self.is_blocked = False  # only pings and control messages are delivered
         self.was_unblocked = False
         self.out: list[Message] = []
-        self.last_received_at = owner.loop.time()
-        self.created_ms = time.time_ns() // 1_000_000
+        self.created_ms = owner.clock.unix_ms()
         self.sent_bytes = 0
         self.handshake_done = asyncio.Event()
         self.closed = asyncio.Event()
         self._owner = owner
+        self._now = owner.clock.now
+        self._received_at = self._now()
         self._logged_name = dialed
         self._is_rejected = False
         self._handshake: Handshake | None = Handshake(
@@ -141,6 +141,7 @@ class Link(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader()
         self._messages: Iterator[Any] = iter(())  # the undelivered messages of the current frame
+        self._iteration = 0.0  # the loop iteration in which `_spent` units were used
         self._spent = 0
         self._is_throttled = False
         self._bulk: deque[tuple[memoryview, int, int | None]] = deque()  # fragment, flags, shard
@@ -163,9 +164,10 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_rejected:
             return
-        now = self._owner.loop.time()  # constant within a loop iteration
-        if now != self.last_received_at:
-            self.last_received_at, self._spent = now, 0
+        iteration = self._owner.loop.time()  # unlike the clock, it is constant within a loop iteration
+        if iteration != self._iteration:
+            self._iteration, self._spent = iteration, 0
+        self._received_at = self._now()
         if self._handshake is not None:
             data = self._feed_handshake(data)
             if not data:
@@ -207,7 +209,7 @@ class Link(asyncio.Protocol):
             return b""
         rest, self._handshake = self._handshake.rest, None
         greeting = msgspec.msgpack.encode(Greeting(NEWEST_VERSION, self._owner.process, self.dialed))
-        self.send_now([self._owner.hello, (PING, wall_ms(), None, greeting)])
+        self.send_now([self._owner.hello, (PING, self._owner.clock.unix_ms(), None, greeting)])
         self._owner.counts.sent_pings += 1
         return rest
 
@@ -360,15 +362,16 @@ class Link(asyncio.Protocol):
         """The number of bytes buffered for the peer."""
         return self._bulk_bytes + (self._transport.get_write_buffer_size() if self._transport is not None else 0)
 
-    def check(self, now: float) -> None:
-        """Closes the link if the peer has sent nothing, or read nothing, for `DEAD_AFTER_S`."""
+    def check(self, dead_after_s: float) -> None:
+        """Closes the link if the peer has sent nothing, or read nothing, for `dead_after_s`."""
+        now = self._now()
         waiting = self._transport.get_write_buffer_size() if self._transport is not None else 0
         if not waiting or self.sent_bytes - waiting != self._drained_bytes:
             self._drained_bytes, self._drained_at = self.sent_bytes - waiting, now
-        if now - self.last_received_at > DEAD_AFTER_S:
-            self._refuse(f"the peer has sent nothing for {DEAD_AFTER_S} s")
-        elif now - self._drained_at > DEAD_AFTER_S:
-            self._refuse(f"the peer has read nothing for {DEAD_AFTER_S} s")
+        if now - self._received_at > dead_after_s:
+            self._refuse(f"the peer has sent nothing for {dead_after_s} s")
+        elif now - self._drained_at > dead_after_s:
+            self._refuse(f"the peer has read nothing for {dead_after_s} s")
 
     def reject(self, message: Message) -> None:
         """Sends a last message on a link that was not accepted, and ignores all input until the peer closes it."""

@@ -14,7 +14,7 @@ messages* (those between the two nodes' gates), and counts as connected once the
 
 Delivery is at most once, and in order for the lifetime of a link. A link that breaks loses the messages in flight, and
 `disconnected` is called. A node that shuts down gracefully first asks its peers to stop sending, and waits up to
-`LEAVE_S` for their remaining messages so that it can respond to them.
+`link_leave_s` for their remaining messages so that it can respond to them.
 
 The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
@@ -33,11 +33,10 @@ import structlog
 from respkv.cluster.admission import rejection_reason
 from respkv.cluster.connector import Connector
 from respkv.cluster.frames import Message
-from respkv.cluster.link import DEAD_AFTER_S, HANDSHAKE_S, Counts, Link
+from respkv.cluster.link import Counts, Link
 from respkv.cluster.link_failures import Failure, FailureLog
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.messages import DUPLICATE, HELLO, LEAVING, LEFT, PING, Hello, Ping
-from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Node, Topology, precedes
 from respkv.config import Config, ConfigError
 from respkv.net.tls import PeerTls
@@ -46,7 +45,6 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
-LEAVE_S = 0.5
 HANDSHAKES_MAX = 128
 
 
@@ -108,7 +106,6 @@ class Peers:
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.clock = clock
-        self.tunables = tunables
         self.secret = secret
         self.alternate_secret = b""
         self.process = os.urandom(12).hex()
@@ -118,16 +115,24 @@ class Peers:
         self.gate: Gate | None = None
         self._blocked: dict[str, Link] = {}
         self.counts = Counts()
-        self.failures = FailureLog(self.loop.time)
+        self.failures = FailureLog(clock.now)
         self.on_peer_time = on_peer_time
         self._on_topology_mismatch = on_topology_mismatch
         self._map = ClusterMap.initial(topology)
         self._node = node
+        self._tunables = tunables
         self._connected = connected
         self._disconnected = disconnected
         self._dirty = dirty
         self._connector = Connector(
-            self._map, node, configured, tls, self.failures, make_link=partial(Link, self), link_to=self._link_to
+            self._map,
+            node,
+            configured,
+            tls,
+            self.failures,
+            tunables,
+            make_link=partial(Link, self),
+            link_to=self._link_to,
         )
         self._waiting: list[Link] = []
         self._handshaking: dict[Link, asyncio.TimerHandle] = {}  # connections in the handshake, oldest first
@@ -180,13 +185,13 @@ class Peers:
         return self.failures.latest
 
     async def leave(self) -> None:
-        """Asks all peers to stop sending and waits up to `LEAVE_S` for their remaining messages."""
+        """Asks all peers to stop sending and waits up to `link_leave_s` for their remaining messages."""
         self._sending = {link for name, link in self.links.items() if self.send(name, (LEAVING,))}
         self.flush()
         if self._sending:
             self._all_drained.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LEAVE_S):
+                async with asyncio.timeout(self._tunables.link_leave_s):
                     await self._all_drained.wait()
         self.flush()
         await asyncio.sleep(0)  # lets the event loop send what was written
@@ -281,7 +286,7 @@ class Peers:
             oldest = next(iter(self._handshaking))
             self._end_handshake(oldest)
             oldest.abort()
-        self._handshaking[link] = self.loop.call_later(HANDSHAKE_S, link.time_out)
+        self._handshaking[link] = self.loop.call_later(self._tunables.link_handshake_s, link.time_out)
 
     def _end_handshake(self, link: Link) -> None:
         timer = self._handshaking.pop(link, None)
@@ -385,9 +390,9 @@ class Peers:
     async def _watch(self) -> None:
         """Pings every link so that idle ones stay alive, and closes those that are dead."""
         while True:
-            await asyncio.sleep(DEAD_AFTER_S / 4)
+            await asyncio.sleep(self._tunables.link_ping_interval_s)
             for link in (*self.links.values(), *self._blocked.values()):
-                link.check(self.loop.time())
+                link.check(self._tunables.link_dead_after_s)
                 self._ping(link)
 
     def _ping(self, link: Link) -> None:
@@ -395,5 +400,5 @@ class Peers:
             if not link.out:
                 self._waiting.append(link)
                 self._dirty()
-            link.out.append(Ping(PING, wall_ms()))
+            link.out.append(Ping(PING, self.clock.unix_ms()))
             self.counts.sent_pings += 1

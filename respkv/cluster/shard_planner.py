@@ -2,6 +2,7 @@
 
 These are requests like those of `respkv.cluster.planner`: pure, idempotent, and raising `Refused` if they are invalid
 or unsafe. `respkv.cluster.slot_plans` chooses the slots, and `respkv.cluster.steps` carries out the change.
+One migration moves at most `slots_max` slots.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from respkv.cluster import slot_plans
-from respkv.cluster.map import Change, ClusterMap, Placement, Transfer
+from respkv.cluster.map import MIGRATION_SLOTS_MAX, Change, ClusterMap, Placement, Transfer
 from respkv.cluster.placement import Choice, balance_leaders, choose_replicas, even_out_leaders, even_out_replicas
 from respkv.cluster.planner import (
     Decision,
@@ -39,7 +40,7 @@ _SLOWER = (
 )
 
 
-def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int) -> Decision:
+def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
     """Creates the shard with the number `shard`, with as many replicas as shard 0 and an equal share of the slots.
 
     The number must be the next unused one. The request names it so that a retry cannot add a second shard.
@@ -64,7 +65,7 @@ def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int) -> Decision:
     require_coordinator(cluster_map, view)
     goal = _place_new_shard(cluster_map, view)
     try:
-        transfers = slot_plans.to_new_shard(topology, shard)
+        transfers = slot_plans.to_new_shard(topology, shard, slots_max)
     except ValueError:
         raise Refused(
             "the slots are too fragmented to be divided among more shards; export the data to a new cluster"
@@ -88,7 +89,7 @@ def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int) -> Decision:
     return decide(cluster_map, changed, title, lines, warnings)
 
 
-def remove(cluster_map: ClusterMap, view: ClusterView, *, shard: int) -> Decision:
+def remove(cluster_map: ClusterMap, view: ClusterView, *, shard: int, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
     """Distributes a shard's slots among the other shards, and then deletes its replicas."""
     title, topology = f"shard remove {shard}", cluster_map.topology
     if shard == 0:
@@ -99,14 +100,14 @@ def remove(cluster_map: ClusterMap, view: ClusterView, *, shard: int) -> Decisio
     if running := admit(cluster_map, title):
         return running
     require_coordinator(cluster_map, view)
-    transfers, placement = slot_plans.from_removed_shard(topology, shard), cluster_map.placement
+    transfers, placement = slot_plans.from_removed_shard(topology, shard, slots_max), cluster_map.placement
     _check_transfers(cluster_map, view, placement, transfers)
     change = Change(title=title, previous=placement, goal=placement, transfers=transfers, removable=shard)
     last = f"delete shard {shard} from {', '.join(placement[shard])}; its number cannot be used again"
     return decide(cluster_map, _with_change(cluster_map, change), title, [*_describe(transfers), last])
 
 
-def rebalance(cluster_map: ClusterMap, view: ClusterView) -> Decision:
+def rebalance(cluster_map: ClusterMap, view: ClusterView, *, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
     """Evens out the replicas and preferred leaders per node, and the slots per shard."""
     title = "shard rebalance"
     if running := admit(cluster_map, title):
@@ -117,7 +118,7 @@ def rebalance(cluster_map: ClusterMap, view: ClusterView) -> Decision:
     previous = cluster_map.placement
     receivers = [node for node in cluster_map.node_ids if view.has_room(node)]
     goal = even_out_leaders(even_out_replicas(previous, receivers, cluster_map.zone_of))
-    transfers = slot_plans.to_even_out(cluster_map.topology)
+    transfers = slot_plans.to_even_out(cluster_map.topology, slots_max)
     full = [node for node in cluster_map.node_ids if node not in receivers]
     warnings = [f"{node} gets no replica, because {view.reports[node].no_room}" for node in full]
     if goal == previous and not transfers:

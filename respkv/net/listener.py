@@ -16,7 +16,6 @@ import functools
 import os
 import socket
 import ssl
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -27,9 +26,8 @@ from respkv.system import platform
 
 ACCEPTS_PER_ITERATION = 16
 HANDSHAKE_S = 10.0  # for TLS
-BIND_TIMEOUT_S = 3.0
+BIND_RETRIES = 30
 RETRY_S = 0.1
-CONNECT_S = 5.0
 
 Opened = TypeVar("Opened")
 
@@ -122,14 +120,14 @@ async def _bind_host(host: str, port: int, open_at: Callable[[str], Awaitable[Op
 
 async def _bind_with_retry(port: int, bind: Callable[[], Awaitable[Opened]]) -> Opened:
     """Calls `bind`, retrying briefly while an outgoing connection holds the port as its ephemeral port."""
-    end = time.monotonic() + BIND_TIMEOUT_S
-    while True:
+    for _ in range(BIND_RETRIES):
         try:
             return await bind()
         except OSError as error:
-            if error.errno != errno.EADDRINUSE or time.monotonic() > end or platform.has_listener(port):
+            if error.errno != errno.EADDRINUSE or platform.has_listener(port):
                 raise
         await asyncio.sleep(RETRY_S)
+    return await bind()
 
 
 def _no_address_error(addresses: Sequence[str]) -> ConfigError:
@@ -147,13 +145,16 @@ def _cannot_bind(option: str, address: str, port: int, error: OSError) -> Config
     return ConfigError(option, f"{taken.reason}: {remedy}")
 
 
-async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int, timeout_s: float = CONNECT_S) -> socket.socket:
+async def connect(
+    loop: asyncio.AbstractEventLoop, host: str, port: int, timeout_s: float, *, lookup_s: float
+) -> socket.socket:
     """Opens an outgoing connection with SO_REUSEADDR, so that a listener can still bind its local port.
 
-    Each IP address of `host` gets `timeout_s`. Raises OSError, that of the first address if all fail.
+    The first lookup of `host` gets `lookup_s`, and each IP address `timeout_s`. Raises OSError, that of the first
+    address if all fail.
     """
     errors = []
-    for address in await resolver.to_dial(host):
+    for address in await resolver.to_dial(host, lookup_s):
         try:
             with contextlib.ExitStack() as on_error:
                 sock = on_error.enter_context(socket.socket(resolver.family_of(address)))

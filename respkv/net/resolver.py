@@ -8,16 +8,13 @@ the next caller gets its result. A name's last addresses stay in use for as long
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ipaddress
 import socket
 import threading
-import time
 from concurrent.futures import Future
 from typing import Any
 
 REFRESH_S = 0.25  # how long a dial waits for a lookup if the name has resolved before
-FIRST_LOOKUP_S = 2.0  # and if it has not; a dialer may have another address to try
 
 
 class LookupFailed(OSError):
@@ -29,7 +26,7 @@ class _Name:
 
     def __init__(self, host: str) -> None:
         self.addresses: tuple[str, ...] = ()
-        self.started_at = 0.0
+        self.overdue: Future[None] | None = None  # the last lookup that a dial stopped waiting for
         self._host = host
         self._error = socket.EAI_AGAIN, "the name server has not answered yet"
         self._lookup: Future[None] | None = None
@@ -37,7 +34,7 @@ class _Name:
     def look_up(self) -> Future[None]:
         """Returns the lookup in progress, after starting one if there is none. It cannot be cancelled."""
         if self._lookup is None or self._lookup.done():
-            self._lookup, self.started_at = Future(), time.monotonic()
+            self._lookup = Future()
             self._lookup.set_running_or_notify_cancel()
             try:
                 threading.Thread(target=self._run, args=(self._lookup,), name="lookup", daemon=True).start()
@@ -67,20 +64,21 @@ class _Name:
 _names: dict[str, _Name] = {}
 
 
-async def to_dial(host: str) -> tuple[str, ...]:
+async def to_dial(host: str, first_lookup_s: float) -> tuple[str, ...]:
     """Returns the current IP addresses of `host`, or its last ones if the lookup is slow or fails.
 
-    Raises LookupFailed, within `FIRST_LOOKUP_S`, if none is known yet.
+    Raises LookupFailed, within `first_lookup_s`, if none is known yet.
     """
     if _is_numeric(host):
         return (host,)
     name = _name(host)
     lookup = name.look_up()
-    wait_s = name.started_at + (REFRESH_S if name.addresses else FIRST_LOOKUP_S) - time.monotonic()
-    if wait_s > 0:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
+    if lookup is not name.overdue:
+        try:
+            async with asyncio.timeout(REFRESH_S if name.addresses else first_lookup_s):
                 await asyncio.wrap_future(lookup)
+        except TimeoutError:
+            name.overdue = lookup
     return name.result()
 
 

@@ -57,8 +57,8 @@ DEFAULT_OPTIONS = SMALL_FILES | {"CLUSTER_TIMEOUT_MS": "15000"}
 STABLE_LEADERS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "2000", "CLUSTER_TIMEOUT_MS": "20000"}
 # `constants` for tests that restart nodes and then wait for leadership to return to them.
 SHORT_TRANSFER_BACKOFF = {f"respkv.shard.replica.placement.{name}": 1.0 for name in ("BACKOFF_S", "QUIET_S")}
-# `constants` for tests in which no link may break. By default, a stall of 4 s closes a node's links.
-STABLE_LINKS = {"respkv.cluster.link.DEAD_AFTER_S": 12.0}
+# Tunables for tests in which no link may break. By default, a stall of 4 s closes a node's links.
+STABLE_LINKS = {"link_dead_after_s": 12.0}
 
 
 def wait_until(condition: Callable[[], Any], what: str = "the condition holds", timeout_s: float = START_S) -> Any:
@@ -379,8 +379,8 @@ class TestCluster:
 
     def change(self, *words: str, through: NodeProcess | None = None) -> str:
         """Runs a membership change such as `shard replicas 3` to its end, and returns its output."""
-        patient = {"respkv.admin.changes.QUERY_TIMEOUT_S": REPLY_S}  # a stalled node must not fail the first query
-        done = (through or self.running[0]).operate(*words, "--yes", constants=patient)
+        patient = Tunables(change_query_timeout_s=REPLY_S)  # a stalled node must not fail the first query
+        done = (through or self.running[0]).operate(*words, "--yes", tunables=patient)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

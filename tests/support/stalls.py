@@ -6,6 +6,7 @@ import pytest
 
 from respkv.admin import client
 from respkv.raft.clock import Clock
+from respkv.tunables import VARIABLE
 
 LONG_S = 3600.0
 """A timeout that no test reaches."""
@@ -22,8 +23,7 @@ def lengthen_admin_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def lengthen_link_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keeps peer links open however long their handshake takes and however long the peer is silent."""
-    for name in ("link.DEAD_AFTER_S", "peers.HANDSHAKE_S", "connector.HANDSHAKE_S", "acceptor.HANDSHAKE_S"):
-        monkeypatch.setattr(f"respkv.cluster.{name}", LONG_S)
+    monkeypatch.setenv(VARIABLE, f'{{"link_dead_after_s": {LONG_S}, "link_handshake_s": {LONG_S}}}')
 
 
 def tolerate_stalls(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from respkv.cli import machine, machine_supervisor, main, supervisor
+from respkv.cli import machine, main, supervisor
 from respkv.cli.machine_supervisor import BACKOFF_MAX_S, STABLE_S, Backoff, MachineSupervisor
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError, load
 from respkv.config.machine import process_environment
 from respkv.config.rewrite import rewritten
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import ManualTime
 from tests.support.cluster import free_ports, wait_until
 
 GB = 1 << 30
@@ -220,11 +222,12 @@ def test_which_exits_cause_a_restart(
 
     monkeypatch.setattr(supervisor, "node_command", command)
     monkeypatch.setattr(supervisor, "changed_map", lambda _directory: removal)
-    monkeypatch.setattr(machine_supervisor, "BACKOFF_MIN_S", 0)
-    running = MachineSupervisor({config.dir: config}, config, (), {})
+    time = ManualTime()
+    running = MachineSupervisor({config.dir: config}, config, (), {}, DEFAULT_TUNABLES, time.clock)
     (process,) = running._processes
     running._start(process)
     wait_until(lambda: running._poll_nodes() or process.child is None)
+    time.advance(BACKOFF_MAX_S)
     running._poll_nodes()
     running._shut_down()
     assert len(starts) == 1 + restarts

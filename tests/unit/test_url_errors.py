@@ -8,7 +8,6 @@ import threading
 import pytest
 
 from respkv.cli import main
-from tests.support.stalls import lengthen_admin_timeouts
 
 NO_PASSWORD = b"-ERR AUTH <password> called without any password configured for the default user. Are you sure?\r\n"
 
@@ -22,11 +21,7 @@ NO_PASSWORD = b"-ERR AUTH <password> called without any password configured for 
         (NO_PASSWORD, "Sentinel port"),
     ],
 )
-def test_the_error_has_a_remedy(
-    command: str, reply: bytes, hint: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    lengthen_admin_timeouts(monkeypatch)
-
+def test_the_error_has_a_remedy(command: str, reply: bytes, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
     class Handler(socketserver.BaseRequestHandler):
         def handle(self) -> None:
             while self.request.recv(4096) and reply:

@@ -6,7 +6,6 @@ the read counter, delivery times and counts, and consumers without pending entri
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,6 +22,7 @@ from respkv.admin.transfer.unsupported import unsupported_name
 from respkv.keyspace import hyperloglog, rdb
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
 from respkv.keyspace.values import SET, STREAM, STRING
+from respkv.system.clock import SYSTEM_CLOCK
 
 _SCAN_COUNT: Final = 1000
 _BATCH_BYTES: Final = 16 << 20
@@ -128,7 +128,7 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
 
 
 def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
-    now_ms = int(time.time() * 1000)
+    now_ms = SYSTEM_CLOCK.unix_ms()
     try:
         return theirs == ours or bool(_content(theirs, now_ms) == _content(ours, now_ms))
     except (rdb.BadFormat, rdb.BadChecksum):

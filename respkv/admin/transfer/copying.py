@@ -15,6 +15,7 @@ from respkv.admin.transfer.tally import Tally
 from respkv.admin.transfer.target import OutcomeUnknown, Target, has_database
 from respkv.admin.transfer.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.keyspace import rdb
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 OnProgress = Callable[[int, int], None]
 """A progress callback that takes `(done, total)`."""
@@ -35,6 +36,7 @@ def copy_file(
     tally: Tally | None = None,
     only_database: int | None = None,
     admit: Admit = lambda _item: True,
+    tunables: Tunables = DEFAULT_TUNABLES,
 ) -> int:
     """Copies an RDB file into the cluster of `nodes`, and returns the number of keys copied.
 
@@ -47,7 +49,7 @@ def copy_file(
     if not (size := file.seek(0, 2)):
         raise FileError("the file is empty")
     tally = tally or Tally()
-    is_in_range, checked = cache(partial(has_database, nodes)), 0
+    is_in_range, checked = cache(partial(has_database, nodes, tunables)), 0
     existing_libraries = cache(partial(_libraries_at, nodes[0]))
 
     def is_selected(key: Key) -> bool:
@@ -73,7 +75,7 @@ def copy_file(
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         check(data, inspect)
         unsupported.report()
-        with Target[Position](nodes) as target:
+        with Target[Position](nodes, tunables) as target:
             restorer = Restorer(target, tally, "replace" if replaces else "keep" if keeps_existing else "fail")
             first, before = Position(), tally.copied
             while True:

@@ -19,20 +19,19 @@ from respkv.admin.transfer.target import TargetError
 from respkv.keyspace.victims import EMPTY_BYTES
 from respkv.printable import counted
 
-_APPLY_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.1
 _RAISE_LIMIT: Final = "raise its maxmemory or max-data-bytes to keep all keys"
 
 
 @contextmanager
-def failing_on_eviction(target: Address) -> Iterator[None]:
+def failing_on_eviction(target: Address, apply_timeout_s: float = 30.0) -> Iterator[None]:
     """Raises TargetError after the `with` block, unless it is certain that the block's writes caused no eviction."""
     before = gather(target)
     yield
     nodes = gather(target)
     if not any(map(_may_evict, [*before, *nodes])):
         return
-    nodes = _wait_until_applied(target, nodes)
+    nodes = _wait_until_applied(target, nodes, apply_timeout_s)
     after = gather(target)  # an eviction that has brought a node in `nodes` below its limit is counted by now
     counts = {node.node: _evicted(node) for node in before}
     if count := sum(max(0, _evicted(node) - counts.get(node.node, 0)) for node in after):
@@ -50,13 +49,13 @@ def failing_on_eviction(target: Address) -> Iterator[None]:
             raise _unverified(node, "was restarted or removed, or its statistics were reset")
 
 
-def _wait_until_applied(target: Address, nodes: list[NodeStatus]) -> list[NodeStatus]:
+def _wait_until_applied(target: Address, nodes: list[NodeStatus], timeout_s: float) -> list[NodeStatus]:
     """Returns the state of the nodes once each replica has applied its Raft log up to the commit index in `nodes`."""
     committed: dict[int, int] = {}
     for node in nodes:
         for shard, fields in node.shards.items():
             committed[shard] = max(committed.get(shard, 0), int(fields.get("commit", 0)))
-    deadline = time.monotonic() + _APPLY_TIMEOUT_S
+    deadline = time.monotonic() + timeout_s
     while lagging := _lagging(nodes, committed):
         if time.monotonic() > deadline:
             raise _unverified(lagging[0], "has not applied all imported keys")

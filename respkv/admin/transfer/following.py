@@ -34,6 +34,8 @@ from respkv.admin.transfer.source import KeyState, Redirect, is_transient, read_
 from respkv.admin.transfer.target import OutcomeUnknown, Target
 from respkv.admin.transfer.unsupported import unsupported_name
 from respkv.cluster.slots import slot_of
+from respkv.system.clock import SYSTEM_CLOCK
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _BATCH_WRITES: Final = 4000
 _BATCH_BYTES: Final = 8 << 20
@@ -97,12 +99,20 @@ class Following:
     With `only_database`, writes to the other databases are ignored.
     """
 
-    def __init__(self, nodes: Sequence[Address], *, master_count: int, only_database: int | None = None) -> None:
+    def __init__(
+        self,
+        nodes: Sequence[Address],
+        *,
+        master_count: int,
+        only_database: int | None = None,
+        tunables: Tunables = DEFAULT_TUNABLES,
+    ) -> None:
         self.write_count = 0
         self.copy_count = 0  # keys that were copied again
         self.copy_error = ""  # why stale keys cannot be copied at the moment
         self.replays = True  # if False, all keys that are written are copied again
         self._nodes = nodes
+        self._tunables = tunables
         self._connection: Target[Step | None] | None = None
         self._masters: list[_Master] = []
         self._holders = _Holders() if master_count > 1 else None
@@ -120,7 +130,7 @@ class Following:
     @property
     def _target(self) -> Target[Step | None]:
         """The target connection. It opens on first use, as an idle one might be closed while snapshots are copied."""
-        self._connection = self._connection or Target(self._nodes)
+        self._connection = self._connection or Target(self._nodes, self._tunables)
         return self._connection
 
     def add_master(self, replication: Replication) -> None:
@@ -158,7 +168,7 @@ class Following:
 
     def _replay_batch(self, master: _Master) -> None:
         batch = Batch()
-        first, start, now_ms = self.write_count, master.replication.consumed_offset, int(time.time() * 1000)
+        first, start, now_ms = self.write_count, master.replication.consumed_offset, SYSTEM_CLOCK.unix_ms()
         for transaction in master.replication.transactions():
             batch.begin_transaction()
             for received in transaction:

@@ -5,13 +5,13 @@ One command for a whole large collection would block writes to its shard, and fa
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from respkv.admin.transfer.files import FileError
 from respkv.keyspace import rdb
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
+from respkv.system.clock import SYSTEM_CLOCK
 
 STRING_CODE: Final = 0  # the first byte of a string's DUMP payload
 _LARGE_BYTES: Final = 256 << 10
@@ -52,7 +52,7 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
     first, rest = _split_value(name, _load(name, payload))
     # A collection must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
     # A string is written by one SET, and has no expiry between that and PEXPIREAT.
-    provisional_ms = expire_ms and max(expire_ms, int(time.time() * 1000) + _COPY_MS_MAX)
+    provisional_ms = expire_ms and max(expire_ms, SYSTEM_CLOCK.unix_ms() + _COPY_MS_MAX)
     yield "RESTORE", name, provisional_ms, first, "ABSTTL", *options
     yield from rest
     if expire_ms:

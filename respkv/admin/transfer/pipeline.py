@@ -15,7 +15,6 @@ TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
 """The error codes that a cluster returns during a failover."""
 _NO_SUCH_DATABASE: Final = ("out of range", "not allowed in cluster mode")  # the errors of SELECT
 _TRIES: Final = 10
-_RETRY_S: Final = 1.0
 
 
 def checked(reply: Any) -> Any:
@@ -57,7 +56,10 @@ class Pipeline(Client):
 class ReadingPipeline(Pipeline):
     """A pipeline for read-only commands, which it retries if they fail during a failover."""
 
-    _sent: Sequence[Sequence[Any]] = ()
+    def __init__(self, address: Address, retry_s: float = 1.0) -> None:
+        super().__init__(address)
+        self._retry_s = retry_s
+        self._sent: Sequence[Sequence[Any]] = ()
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
         self._sent = commands
@@ -70,7 +72,7 @@ class ReadingPipeline(Pipeline):
             tries_left = _TRIES
             while tries_left and _is_transient(found[at]):
                 tries_left -= 1
-                time.sleep(_RETRY_S)
+                time.sleep(self._retry_s)
                 super().send_all([self._sent[at]])
                 found[at] = super().replies(1)[0]
         return found

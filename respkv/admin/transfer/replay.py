@@ -26,7 +26,6 @@ from respkv.admin.transfer.pieces import STRING_CODE, restoring
 from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
 from respkv.admin.transfer.scratch import FROZEN_MS, ScratchShard
 from respkv.admin.transfer.unsupported import Unsupported, out_of_range, unsupported_name
-from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import COMMANDS, resolve
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import UNLIMITED
@@ -36,6 +35,7 @@ from respkv.shard.protocol.operations import can_run
 from respkv.shard.protocol.runs import command_of, sent_by
 from respkv.storage.errors import StorageError
 from respkv.storage.opening import open_engine
+from respkv.system.clock import SYSTEM_CLOCK
 
 _BATCH_COMMANDS: Final = 1000
 _BATCH_BYTES: Final = 1 << 20
@@ -178,7 +178,7 @@ class _Replay:
             self._add(database, command)
             keys = map(self._stored_name, keys_of(command))
             expiries = filter(None, (self._shard.expire_ms(self._stored_in[database], key) for key in keys))
-            self._flush(min([wall_ms(), *(at_ms - 1 for at_ms in expiries)]))
+            self._flush(min([SYSTEM_CLOCK.unix_ms(), *(at_ms - 1 for at_ms in expiries)]))
         else:
             self._add(0 if name in _GLOBAL else database, _with_absolute_ttl(command))
 
@@ -263,7 +263,7 @@ def _with_absolute_ttl(command: list[bytes]) -> list[bytes]:
     """
     if command[0] != b"RESTORE" or int(command[2]) <= 0 or b"ABSTTL" in map(bytes.upper, command[4:]):
         return command
-    return [*command[:2], b"%d" % (wall_ms() + int(command[2])), *command[3:], b"ABSTTL"]
+    return [*command[:2], b"%d" % (SYSTEM_CLOCK.unix_ms() + int(command[2])), *command[3:], b"ABSTTL"]
 
 
 def _as_bytes(word: Any) -> bytes:

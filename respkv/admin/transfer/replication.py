@@ -33,7 +33,6 @@ from respkv.fileio.disk import naming
 
 TIMEOUT_S: Final = 60.0
 _ACK_EVERY_S: Final = 1.0
-_RETRY_S: Final = 1.0
 _VERSION: Final = "9.1.0"  # the Valkey version whose RDB files can be read
 _TRUNCATE_BYTES: Final = 64 << 20  # consumed bytes after which the stream's file is truncated
 _TRANSACTION_BYTES_MAX: Final = 1 << 20  # a larger transaction is split, to stay within the limits of the target
@@ -128,14 +127,17 @@ class _Link(Client):
 class Replication:
     """Replicates the server at `address`. `snapshot` is its RDB file, and `transactions` yields later writes.
 
+    `retry_s` is the time between attempts to reconnect.
+
     Raises:
         ReplicationRefused: the server does not accept replicas.
         ClientError: the server is unreachable or not ready.
         OSError: the temporary directory is full.
     """
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, retry_s: float = 1.0) -> None:
         self.address = address
+        self._retry_s = retry_s
         self.failure = ""  # why the stream has ended permanently
         self._link = _Link(address)
         try:
@@ -231,7 +233,7 @@ class Replication:
         while not self._has_ended:
             self._link.close()
             time.sleep(wait_s)
-            wait_s = _RETRY_S
+            wait_s = self._retry_s
             try:
                 self._link = _Link(self.address)
                 resync = self._link.begin(self.id, self._received_offset() + 1)

@@ -26,7 +26,6 @@ OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key or library that the target already has."""
 
 _STAGING_MARK: Final = b":respkv-import:"
-_ATOMIC_STRING_BYTES_MAX: Final = 32 << 20  # a SET with options blocks its shard, whereas a plain one is chunked
 
 
 def staging_key(name: bytes) -> bytes:
@@ -80,7 +79,7 @@ class Restorer:
 
     def _restore_string(self, key: Key, value: bytes) -> None:
         replaces, database = self._on_existing == "replace", key.position.database
-        is_huge = len(value) > _ATOMIC_STRING_BYTES_MAX and self._on_existing != "keep"
+        is_huge = len(value) > self._target.tunables.import_atomic_string_bytes_max and self._on_existing != "keep"
         if is_huge and (replaces or self._call(key, "EXISTS", key.name) == 0):
             self._target.add(database, ("SET", key.name, value), key.position)
             if key.expire_ms:

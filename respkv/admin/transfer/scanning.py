@@ -8,7 +8,6 @@ SQLite database on disk.
 from __future__ import annotations
 
 import sqlite3
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import Any
@@ -22,6 +21,7 @@ from respkv.admin.transfer.files import FileError, Output, Writer
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.values import VALKEY_VERSION
+from respkv.system.clock import SYSTEM_CLOCK
 
 
 def write_snapshot(
@@ -94,7 +94,7 @@ def _dump(server: Pipeline, names: list[bytes], *, has_expiretime: bool) -> Iter
             continue
         if not isinstance(payload, bytes) or len(payload) <= rdb.OVERHEAD_BYTES or not isinstance(expiry, int):
             raise ClientError(f"the source sent an invalid reply for key {name!r}; import an RDB file instead")
-        base_ms = 0 if has_expiretime else int(time.time() * 1000)
+        base_ms = 0 if has_expiretime else SYSTEM_CLOCK.unix_ms()
         yield name, base_ms + expiry if expiry >= 0 else 0, payload
 
 

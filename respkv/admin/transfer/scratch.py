@@ -12,7 +12,6 @@ from typing import Final
 
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.transfer.dumping import live_keys
-from respkv.cluster.timeofday import wall_ms
 from respkv.reply import RespError
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
 from respkv.shard.protocol.operations import SWEEP_OP
@@ -20,9 +19,10 @@ from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
+from respkv.system.clock import SYSTEM_CLOCK
 
 FROZEN_MS: Final = 1
-_MAINTENANCE_INTERVAL_BATCHES: Final = 1000
+MAINTENANCE_INTERVAL_BATCHES: Final = 1000
 
 
 class ScratchShard:
@@ -48,7 +48,7 @@ class ScratchShard:
                 return start, failure[1]
             start += count
             self._batch_count += 1
-            if self._batch_count % _MAINTENANCE_INTERVAL_BATCHES == 0:
+            if self._batch_count % MAINTENANCE_INTERVAL_BATCHES == 0:
                 self._reclaim_space()
         return None
 
@@ -89,4 +89,4 @@ class ScratchShard:
 
     def live_keys(self) -> Iterator[tuple[int, bytes, int, bytes]]:
         """Yields the database, name, expiry and DUMP payload of each key that has not expired by the system clock."""
-        return live_keys(self._machine.db, wall_ms())
+        return live_keys(self._machine.db, SYSTEM_CLOCK.unix_ms())

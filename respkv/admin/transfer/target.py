@@ -21,11 +21,10 @@ from respkv.admin.client import Address, ClientError, error_code
 from respkv.admin.overview import gather
 from respkv.admin.transfer.pipeline import TRANSIENT_CODES, Pipeline, checked
 from respkv.errors import busy_key
+from respkv.tunables import Tunables
 
 _BATCH_BYTES: Final = 1 << 20
-_BATCH_COMMANDS: Final = 1000
 _CONNECT_TIMEOUT_S: Final = 60.0
-_RETRY_S: Final = 1.0  # long enough for commands that a failed node forwarded to finish
 _TRIES: Final = 5  # attempts per command
 _SCAN_KEYS: Final = 1000
 _PROBE: Final = (("MULTI",), ("EXISTS", *range(32)), ("EXEC",))  # these keys are on several shards, if there are any
@@ -87,11 +86,11 @@ def nodes_of(address: Address) -> list[Address]:
     return found
 
 
-def has_database(nodes: Sequence[Address], database: int) -> bool:
+def has_database(nodes: Sequence[Address], tunables: Tunables, database: int) -> bool:
     """Whether the cluster of `nodes` has this database. Raises ClientError."""
     if database == 0:
         return True
-    with Target[None](nodes) as target:
+    with Target[None](nodes, tunables) as target:
         while True:
             try:
                 return target.try_select(database)
@@ -105,7 +104,8 @@ class Target(Generic[T]):
     The next batch is sent before the replies to the previous one are read. Each command has a tag of type `T`.
     """
 
-    def __init__(self, nodes: Sequence[Address]) -> None:
+    def __init__(self, nodes: Sequence[Address], tunables: Tunables) -> None:
+        self.tunables = tunables
         self._nodes = cycle(nodes)
         self._databases = {0}  # known to exist at the target
         self._tries_left = _TRIES
@@ -121,7 +121,7 @@ class Target(Generic[T]):
             except ClientError as error:
                 if time.monotonic() > deadline or error.code not in ("", *TRANSIENT_CODES):
                     raise TargetError(str(error), error.code) from None
-                time.sleep(_RETRY_S)
+                time.sleep(self.tunables.import_retry_s)
         self._database = 0
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
@@ -166,7 +166,7 @@ class Target(Generic[T]):
         self._send_if_full()
 
     def _send_if_full(self) -> None:
-        if self._unsent_bytes >= _BATCH_BYTES or len(self._unsent) >= _BATCH_COMMANDS:
+        if self._unsent_bytes >= _BATCH_BYTES or len(self._unsent) >= self.tunables.import_batch_commands:
             self._send()
 
     def _select(self, database: int, tag: T) -> None:
@@ -294,7 +294,7 @@ class Target(Generic[T]):
             raise  # noqa: PLE0704
         unacknowledged = [sent.tag for sent in self._in_flight]
         self._link.close()
-        time.sleep(_RETRY_S)
+        time.sleep(self.tunables.import_retry_s)
         self._connect()
         return unacknowledged
 

@@ -81,13 +81,16 @@ def test_swapdb_applies_to_the_commands_before_it_only() -> None:
     assert found == {b"a": 2, b"b": 0, b"c": 0, b"d": 1, b"e": 2}
 
 
-def test_maintenance_during_the_replay_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scratch, "_MAINTENANCE_INTERVAL_BATCHES", 1)
+def test_maintenance_during_the_replay_loses_nothing(tmp_path: Path) -> None:
     items = [f"{number:0100}" for number in range(11_000)]
     push = " ".join(items)
-    assert replay(f"RPUSH a {push}; RPUSH b {push}; DEL a; RPUSH c {push}; DEL c; LPOP b") == {
-        b"b": [item.encode() for item in items[1:]]
-    }
+    filler = ["DEL none"] * scratch.MAINTENANCE_INTERVAL_BATCHES
+    with open_engine(tmp_path, **LAYOUT) as engine:
+        shard = scratch.ScratchShard(engine)
+        for batch in (f"RPUSH a {push}", f"RPUSH b {push}", f"DEL a; RPUSH c {push}; DEL c", *filler, "LPOP b"):
+            assert shard.execute(commands(batch)) is None
+        found = {name: rdb.load(payload, 1 << 30).content for _, name, _, payload in shard.live_keys()}
+    assert found == {b"b": [item.encode() for item in items[1:]]}
 
 
 def test_a_shard_with_expired_hash_fields_is_exported(tmp_path: Path) -> None:

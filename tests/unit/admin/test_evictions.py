@@ -10,6 +10,7 @@ from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus
 from respkv.admin.transfer import evictions
 from respkv.admin.transfer.target import TargetError
+from tests.support.clock import LONG_S
 
 UNREACHABLE = NodeStatus("host:2", "n2", "connection refused")
 
@@ -20,12 +21,11 @@ def node(name: str, *, commit: int = 5, applied: int = 5, **fields: object) -> N
     return NodeStatus(name, name, info={field: str(value) for field, value in info.items()}, shards=shards)
 
 
-def check(monkeypatch: pytest.MonkeyPatch, *states: list[NodeStatus]) -> None:
+def check(monkeypatch: pytest.MonkeyPatch, *states: list[NodeStatus], timeout_s: float = LONG_S) -> None:
     """Runs an empty import. The cluster reports `states` one after the other, and then repeats the last one."""
     reports = chain(states, repeat(states[-1]))
     monkeypatch.setattr(evictions, "gather", lambda _target: next(reports))
-    monkeypatch.setattr(evictions, "_POLL_S", 0)
-    with evictions.failing_on_eviction(Address("host", 1)):
+    with evictions.failing_on_eviction(Address("host", 1), timeout_s):
         pass
 
 
@@ -67,6 +67,5 @@ def test_a_lagging_node_is_checked_after_it_has_applied_the_import(monkeypatch: 
 
 
 def test_a_node_that_keeps_lagging_fails_the_import(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evictions, "_APPLY_TIMEOUT_S", -1)
     with pytest.raises(TargetError, match="node n2 has not applied"):
-        check(monkeypatch, [node("n1", commit=9, applied=9), node("n2")])
+        check(monkeypatch, [node("n1", commit=9, applied=9), node("n2")], timeout_s=-1)

@@ -10,7 +10,6 @@ import hiredis
 import pytest
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer import pipeline
 from respkv.admin.transfer.pipeline import Pipeline, ReadingPipeline
 
 
@@ -26,14 +25,13 @@ def answer(listener: socket.socket, replies: Sequence[bytes], asked: list[bytes]
                 connection.sendall(left.pop(0))
 
 
-def test_commands_with_transient_errors_are_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "_RETRY_S", 0)
+def test_commands_with_transient_errors_are_retried() -> None:
     replies = (b"+1\r\n", b"-TIMEOUT no answer\r\n", b"-ERR wrong\r\n", b"-CLUSTERDOWN no leader\r\n", b"+2\r\n")
     asked: list[bytes] = []
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=answer, args=(listener, replies, asked))
         thread.start()
-        with ReadingPipeline(Address(*listener.getsockname())) as server:
+        with ReadingPipeline(Address(*listener.getsockname()), retry_s=0) as server:
             first, second, third = server.ask([("GET", "a"), ("GET", "b"), ("GET", "c")])
         thread.join()
     assert (first, second, str(third)) == (b"1", b"2", "ERR wrong")

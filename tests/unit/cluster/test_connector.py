@@ -4,31 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from typing import Any
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION, ClusterMap
+from respkv.cluster.map import FIRST_VERSION, NEWEST_VERSION
 from respkv.cluster.messages import HELLO, PING, Greeting
-from respkv.cluster.topology import Topology
 from respkv.config import ConfigError
-from tests.support.stalls import LONG_S
-from tests.unit.cluster.test_peers import End, RawPeer, frame, in_a_loop, peer_ports, started, topology, until
-
-pytestmark = pytest.mark.usefixtures("no_link_timers")
-
-
-def changed(nodes: Topology) -> ClusterMap:
-    return ClusterMap(revision=2, version=MEMBERSHIP_VERSION, founding="founding", topology=replace(nodes, epoch=2))
-
-
-def end_with(configured: Topology, name: str, cluster_map: ClusterMap) -> End:
-    end = End(configured, name)
-    end.peers.use(cluster_map)
-    return end
+from tests.support.clock import LONG_S
+from tests.support.loop import in_a_loop, until
+from tests.unit.cluster.links import End, RawPeer, changed, end_with, frame, peer_ports, reasons, started, topology
 
 
 async def greet(end: End, name: str, process: str, dialed: str | None = None) -> RawPeer:
@@ -39,17 +25,10 @@ async def greet(end: End, name: str, process: str, dialed: str | None = None) ->
     return stranger
 
 
-def reasons(logs: list[Any]) -> str:
-    return " ".join(entry.get("reason", "") for entry in logs)
-
-
 @in_a_loop
-async def test_a_single_node_starts_while_its_peer_port_is_taken_and_listens_once_it_is_free(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("respkv.cluster.connector.RELISTEN_S", 0.01)
+async def test_a_single_node_starts_while_its_peer_port_is_taken_and_listens_once_it_is_free() -> None:
     ports = peer_ports(2)
-    one = End(topology(ports[:1]), "n1")
+    one = End(topology(ports[:1]), "n1", peer_port_retry_s=0.01)
     with socket.create_server(("127.0.0.1", one.port)) as taken, capture_logs() as logs:
         async with started(one):
             await until(lambda: "in use" in reasons(logs))
@@ -94,10 +73,10 @@ async def test_the_higher_id_dials_a_node_that_cannot_reach_it() -> None:
 
 
 @in_a_loop
-async def test_of_two_links_the_one_dialed_by_the_lower_id_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("respkv.cluster.connector.HEAD_START_S", LONG_S)  # n2 does not redial
+async def test_of_two_links_the_one_dialed_by_the_lower_id_stays() -> None:
     nodes = topology(peer_ports(2))
-    one, two = (end_with(nodes, name, changed(nodes)) for name in ("n1", "n2"))
+    # n2 does not redial.
+    one, two = (end_with(nodes, name, changed(nodes), dial_head_start_s=LONG_S) for name in ("n1", "n2"))
     async with started(one, two):
         await until(lambda: bool(one.peers.links and two.peers.links))
         for dialer, target in ((one, two), (two, one)):

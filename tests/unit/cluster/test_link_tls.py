@@ -11,13 +11,12 @@ import pytest
 import trustme
 from structlog.testing import capture_logs
 
+from respkv.cluster.acceptor import PENDING_MAX
 from respkv.config import Config, ConfigError
 from respkv.net.tls import PeerTls
-from tests.support.stalls import LONG_S
-from tests.unit.cluster.test_connector import changed, end_with, reasons
-from tests.unit.cluster.test_peers import End, in_a_loop, peer_ports, started, topology, until
-
-pytestmark = pytest.mark.usefixtures("no_link_timers")
+from tests.support.clock import LONG_S
+from tests.support.loop import in_a_loop, until
+from tests.unit.cluster.links import End, changed, end_with, peer_ports, reasons, started, topology
 
 CA, OTHER_CA = trustme.CA(), trustme.CA()
 MODES = ("no", "optional", "yes")
@@ -34,9 +33,9 @@ def settings(mode: str, issuer: trustme.CA = CA) -> PeerTls:
     return PeerTls(mode, *contexts)
 
 
-def pair(*tls: PeerTls) -> list[End]:
+def pair(*tls: PeerTls, **tunables: float) -> list[End]:
     nodes = topology(peer_ports(2))
-    ends = [end_with(nodes, name, changed(nodes)) for name in ("n1", "n2")]
+    ends = [end_with(nodes, name, changed(nodes), **tunables) for name in ("n1", "n2")]
     for end, each in zip(ends, tls, strict=True):
         end.peers.use_tls(each)
     return ends
@@ -48,11 +47,8 @@ def uses_tls(*ends: End) -> list[bool]:
 
 @pytest.mark.parametrize(("dialer", "acceptor"), list(itertools.product(MODES, MODES)))
 @in_a_loop
-async def test_nodes_connect_unless_one_requires_tls_and_the_other_lacks_it(
-    monkeypatch: pytest.MonkeyPatch, dialer: str, acceptor: str
-) -> None:
-    monkeypatch.setattr("respkv.cluster.connector.HEAD_START_S", LONG_S)  # n2 does not redial
-    one, two = pair(settings(dialer), settings(acceptor))
+async def test_nodes_connect_unless_one_requires_tls_and_the_other_lacks_it(dialer: str, acceptor: str) -> None:
+    one, two = pair(settings(dialer), settings(acceptor), dial_head_start_s=LONG_S)  # n2 does not redial
     with capture_logs() as logs:
         async with started(two, one):
             if {dialer, acceptor} == {"no", "yes"}:
@@ -101,16 +97,13 @@ async def test_an_untrusted_certificate_leaves_the_plaintext_link_and_prevents_r
 
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03"])
 @in_a_loop
-async def test_stalled_connections_are_limited_and_keep_no_peer_out(
-    monkeypatch: pytest.MonkeyPatch, sent: bytes
-) -> None:
-    monkeypatch.setattr("respkv.cluster.acceptor.PENDING_MAX", 2)
+async def test_stalled_connections_are_limited_and_keep_no_peer_out(sent: bytes) -> None:
     one, two = pair(settings("yes"), settings("yes"))
     async with started(two):
-        stalled = [await asyncio.open_connection("127.0.0.1", two.port) for _ in range(2)]
+        stalled = [await asyncio.open_connection("127.0.0.1", two.port) for _ in range(PENDING_MAX)]
         for _, writer in stalled:
             writer.write(sent)
-        await until(lambda: len(two.peers._connector._acceptor._pending) == 2)
+        await until(lambda: len(two.peers._connector._acceptor._pending) == PENDING_MAX)
         async with started(one):
             await until(lambda: uses_tls(one, two) == [True, True])
             with contextlib.suppress(ConnectionError):

@@ -20,10 +20,9 @@ from respkv.config import ConfigError
 from respkv.net import resolver
 from respkv.net.listener import connect, listen
 from respkv.server.metrics.prometheus import Metrics
-from tests.unit.cluster.test_connector import changed, end_with
-from tests.unit.cluster.test_peers import End, in_a_loop, peer_ports, started, until
-
-pytestmark = pytest.mark.usefixtures("no_link_timers")
+from tests.support.clock import LONG_S
+from tests.support.loop import in_a_loop, until
+from tests.unit.cluster.links import End, changed, end_with, peer_ports, started
 
 LOCAL = "127.0.0.1"
 
@@ -53,8 +52,6 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeResolver]:
     fake = FakeResolver()
     monkeypatch.setattr(socket, "getaddrinfo", fake)
     monkeypatch.setattr(resolver, "_names", {})
-    monkeypatch.setattr(resolver, "FIRST_LOOKUP_S", 0.01)
-    monkeypatch.setattr(resolver, "REFRESH_S", 0.01)
     yield fake
     fake.answers.set()
 
@@ -66,7 +63,7 @@ def named(ports: list[int], suffix: str = "test") -> Topology:
 
 def pair() -> list[End]:
     nodes = named(peer_ports(2))
-    return [end_with(nodes, name, changed(nodes)) for name in ("n1", "n2")]
+    return [end_with(nodes, name, changed(nodes), link_lookup_s=0.01) for name in ("n1", "n2")]
 
 
 @in_a_loop
@@ -104,7 +101,7 @@ async def test_a_node_that_has_only_accepted_redials_while_the_resolver_is_down(
 async def test_a_stuck_lookup_does_not_hide_the_other_address_of_a_peer(dns: FakeResolver) -> None:
     ports = peer_ports(2)
     dns.slow = {"n1.old", "n2.old"}
-    ends = [end_with(named(ports), name, changed(named(ports, "old"))) for name in ("n1", "n2")]
+    ends = [end_with(named(ports), name, changed(named(ports, "old")), link_lookup_s=0.01) for name in ("n1", "n2")]
     async with started(*ends):
         await until(lambda: all(end.peers.links for end in ends))
 
@@ -124,7 +121,7 @@ async def test_a_dial_follows_a_changed_record_and_tries_each_address(dns: FakeR
     resolver.refresh("n1.test")
     await until(lambda: len(resolver.known("n1.test")) == 2)
     with socket.create_server(("127.0.0.3", 0)) as server:
-        sock = await connect(asyncio.get_running_loop(), "n1.test", server.getsockname()[1])
+        sock = await connect(asyncio.get_running_loop(), "n1.test", server.getsockname()[1], LONG_S, lookup_s=LONG_S)
         with sock:
             assert sock.getpeername() == server.getsockname()
 
@@ -152,14 +149,12 @@ async def test_the_metrics_port_opens_without_a_reverse_lookup(
 
 
 @in_a_loop
-async def test_a_failed_dial_is_logged_with_its_address_and_cause(
-    dns: FakeResolver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("respkv.cluster.link_failures.DIAL_LOG_DELAY_S", 0.0)
+async def test_a_failed_dial_is_logged_with_its_address_and_cause(dns: FakeResolver) -> None:
     one, two = pair()
     two.peers.secret = b"another"
 
     def logged(reason: str) -> bool:
+        one.time.advance(DIAL_LOG_DELAY_S)
         dials = [(each["address"], each["reason"]) for each in logs if each["event"] == "peer_dial_failed"]
         return (f"n2.test:{two.port}", reason) in dials
 

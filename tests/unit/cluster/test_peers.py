@@ -7,7 +7,6 @@ import contextlib
 import itertools
 import os
 import socket
-from collections.abc import AsyncIterator
 from typing import Any
 from zlib import crc32
 
@@ -15,108 +14,12 @@ import pytest
 from structlog.testing import capture_logs
 
 from respkv.cluster import frames
-from respkv.cluster import link as link_module
-from respkv.cluster.codec import decode, encode
+from respkv.cluster.codec import decode
 from respkv.cluster.frames import FRAGMENT_BYTES, LARGE_BYTES, FrameReader, Parts
-from respkv.cluster.handshake import Handshake
+from respkv.cluster.link import SEND_BUFFER_BYTES_MAX
 from respkv.cluster.messages import HELLO, LEAVING, PING
-from respkv.cluster.peers import Peers
-from respkv.cluster.topology import Node, Topology
-from tests.support.cluster import free_ports
 from tests.support.loop import in_a_loop, until
-
-pytestmark = pytest.mark.usefixtures("no_link_timers")
-
-SECRET = b"secret"
-
-
-def peer_ports(count: int) -> list[int]:
-    first = free_ports(count)
-    return list(range(first, first + count))
-
-
-def topology(ports: list[int], cluster: str = "c") -> Topology:
-    nodes = [Node(f"n{n + 1}", "127.0.0.1", 1, 2, port) for n, port in enumerate(ports)]
-    return Topology.build(nodes, 1, len(nodes), cluster_id=cluster)
-
-
-class End:
-    """One node's links, and what they have reported."""
-
-    def __init__(self, topology: Topology, name: str, secret: bytes = SECRET, agreement: str = "same") -> None:
-        self.name = name
-        self.port = topology.node(name).peer_port
-        self.got: list[tuple[str, Any]] = []
-        self.events: list[str] = []
-        self.peers = Peers(
-            topology,
-            name,
-            secret,
-            agreement,
-            deliver=lambda peer, message: self.got.append((peer, message)),
-            connected=lambda peer: self.events.append(f"+{peer}"),
-            disconnected=lambda peer: self.events.append(f"-{peer}"),
-            dirty=lambda: asyncio.get_running_loop().call_soon(self.peers.flush) if self.turns else None,
-            configured=topology.nodes,
-        )
-        self.turns = False
-
-    async def start(self) -> End:
-        await self.peers.start(["127.0.0.1"], self.port)
-        return self
-
-    def say(self, peer: str, *messages: Any) -> bool:
-        sent = [self.peers.send(peer, message) for message in messages]
-        self.peers.flush()
-        return all(sent)
-
-
-@contextlib.asynccontextmanager
-async def started(*ends: End) -> AsyncIterator[None]:
-    try:
-        for end in ends:
-            await end.start()
-        yield
-    finally:
-        for end in ends:
-            await end.peers.stop()
-
-
-class RawPeer:
-    """A raw socket that the test controls byte by byte."""
-
-    def __init__(self) -> None:
-        self.reader: asyncio.StreamReader
-        self.writer: asyncio.StreamWriter
-
-    async def dial(self, port: int, *, secret: bytes = SECRET) -> RawPeer:
-        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", port)
-        handshake = Handshake(secret, dialer=True)
-        self.writer.write(handshake.take_output())
-        handshake.feed(await self.reader.readexactly(64))
-        self.writer.write(handshake.take_output())
-        return self
-
-    async def hello(self, end: End, name: str) -> RawPeer:
-        self.writer.write(frame([[HELLO, name, *end.peers.hello[2:]]]))
-        await until(lambda: name in end.peers.links)
-        return self
-
-    async def ended(self) -> bool:
-        """Returns whether the other end closes the connection."""
-        with contextlib.suppress(ConnectionError):
-            async with asyncio.timeout(60):
-                while await self.reader.read(65536):
-                    pass
-        return True
-
-    def close(self) -> None:
-        self.writer.close()
-
-
-def frame(messages: Any) -> bytes:
-    payload = encode(messages)
-    return len(payload).to_bytes(4, "little") + crc32(payload).to_bytes(4, "little") + payload
+from tests.unit.cluster.links import End, RawPeer, frame, peer_ports, started, topology
 
 
 @in_a_loop
@@ -366,9 +269,8 @@ async def test_a_leaving_node_waits_for_a_silent_peer_until_it_disconnects() -> 
 
 
 @in_a_loop
-async def test_a_leaving_node_stops_waiting_for_a_silent_peer_at_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("respkv.cluster.peers.LEAVE_S", 0.01)
-    end = End(topology(peer_ports(2)), "n2")
+async def test_a_leaving_node_stops_waiting_for_a_silent_peer_at_the_timeout() -> None:
+    end = End(topology(peer_ports(2)), "n2", link_leave_s=0.01)
     async with started(end):
         stranger = await (await RawPeer().dial(end.port)).hello(end, "n1")
         await end.peers.leave()
@@ -481,11 +383,11 @@ async def test_a_peer_that_does_not_read_is_disconnected_and_its_buffer_is_bound
         stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
         link = two.peers.links["n1"]
         two.say("n1", (24, 0, Parts([bytes(64 << 20)])))
-        now = two.peers.loop.time()
-        link.check(now)
+        link.check(dead_after_s=4)
         assert "n1" in two.peers.links
-        link.last_received_at = now + link_module.DEAD_AFTER_S + 1  # the peer sends but does not read
-        link.check(now + link_module.DEAD_AFTER_S + 1)
+        two.time.advance(5)
+        link.data_received(frame([]))  # the peer sends but does not read
+        link.check(dead_after_s=4)
         await until(lambda: "n1" not in two.peers.links)
 
 
@@ -493,17 +395,14 @@ async def test_a_peer_that_does_not_read_is_disconnected_and_its_buffer_is_bound
 async def test_more_than_the_send_buffer_holds_breaks_the_link() -> None:
     cluster = topology(peer_ports(2))
     two = End(cluster, "n2")
-    limit, link_module.SEND_BUFFER_BYTES_MAX = link_module.SEND_BUFFER_BYTES_MAX, 32 << 20
-    try:
-        async with started(two):
-            stranger = await (await RawPeer().dial(two.port)).hello(two, "n1")
-            stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
-            two.say("n1", (24, 0, Parts([bytes(24 << 20)])))
-            assert "n1" in two.peers.links
-            two.say("n1", (24, 0, Parts([bytes(24 << 20)])))
-            await until(lambda: "n1" not in two.peers.links)
-    finally:
-        link_module.SEND_BUFFER_BYTES_MAX = limit
+    over_half = Parts([bytes(1 << 20)] * ((SEND_BUFFER_BYTES_MAX >> 20) * 3 // 4))  # one buffer, many times
+    async with started(two):
+        stranger = await (await RawPeer().dial(two.port)).hello(two, "n1")
+        stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
+        two.say("n1", (24, 0, over_half))
+        assert "n1" in two.peers.links
+        two.say("n1", (24, 0, over_half))
+        await until(lambda: "n1" not in two.peers.links)
 
 
 @in_a_loop
@@ -534,9 +433,9 @@ async def test_a_flooding_peer_is_limited_to_its_budget_per_iteration() -> None:
         other.close()
 
 
-def read(data: bytes, *, trusted: bool = True) -> list[Any]:
-    reader = FrameReader()
-    reader.trusted = trusted
+def read(data: bytes, message_bytes_max: int = frames.MESSAGE_BYTES_MAX) -> list[Any]:
+    reader = FrameReader(message_bytes_max)
+    reader.trusted = True
     reader.feed(data)
     found = []
     while (messages := reader.next()) is not None:
@@ -563,12 +462,11 @@ def test_an_invalid_frame_header_is_refused_before_buffering(bad: bytes, reason:
         read(good + bad.ljust(8, b"\0"))
 
 
-def test_fragments_that_never_end_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frames, "MESSAGE_BYTES_MAX", 10_000)
+def test_fragments_that_never_end_are_bounded() -> None:
     fragment = frames.header(bytes(1000), frames.FRAGMENT | frames.RAW) + bytes(1000)
-    assert read(10 * fragment) == []
+    assert read(10 * fragment, 10_000) == []
     with pytest.raises(frames.BadFrame, match="a message is too long"):
-        read(11 * fragment)
+        read(11 * fragment, 10_000)
 
 
 @in_a_loop

@@ -18,7 +18,7 @@ from respkv.cluster.reports import ClusterView
 from respkv.cluster.slots import SLOTS
 from respkv.cluster.status_info import from_info, to_info
 from respkv.cluster.topology import Shard, Topology
-from tests.unit.cluster.test_planner import Model, node
+from tests.unit.cluster.model import Model, node
 
 REBALANCE: Request = shard_planner.rebalance
 CANCEL: Request = partial(planner.cancel, rolls_back=False)
@@ -114,9 +114,12 @@ def test_any_sequence_of_additions_and_removals_moves_few_slots_and_stays_balanc
         is_adding = len(live) == 1 or rng.random() < 0.6
         shard = len(topology.shards) if is_adding else rng.choice(live[1:])
         if is_adding:
-            transfers, topology = slot_plans.to_new_shard(topology, shard), topology.with_new_shard("n1")
+            transfers, topology = (
+                slot_plans.to_new_shard(topology, shard, MIGRATION_SLOTS_MAX),
+                topology.with_new_shard("n1"),
+            )
         else:
-            transfers = slot_plans.from_removed_shard(topology, shard)
+            transfers = slot_plans.from_removed_shard(topology, shard, MIGRATION_SLOTS_MAX)
         for each in transfers:
             assert 0 < len(each.slots) <= MIGRATION_SLOTS_MAX
             assert {topology.slots[slot] for slot in each.slots} == {each.source}
@@ -128,7 +131,7 @@ def test_any_sequence_of_additions_and_removals_moves_few_slots_and_stays_balanc
         assert moved == (SLOTS // (len(live) + 1) if is_adding else before.slot_count(shard))
         counts = [topology.slot_count(each.id) for each in topology.live_shards]
         assert max(counts) - min(counts) <= 1
-        assert not slot_plans.to_even_out(topology)
+        assert not slot_plans.to_even_out(topology, MIGRATION_SLOTS_MAX)
 
 
 def test_a_new_shard_is_founded_on_one_node_and_grown_before_it_gets_slots() -> None:
