@@ -182,12 +182,14 @@ class Coordinator:
         for shard in decided.branches:
             db.written.put(decision_key(shard), b"%d" % decided.id, TYPE)
         db.when_applied(partial(self._on_committed, decided))
+        log.debug("decision_proposed", shard=COORDINATOR_SHARD)
 
     def _on_committed(self, decided: Round) -> None:
         self._decided = None
         self._stats.rounds += 1
         self.pacer.on_committed(decided.branches)
         decided.announce(is_committed=True)
+        log.debug("decision_committed", shard=COORDINATOR_SHARD)
 
     def discard(self) -> None:
         """Aborts the current round, because its run was discarded before its log entry was proposed.

@@ -21,6 +21,8 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import structlog
+
 from respkv import errors, reply_limit
 from respkv.cluster import codec
 from respkv.keyspace.suspension import Abandoned
@@ -63,6 +65,8 @@ from respkv.shard.state.machine import Machine
 from respkv.storage.batch import CLEAR_FIELD, Batch, Columns
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
+
+log = structlog.get_logger()
 
 ASK_AFTER_TICKS: Final = 3  # a prepared shard asks for the outcome once the coordinator has been silent for this long
 SETTLE_OVERDUE_S: Final = 2.0  # a shard that has been prepared for this long is stalled, or its round is very large
@@ -229,11 +233,13 @@ class Participant:
             part.phase = Phase.PREPARED
             self._send(part.coordinator, Executed(self._shard, part.round, part.last_replies))
             part.last_replies = b""
+            log.debug("prepare_committed", shard=self._shard)
         if part.phase is Phase.SETTLING:
             self._machine.db.pages.new_names.update(part.new_collections)
             self._end(part)
             if part.coordinator and self._next is None:  # the coordinator may be delaying its next round
                 self._send(part.coordinator, Available(self._shard))
+            log.debug("settle_committed", shard=self._shard)
         elif part.phase is Phase.PREPARED and part.is_committed is not None:
             self._settle(part)
 
@@ -253,6 +259,7 @@ class Participant:
             return
         self._part, part.phase, part.began_at = part, Phase.EXECUTING, self._now()
         self._role.begin_run(partial(self._run, part, self._machine.next_timestamp_ms()))
+        log.debug("round_begun", shard=self._shard)
 
     def _matches_slot_epoch(self, part: _Part) -> bool:
         """Whether the coordinator has routed the round by this shard's current slots. The whole log must be applied.
@@ -284,6 +291,7 @@ class Participant:
             batch.put(INTENT_KEY, encode_intent(intent), TYPE)
             self._role.propose_records(now_ms, [], batch.columns(), None)
             part.phase = Phase.PREPARING
+            log.debug("prepare_proposed", shard=self._shard)
 
     def serve(self, local: LocalShard) -> None:
         """Executes the requests of the current round up to its last one, and suspends the run between them.
@@ -379,6 +387,7 @@ class Participant:
         part.phase = Phase.SETTLING
         queued = sum(count_commands(batch.runs) for batch in handle.inflight.queue)
         self._stats.lock_waits += queued + handle.batched + len(handle.reads.waiting)
+        log.debug("settle_proposed" if part.is_committed else "abort_proposed", shard=self._shard)
 
     def _ask(self, part: _Part) -> None:
         """Requests the outcome of a prepared round from shard 0.
@@ -396,6 +405,7 @@ class Participant:
         if not part.is_asking:
             part.is_asking = True
             self._home.write(SingleCaller(None, on_reply, on_reply), 0, [OUTCOME_OP, b"%d" % self._shard])
+            log.debug("outcome_requested", shard=self._shard)
 
     # -- events
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
+import structlog
+
 from respkv import errors
 from respkv.keyspace.system import CLUSTER_MAP, SystemRecord
 from respkv.scripting import Ended
@@ -19,6 +21,8 @@ from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.migration import SLOTS_OP, Release, request_args
 from respkv.shard.protocol.operations import system_op
 from respkv.shard.state.cross_shard_hooks import LocalShard
+
+log = structlog.get_logger()
 
 
 class Handover(NamedTuple):
@@ -52,6 +56,7 @@ def _execute(coordinator: Coordinator, handover: Handover, local: LocalShard) ->
     submit(move.target, [SLOTS_OP, acquire])
     coordinator.prepare()
     coordinator.decide(local.db)
+    log.debug("handover_proposed", shard=COORDINATOR_SHARD)
 
 
 def _update_map(local: LocalShard, handover: Handover) -> None:

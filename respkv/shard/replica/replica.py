@@ -51,6 +51,7 @@ from respkv.shard.replica.membership import Membership, ShardProgress, prepare_s
 from respkv.shard.replica.snapshots import RateLimit, Snapshots
 from respkv.shard.replica.store import ReplicaStore, configuration_record
 from respkv.shard.state.machine import Machine
+from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged, EngineUnavailable
 from respkv.system.clock import SYSTEM_CLOCK, Clock
@@ -122,7 +123,7 @@ class Replica:
             shard.id, config, journal, disk, self._engine_opened, is_only_replica=is_alone
         )
         self.engine = store.open()
-        machine = Machine(self.engine, unix_ms, clock)
+        machine = Machine(self.engine, unix_ms, clock, MachineSettings(shard.id))
         timing = Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000)
         self.group = Group(
             shard.id,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+import structlog
 from msgspec.structs import replace
 
 from respkv import errors
@@ -41,6 +42,8 @@ from respkv.shard.protocol.migration import (
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.record import TOMBSTONE, Columns, make_record
+
+log = structlog.get_logger()
 
 CLOCK_SKEW_MS_MAX: Final = 1000
 """A handover waits while it would make keys expire earlier by more than this."""
@@ -148,23 +151,30 @@ class MigrationOps:
 
     def run(self, encoded: bytes) -> Reply:
         """Executes `SLOTS_OP`."""
-        record = self._db.read_slot_record()
+        record, shard = self._db.read_slot_record(), self._settings.shard
+        reply: Reply = ACCEPTED
         match request := decode_request(encoded):
             case Import():
-                return self._import(record, request)
+                reply = self._import(record, request)
+                log.debug("import_proposed", shard=shard)
             case Release():
-                return self._release(record, request)
+                reply = self._release(record, request)
+                log.debug("release_proposed", shard=shard)
             case Acquire():
                 self._acquire(record, request)
+                log.debug("acquire_proposed", shard=shard)
             case Cancel() if _cancels(record, request.migration):
                 self._db.set_slot_record(record.with_import_aborted(Attempt(request.migration + 1)))
+                log.debug("cancel_proposed", shard=shard)
             case DropKeys():
                 self._drop(record, request.keys)
+                log.debug("drop_proposed", shard=shard)
             case FinishDrop() if _is_same_drop(record, request.drop_id):
                 self._db.set_slot_record(replace(record, dropping=frozenset()))
+                log.debug("drop_end_proposed", shard=shard)
             case AdoptEpoch() if is_recreated(record, self._db):
                 self._db.set_slot_record(SlotRecord(epoch=request.epoch))
-        return ACCEPTED
+        return reply
 
     def _drop(self, record: SlotRecord, keys: list[bytes]) -> None:
         batch, pages = self._db.written, self._db.pages
@@ -204,6 +214,7 @@ class MigrationOps:
             bucket, flushed = self._purge(record.importing, part.purge), flushed - part.purge.databases
         record = record.with_progress(record.part_count + 1, flushed)
         self._db.set_slot_record(record)
+        log.debug("part_proposed", shard=self._settings.shard)
         return _stage_reply(record, part, bucket)
 
     def _purge(self, importing: frozenset[int], purge: Purge) -> int:

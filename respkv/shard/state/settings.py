@@ -20,6 +20,8 @@ from respkv.shard.state.script_calls import NoServer, ScriptServer
 class MachineSettings:
     """The thresholds and callbacks that the node sets for a replica's state machine."""
 
+    shard: int = 0
+    """The shard's number, for log events."""
     slow_s: float = math.inf
     """Commands that take at least this long are reported for the slow log."""
     busy_s: float = 0.0
