@@ -147,7 +147,7 @@ class DataDirectory:
         found = manifest.inspect(config.dir, stored.map, config.node)
         make_directory(config.dir, disk)
         held = [shard for shard in topology.shards_of(config.node) if shard.tokens]  # the others have no data to lose
-        journal = open_journal(config, held, disk, has_changed=stored.map.has_changed)
+        journal = open_journal(config, held, disk, clock=clock, tunables=tunables, has_changed=stored.map.has_changed)
         try:
             mark = partial(shard_count.mark, config.dir, len(topology.live_shards), disk)
             maps = MapStore(config.dir, stored, configured, disk, mark, config.node)

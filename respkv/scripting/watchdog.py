@@ -22,12 +22,13 @@ EXIT_STATUS: Final = 70
 
 
 class Watchdog:
-    """A thread that exits the process when Lua runs for `HANG_S` without returning to Python.
+    """A thread that exits the process when Lua runs for `hang_s` without returning to Python.
 
     It measures CPU time, so a process that is merely not scheduled does not count as hanging.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, hang_s: float = HANG_S) -> None:
+        self._hang_s = hang_s
         self.transitions = 0
         """Incremented whenever control enters or leaves Lua, so it is odd while Lua is running."""
         threading.Thread(target=self._watch, daemon=True, name="watchdog").start()
@@ -38,6 +39,6 @@ class Watchdog:
             time.sleep(POLL_INTERVAL_S)
             if self.transitions != seen or not self.transitions % 2:
                 seen, since = self.transitions, time.process_time()
-            elif time.process_time() - since > HANG_S:
-                log.error("script_hangs", seconds=HANG_S, consequence="the process exits")
+            elif time.process_time() - since > self._hang_s:
+                log.error("script_hangs", seconds=self._hang_s, consequence="the process exits")
                 os._exit(EXIT_STATUS)

@@ -32,7 +32,6 @@ from typing import Any
 
 from respkv import errors
 from respkv.cluster.topology import Shard
-from respkv.raft.clock import Clock as GlobalClock
 from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
@@ -131,7 +130,7 @@ class ShardHandle:
         pace: BatchPacer | None = None,
     ) -> None:
         clock = clock if now is None else Clock(now, clock.unix_s)
-        now = clock.now
+        self._now = clock.now
         self.shard = shard.id
         self.clock = clock
         self.tunables = tunables
@@ -149,9 +148,9 @@ class ShardHandle:
         self._commands_taken = 0  # the sum of what `take_command_counts` has returned
 
         self.state = state = LocalState(None)
-        self.batcher = batcher = Batcher(now, self._on_first_write, owner=self)
+        self.batcher = batcher = Batcher(clock, tunables, self._on_first_write, owner=self)
         self._epochs = SlotEpochs(batcher, state)
-        self.leadership = leadership = LeaderHint(shard, node)
+        self.leadership = leadership = LeaderHint(shard, node, clock)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send)
         self.reads = reads = Reads(batcher, inflight, leadership, state, hooks, send=send, wake=wake)
@@ -165,7 +164,8 @@ class ShardHandle:
             hooks,
             send=send,
             query_locally=lambda query: self._outcome_server.report(node, query, self.group),
-            now=now,
+            clock=clock,
+            tunables=tunables,
         )
         self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send)
         self.requests = ForwardServer(
@@ -221,7 +221,7 @@ class ShardHandle:
             self.reads,
             state,
             hooks=self.hooks,
-            pace=pace or BatchPacer(),
+            pace=pace or BatchPacer(self._now),
             leadership=self.leadership,
             wake=wake,
             set_busy=partial(self.refuse, "shard"),
@@ -358,7 +358,7 @@ class ShardHandle:
     @property
     def serves_reads(self) -> bool:
         """Whether a read may be answered locally now: the leader lease holds and no earlier read waits."""
-        return self.lease.lease_until > GlobalClock.now() and not self.reads
+        return self.lease.lease_until > self._now() and not self.reads
 
     def _on_first_write(self) -> None:
         if len(self.inflight.proposals) < IN_FLIGHT_MAX:  # otherwise `wake` is called when an entry completes
@@ -374,7 +374,7 @@ class ShardHandle:
 
     def tick(self) -> None:
         """Fails overdue batches and reads, and triggers retries. Call it a few times per second."""
-        now = self.batcher.now()
+        now = self._now()
         self.leadership.review()
         if self.leader_role is not None:
             self.leader_role.tick()

@@ -21,23 +21,30 @@ from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
 from respkv.storage import Bitcask
 from respkv.storage.record import encode_puts
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from tests.support.clock import ManualTime
 from tests.support.engines import open_test_engine
 
 T = 1_700_000_000_000
 
 
 class Leader:
-    """One replica's state machine with a test-controlled clock. `entries` is the log that all replicas share."""
+    """One replica's state machine. `entries` is the log that all replicas share.
 
-    def __init__(self, path: Path, entries: list[bytes] | None = None) -> None:
+    The test sets the time of day, `now_ms`, and advances the monotonic clock, `time`.
+    """
+
+    def __init__(self, path: Path, entries: list[bytes] | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> None:
         self.path = path
         self.now_ms = T
+        self.time = ManualTime()
+        self.tunables = tunables
         self.entries = [] if entries is None else entries
         self.open()
 
     def open(self) -> None:
-        self.engine = open_test_engine(self.path, segment_bytes=1 << 20, cache_bytes=100_000)
-        self.machine = Machine(self.engine, self.unix_ms)
+        self.engine = open_test_engine(self.path, segment_bytes=1 << 20, cache_bytes=100_000, tunables=self.tunables)
+        self.machine = Machine(self.engine, self.unix_ms, self.time.clock)
 
     def unix_ms(self) -> int:
         return self.now_ms
@@ -139,7 +146,7 @@ def corrupt_on_disk(cask: Bitcask, value: bytes) -> None:
 
 
 @contextmanager
-def leading(path: Path, entries: list[bytes] | None = None) -> Iterator[Leader]:
-    leader = Leader(path, entries)
+def leading(path: Path, entries: list[bytes] | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> Iterator[Leader]:
+    leader = Leader(path, entries, tunables)
     yield leader
     leader.engine.close()

@@ -39,7 +39,7 @@ LONG_TIMEOUTS = {
     "tracking_ready_timeout_s": 20.0,  # CLIENT TRACKING replies early, and a full invalidation follows
     "tracking_silence_s": 20.0,  # tracking clients get a full invalidation
     "acks_timeout_s": 20.0,  # WAIT counts no followers
-    "respkv.shard.cross_shard.participant.SETTLE_OVERDUE_S": 20.0,  # INFO misses the last cross-shard write
+    "cross_shard_settle_overdue_s": 20.0,  # INFO misses the last cross-shard write
 }
 _SERVER = [sys.executable, "-m", "tests.support.with_constants", json.dumps(LONG_TIMEOUTS), "server"]
 

@@ -44,7 +44,6 @@ from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
-from respkv.shard.protocol.large_values import LARGE_BYTES
 from respkv.storage.errors import Damaged
 
 _UNLIMITED: Final = 1 << 62
@@ -122,6 +121,7 @@ class BatchedRoute:
         self._timekeeper = timekeeper
         self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
+        self._large_bytes = router.handles[0].tunables.large_value_bytes
 
     def resolve(self, commands: list[list[bytes]]) -> list[KeyedCommand | None]:
         """Returns the `KeyedCommand` for each command, or None for one that this route does not handle."""
@@ -311,7 +311,7 @@ class BatchedRoute:
             if command.key_index == _SCRIPT_KEY_INDEX and self._router.only_handle is None:
                 break
             is_plain_set = command.spec is _SET and len(args) == 3
-            is_large = is_plain_set and len(args[2]) >= LARGE_BYTES  # submitted alone, so that it is not copied
+            is_large = is_plain_set and len(args[2]) >= self._large_bytes  # submitted alone, so that it is not copied
             if target is None:
                 if not (command.spec.is_write or has_writes_in_flight(connection, batch, handle)):
                     return handle.serves_reads and self._read_next(batch, command, args)
@@ -355,7 +355,7 @@ class BatchedRoute:
         keys = list(map(_KEY, commands))
         if max(map(len, keys)) > KEY_BYTES_MAX or (min(keys) < UNRESERVED and not session.database):
             return False
-        if batch.size >= LARGE_BYTES and not is_plain:
+        if batch.size >= self._large_bytes and not is_plain:
             return False
         indexes: dict[ShardHandle, list[int]] = {}
         if router.only_handle is not None:

@@ -60,6 +60,10 @@ class Shards(Protocol):
     def owning(self) -> Sequence[int]:
         """The shards that own slots."""
 
+    @property
+    def copied_bytes_max(self) -> int:
+        """The limit on the values that the command may copy from other shards."""
+
     def wait(self) -> None:
         """Waits until every submitted command has its reply."""
 
@@ -117,7 +121,7 @@ def _with_copies(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[b
     copied = [shards.submit(shard, step_args(CopyOut(own))) for shard, own in sources.items() if shard != home]
     shards.wait()
     copies = [(key, payload, at_ms) for reply in copied for key, payload, at_ms in _checked(reply)]
-    check_copied(sum(len(payload) for _, payload, _ in copies))
+    check_copied(sum(len(payload) for _, payload, _ in copies), shards.copied_bytes_max)
     return _execute_on(shards, home, args, keys, copies)
 
 

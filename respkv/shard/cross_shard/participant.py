@@ -69,7 +69,6 @@ from respkv.storage.errors import Damaged
 log = structlog.get_logger()
 
 ASK_AFTER_TICKS: Final = 3  # a prepared shard asks for the outcome once the coordinator has been silent for this long
-SETTLE_OVERDUE_S: Final = 2.0  # a shard that has been prepared for this long is stalled, or its round is very large
 OFFER_TICKS: Final = 3  # for how long a shard holds back its writes for a round that a slow command has turned away
 
 
@@ -150,7 +149,8 @@ class Participant:
         self._home = home
         self._send = send
         self._stats = stats
-        self._now: Callable[[], float] = handle.batcher.now
+        self._now = handle.clock.now
+        self._tunables = handle.tunables
         self._part: _Part | None = None  # the round that holds the shard
         self._next: _Part | None = None  # the round that waits for it
         self._proposed_before = -1  # `LeaderRole.proposed` at the end of the last round
@@ -171,7 +171,9 @@ class Participant:
     def is_about_to_apply(self) -> bool:
         """Whether a round has committed, and this shard is expected to apply its writes within moments."""
         part = self._part
-        return part is not None and bool(part.is_committed) and self._machine.locks.held_s < SETTLE_OVERDUE_S
+        if part is None or not part.is_committed:
+            return False
+        return self._machine.locks.held_s < self._tunables.cross_shard_settle_overdue_s
 
     # -- called by the leader role
 
@@ -275,7 +277,7 @@ class Participant:
             part.result = result = machine.run(now_ms, [Ops([[PARTICIPATE_OP]])])
             if result.changes.value_bytes >= SLOW_BYTES:
                 self._before_large_step(part)
-            intent = Intent(part.round, written(result.changes.batch.columns()), served_origins(result))
+            intent = Intent(part.round, written(result.changes.batch.columns()), served_origins(result, self._tunables))
         except CommandAborted as aborted:
             self._fail(part, aborted.reply)
         except CommandHitCorruption as hit:

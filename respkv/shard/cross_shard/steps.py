@@ -36,8 +36,6 @@ from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of, sent_by
 from respkv.shard.state.cross_shard_hooks import LocalShard
 
-COPIED_BYTES_MAX = 64 << 20
-"""The limit on the values that one command may copy from other shards."""
 _MANY_KEYS_BYTES: Final = 32 << 10  # a smaller request is not examined by `names_many_keys`
 
 Copy = tuple[bytes, bytes, int]
@@ -181,23 +179,23 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callab
         return error.with_traceback(None)
 
 
-def check_copied(size: int) -> None:
-    """Raises `Ended` if a command may not copy `size` bytes from other shards."""
-    if size > COPIED_BYTES_MAX:
-        raise Ended(errors.copy_too_large(COPIED_BYTES_MAX))
+def check_copied(size: int, bytes_max: int) -> None:
+    """Raises `Ended` if the `size` bytes that a command copies from other shards exceed `bytes_max`."""
+    if size > bytes_max:
+        raise Ended(errors.copy_too_large(bytes_max))
 
 
 def _copy_out(db: Db, keys: list[bytes]) -> list[Reply]:
     copies: list[Reply] = []
-    size = 0
+    size, bytes_max = 0, db.tunables.cross_shard_copy_bytes_max
     for key in keys:
         db.suspender.check()
         if not db.exists(key):
             continue
         if db.type_of(key) == STRING:
-            check_copied(size + (db.string_length(key) or 0))
-        elif (value := db.any_collection(key)) is not None and value.is_larger_than(COPIED_BYTES_MAX - size):
-            check_copied(COPIED_BYTES_MAX + 1)
+            check_copied(size + (db.string_length(key) or 0), bytes_max)
+        elif (value := db.any_collection(key)) is not None and value.is_larger_than(bytes_max - size):
+            check_copied(bytes_max + 1, bytes_max)
         payload, at_ms = payload_of(db, key), db.expire_at_ms(key)
         if payload is not None:  # otherwise all fields of the hash have expired
             size += len(payload)

@@ -48,6 +48,7 @@ class CrossShardTransaction:
     def __init__(self, local: LocalShard, ownership: Ownership, coordinator: Coordinator, position: int) -> None:
         self.ownership = ownership
         self.suspender = local.db.suspender
+        self.tunables = local.db.tunables
         self.used: set[int] = set()
         self._local = local
         self._coordinator = coordinator
@@ -171,6 +172,10 @@ class _ClientShards:
     @property
     def owning(self) -> tuple[int, ...]:
         return self.transaction.ownership.owning
+
+    @property
+    def copied_bytes_max(self) -> int:
+        return self.transaction.tunables.cross_shard_copy_bytes_max
 
     def shard_of(self, key: bytes) -> int:
         return self.transaction.ownership.shard_of(key)

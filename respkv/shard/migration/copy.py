@@ -22,17 +22,12 @@ from respkv.shard.state.migration import SLOW_PART_BYTES
 from respkv.storage.engine import Engine
 from respkv.storage.record import CLEAR_FIELD, Columns
 
-PART_ROWS = 512
 PART_BYTES = 256 << 10
-LARGE_BYTES = 1 << 20
-"""A larger key gets a part of its own or, if it is a string, one part per chunk."""
 FINAL_ROWS = 4096
 FINAL_BYTES = 4 << 20
 """A handover is refused if more than about this much remains to be copied."""
 PASSES_MAX: Final = 10
 """After this many passes, an attempt is ready even if writes or flushes outpace it. It catches up in their pause."""
-PROBED_PAGES_MAX = 1024
-"""Page numbers up to this one are looked up one by one. Collections with higher ones need a scan of all pages."""
 
 
 class SlotCopy:
@@ -55,6 +50,8 @@ class SlotCopy:
         self.parts = self.copied_keys = self.copied_bytes = 0
         self.is_ready = self.is_void = False
         self._engine = engine
+        self._tunables = engine.tunables
+        self._part_rows = engine.tunables.migration_part_rows
         self._announce_stall = announce_stall
         self._slot_set = slot_set(slots)
         self._buckets = self._slot_set.whole_buckets | self._slot_set.shared_buckets | {PARTS_BUCKET}
@@ -112,7 +109,7 @@ class SlotCopy:
     @property
     def has_backlog(self) -> bool:
         """Whether the next part should follow at once."""
-        return self.is_scanning or self._large is not None or bool(self._queue) or len(self._dirty) >= PART_ROWS
+        return self.is_scanning or self._large is not None or bool(self._queue) or len(self._dirty) >= self._part_rows
 
     @property
     def has_changes(self) -> bool:
@@ -130,11 +127,11 @@ class SlotCopy:
         if self._large is not None:
             self._read_large(self._large, part)
         else:
-            if len(self._queue) < PART_ROWS and self._purge is None:
+            if len(self._queue) < self._part_rows and self._purge is None:
                 self._refill()
             part.purge = self._purge
             if part.purge is None:
-                part.rows = self._read_queue(PART_ROWS, PART_BYTES, LARGE_BYTES)
+                part.rows = self._read_queue(self._part_rows, PART_BYTES, self._tunables.migration_large_key_bytes)
         if not self.is_scanning and (not self.has_backlog or self._passes >= PASSES_MAX):
             self.is_ready = True
         self._unacknowledged = part.rows
@@ -225,7 +222,7 @@ class SlotCopy:
 
     def _queue_pages(self, family: bytes, last: int) -> None:
         """Schedules the pages of a collection whose root has been read for the first time."""
-        if last > PROBED_PAGES_MAX:
+        if last > self._tunables.migration_probed_pages_max:
             self._unscanned.add(family)
             return
         keys = (part_key(family, number) for number in range(1, last + 1))

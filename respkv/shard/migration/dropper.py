@@ -22,8 +22,6 @@ from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 
-DROP_KEYS = 512
-"""The maximum number of keys that one request deletes."""
 _SWEEP_STEPS: Final = 4  # steps of the search for orphans per request
 
 Requests = Iterator[list[bytes]]
@@ -31,9 +29,10 @@ Requests = Iterator[list[bytes]]
 
 def _requests(engine: Engine, record: SlotRecord) -> Requests:
     """Yields the operations that complete the drop. Each must be committed before the next one is built."""
+    keys_max = engine.tunables.migration_delete_keys
     for keys in slot_set(record.dropping).scan(engine):
-        for start in range(0, max(1, len(keys)), DROP_KEYS):
-            yield request_args(DropKeys(keys[start : start + DROP_KEYS]))
+        for start in range(0, max(1, len(keys)), keys_max):
+            yield request_args(DropKeys(keys[start : start + keys_max]))
     yield request_args(DropKeys([]))  # it executes only after the last deletion is applied
     steps = Orphans(engine, set()).find()
     while found := list(islice(steps, _SWEEP_STEPS)):

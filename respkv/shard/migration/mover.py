@@ -64,7 +64,7 @@ class Mover:
     def __init__(self, handle: ShardHandle, handle_of: Callable[[int], ShardHandle | None]) -> None:
         self._handle = handle
         self._handle_of = handle_of
-        self._throttle = Throttle()
+        self._throttle = Throttle(handle.clock)
         self._dropper = Dropper(handle, self._throttle)
         self._sender: Sender | None = None
         self._sender_for: tuple[Move, Machine] | None = None

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from respkv.raft.clock import NEVER, Clock
+from respkv.raft.clock import NEVER
+from respkv.system.clock import Clock
 
 BUSY_COMMANDS_PER_S = 100
 """A shard that receives at least this many commands per second is throttled."""
@@ -25,7 +26,8 @@ INTERVAL_S_MAX: Final = 0.2
 class Throttle:
     """Decides when one shard's next request may start. One request is in flight at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._now = clock.now
         self._is_busy = False
         self._window_began_at = NEVER
         self._commands_before = 0
@@ -33,20 +35,20 @@ class Throttle:
 
     def observe(self, commands: int) -> None:
         """Takes the number of client commands that the shard has received so far. Call it on every tick."""
-        now = Clock.now()
+        now = self._now()
         if (elapsed_s := now - self._window_began_at) >= WINDOW_S:
             self._is_busy = commands - self._commands_before >= BUSY_COMMANDS_PER_S * elapsed_s
             self._window_began_at, self._commands_before = now, commands
 
     @property
     def is_resting(self) -> bool:
-        return self._is_busy and Clock.now() < self._resumes_at
+        return self._is_busy and self._now() < self._resumes_at
 
     def begin_request(self) -> None:
-        self._request_began_at = Clock.now()
+        self._request_began_at = self._now()
 
     def end_request(self) -> None:
         if self._is_busy:
             began_at = self._request_began_at
-            resumes_at = max(self._resumes_at, began_at - BURST_S) + (Clock.now() - began_at) / BUSY_SHARE
+            resumes_at = max(self._resumes_at, began_at - BURST_S) + (self._now() - began_at) / BUSY_SHARE
             self._resumes_at = min(resumes_at, began_at + INTERVAL_S_MAX)

@@ -19,9 +19,11 @@ from itertools import repeat
 from typing import Any
 
 from respkv.reply import Reply, RespError
-from respkv.shard.protocol.large_values import LARGE_BYTES, split_columns
+from respkv.shard.protocol.large_values import split_columns
 from respkv.shard.protocol.runs import Ops, Puts, Run
 from respkv.storage.record import encode_puts
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
 
@@ -309,7 +311,7 @@ class Batcher:
     """
 
     def __init__(
-        self, now: Callable[[], float], on_first_write: Callable[[], None] = lambda: None, owner: object = None
+        self, clock: Clock, tunables: Tunables, on_first_write: Callable[[], None] = lambda: None, owner: object = None
     ) -> None:
         self.owner = owner
         self._on_first_write = on_first_write
@@ -321,7 +323,8 @@ class Batcher:
         self.timeout_s = 5.0
         self.slot_epoch = 0  # of this shard, in the map by which this node routes commands
         self.size = 0  # of the open batch, in bytes
-        self.now = now
+        self.now = clock.now
+        self.tunables = tunables
         self._runs: list[Run] = []
         self._ops: list[list[bytes]] | None = None  # the commands of the last run, while it can be extended
         self._sinks: list[Sink] = []
@@ -389,10 +392,11 @@ class Batcher:
         slots, keys, values = self.slots, self.keys, self.values
         self.slots, self.keys, self.values = [], [], []
         self._ops = None
-        if max(map(len, values)) < LARGE_BYTES:
+        large_bytes = self.tunables.large_value_bytes
+        if max(map(len, values)) < large_bytes:
             self._runs.append(Puts(slots, keys, *encode_puts(keys, values)))
             return
-        runs, body = split_columns(slots, keys, values)
+        runs, body = split_columns(slots, keys, values, large_bytes)
         self._runs += runs
         self._body += body
         self.size += sum(map(len, body))

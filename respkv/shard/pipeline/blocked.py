@@ -339,7 +339,7 @@ class BlockedClients:
         if result is None or machine is None:
             return
         for (node, number), reply in result.served:
-            machine.wait_queues.note(machine.applied, (node, number), encode_replies([reply]))
+            machine.wait_queues.note(machine.applied, (node, number), encode_replies([reply], self._batcher.tunables))
             if node == self._node:
                 self.served(number, reply)
             else:

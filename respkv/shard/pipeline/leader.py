@@ -35,7 +35,7 @@ from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderHint
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
-from respkv.shard.protocol.large_values import LARGE_BYTES, in_chunks
+from respkv.shard.protocol.large_values import in_chunks
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
@@ -43,29 +43,32 @@ from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
+from respkv.tunables import Tunables
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
 NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow run after this long, and then once a second
 HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
 
 
-def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
+def _propose_changes(
+    group: Group, now_ms: int, origins: list[Origin], changes: Changes, large_bytes: int
+) -> tuple[int, Columns | None]:
     """Proposes the records of a run.
 
     `changes` holds them, `now_ms` is the entry's timestamp, and `origins` are the replies that the entry carries to
-    other nodes and to blocked clients. Returns the entry's index and its records. The records are None if they are
-    large and are proposed in chunks.
+    other nodes and to blocked clients. Returns the entry's index and its records. The records are None if they
+    exceed `large_bytes` and are proposed in chunks.
     """
-    if changes.value_bytes <= LARGE_BYTES:
+    if changes.value_bytes <= large_bytes:
         columns = changes.batch.columns()
         return group.propose(encode_entry(now_ms, origins, [written(columns)])), columns
     columns, body = in_chunks(*changes.batch.in_parts())
     return group.propose_large(body, encode_entry(now_ms, origins, [written(columns)])[1:]), None
 
 
-def served_origins(result: Result) -> list[Origin]:
+def served_origins(result: Result, tunables: Tunables) -> list[Origin]:
     """Returns the replies that a run produced for blocked clients (BLPOP and similar), encoded for its log entry."""
-    return [Origin(node, -number, encode_replies([reply])) for (node, number), reply in result.served]
+    return [Origin(node, -number, encode_replies([reply], tunables)) for (node, number), reply in result.served]
 
 
 def _may_stop(batches: list[ClientBatch], count: int) -> bool:
@@ -109,6 +112,7 @@ class LeaderRole:
         self.proposed = 0
         self._group = group
         self._batcher = batcher
+        self._tunables = batcher.tunables
         self._inflight = inflight
         self._reads = reads
         self._state = state
@@ -355,7 +359,7 @@ class LeaderRole:
         `origins` has the replies that the entry carries to blocked clients. `result` is that of the run which wrote
         `columns`, if any.
         """
-        is_large = len(columns.records) > LARGE_BYTES
+        is_large = len(columns.records) > self._tunables.large_value_bytes
         if is_large:  # replicas write it to their data files on another thread
             head = encode_entry(now_ms, origins, [written(columns._replace(records=b""))])[1:]
             index = self._group.propose_large(Body([len(columns.records)], [columns.records]), head)
@@ -377,9 +381,11 @@ class LeaderRole:
         if result is None:
             return
         origins = self._origins(batches)
-        origins += served_origins(result)
+        origins += served_origins(result, self._tunables)
         try:
-            index, columns = _propose_changes(self._group, now_ms, origins, result.changes)
+            index, columns = _propose_changes(
+                self._group, now_ms, origins, result.changes, self._tunables.large_value_bytes
+            )
         except Damaged:  # a patched string had to be read whole; without patches the next run finds the command
             self._machine.discard_run()
             self._machine.db.patches = False
@@ -547,7 +553,7 @@ class LeaderRole:
         query. Replies that are too large are omitted; that node then waits for the leader's response.
         """
         return [
-            Origin(batch.origin, batch.request, encode_replies(batch.replies))
+            Origin(batch.origin, batch.request, encode_replies(batch.replies, self._tunables))
             for batch in batches
             if batch.origin is not None
         ]

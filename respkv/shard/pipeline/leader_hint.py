@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import structlog
 
 from respkv.cluster.topology import Shard
-from respkv.raft.clock import Clock
 from respkv.raft.group import Group
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -34,12 +34,13 @@ class LeaderHint:
         is_shard_removed: the shard was removed from the cluster, so it will never have a leader again.
     """
 
-    def __init__(self, shard: Shard, node: str) -> None:
+    def __init__(self, shard: Shard, node: str, clock: Clock) -> None:
         self.shard = shard.id
         self.replicas = shard.replicas
         self.is_shard_removed = False
         self.lease: Group | NoLease = NoLease()
         self._node = node
+        self._now = clock.now
         self._candidates = shard.replicas  # the nodes to ask for the leader, in order
         self._local: Group | None = None
         self._group: Group | None = None  # `_local` while this node follows its log
@@ -108,7 +109,7 @@ class LeaderHint:
     @property
     def has_lease(self) -> bool:
         """Whether this node holds the leader lease, so that it may serve linearizable reads from its applied state."""
-        return self.lease.lease_until > Clock.now()
+        return self.lease.lease_until > self._now()
 
     @property
     def term(self) -> int:

@@ -12,8 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from respkv.raft.clock import Clock
-
 HOLD_MAX_S: Final = 0.0005
 TRUSTED: Final = 15
 _NEW_WRITES_MIN: Final = 2  # an iteration that adds fewer writes than this counts as adding none
@@ -22,7 +20,7 @@ _NEW_WRITES_MIN: Final = 2  # an iteration that adds fewer writes than this coun
 class BatchPacer:
     """Decides for all shards of a node whether unproposed batches wait for another loop iteration (`holds`)."""
 
-    def __init__(self, now: Callable[[], float] = Clock.now) -> None:
+    def __init__(self, now: Callable[[], float]) -> None:
         self.holds = False
         self._now = now
         self._batched = 0

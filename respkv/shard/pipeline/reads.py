@@ -31,7 +31,6 @@ import structlog
 
 from respkv import errors
 from respkv.keyspace.values import ChangeInFlight, ReadNeedsLog
-from respkv.raft.clock import Clock
 from respkv.raft.group import Group
 from respkv.reply import LargeBulk, Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish
@@ -72,7 +71,7 @@ class Read:
     caller: Caller
     token: int
     args: list[bytes]
-    asked_at: float  # `Clock.now()` at its arrival
+    asked_at: float  # the time of its arrival
     deadline: float
     slot_epoch: int = 0
     deferred_at: int = -1  # the applied index at which it last had to wait for the entry in flight
@@ -208,8 +207,8 @@ class Reads:
             finish(caller)
 
     def _read(self, caller: Caller, token: int, args: list[bytes]) -> Read:
-        batcher = self._batcher
-        return Read(caller, token, args, Clock.now(), batcher.now() + batcher.timeout_s, batcher.slot_epoch)
+        batcher, now = self._batcher, self._batcher.now()
+        return Read(caller, token, args, now, now + batcher.timeout_s, batcher.slot_epoch)
 
     def wait(self, caller: Caller, token: int, args: list[bytes], slot_epoch: int | None = None) -> None:
         """Queues a read-only command that cannot be answered now. `slot_epoch` defaults to this node's."""
@@ -276,9 +275,9 @@ class Reads:
         if self._leadership.has_lease:
             self._serve_until(float("inf"), machine)
             return
-        confirmed = group.confirmed if self._leadership.is_replicated else Clock.now()
+        confirmed = group.confirmed if self._leadership.is_replicated else self._batcher.now()
         if any(read.asked_at > max(confirmed, self._asked_at) for read in self.waiting):
-            self._asked_at = Clock.now()
+            self._asked_at = self._batcher.now()
             group.confirm()
         self._serve_until(confirmed, machine)
 

@@ -6,8 +6,8 @@ followed by the MessagePack array `[now_ms, origins, writes]`:
 - `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.cluster.codec`, and
-  is empty if it would exceed `REPLIES_BYTES_MAX`. `request` is the number that `node` gave the request. If the entry
-  completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
+  is empty if it would exceed `entry_replies_bytes_max`. `request` is the number that `node` gave the request. If the
+  entry completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
 - `writes`: storage records in *columns* (parallel lists), as `[0, buckets, keys, sizes, records, fields]`
   (`storage.batch.Columns`). A bucket is the storage engine's group for a key, usually its hash slot. `records` is the
   concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker for a
@@ -31,10 +31,10 @@ from respkv.reply_limit import ELEMENT_BYTES, size_of
 from respkv.shard.protocol.runs import Puts
 from respkv.storage.batch import Columns
 from respkv.storage.record import OVERHEAD_BYTES
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 FORMAT: Final = 2
 """The version of the entry format. All replicas of a shard must use the same one."""
-REPLIES_BYTES_MAX: Final = 64 << 10
 _MARK: Final = b"\0\x93"  # the zero byte, and MessagePack's header for an array of three
 
 
@@ -106,12 +106,13 @@ def columns_of(writes: Sequence[Written | Puts]) -> Columns:
     )
 
 
-def encode_replies(replies: list[Any]) -> bytes:
+def encode_replies(replies: list[Any], tunables: Tunables = DEFAULT_TUNABLES) -> bytes:
     """Encodes replies for `Origin.replies`. Returns empty bytes if there are no replies or they are too large."""
-    if not replies or size_of(replies) > (1 + ELEMENT_BYTES) * REPLIES_BYTES_MAX:  # an element needs at least a byte
+    bytes_max = tunables.entry_replies_bytes_max
+    if not replies or size_of(replies) > (1 + ELEMENT_BYTES) * bytes_max:  # an element needs at least a byte
         return b""
     encoded = codec.encode(replies)
-    return encoded if len(encoded) <= REPLIES_BYTES_MAX else b""
+    return encoded if len(encoded) <= bytes_max else b""
 
 
 def decode_replies(encoded: bytes, count: int) -> list[Any] | None:

@@ -1,9 +1,9 @@
 """Handles large values without ever copying one as a whole.
 
-A batch of commands consists of segments called *runs*. A plain SET (without options) of `LARGE_BYTES` or more becomes a
-`LargePut` run of its own. The values of all such runs in a batch are the batch's *body*, which is a list of byte
-strings called *parts*. The body travels next to the runs and is written to the Raft log and to storage piece by piece.
-A log entry with such a body is a *chunked* entry.
+A batch of commands consists of segments called *runs*. A plain SET (without options) of `large_value_bytes` or more
+becomes a `LargePut` run of its own. The values of all such runs in a batch are the batch's *body*, which is a list of
+byte strings called *parts*. The body travels next to the runs and is written to the Raft log and to storage piece by
+piece. A log entry with such a body is a *chunked* entry.
 """
 
 from __future__ import annotations
@@ -25,19 +25,21 @@ Slices = Generator[Callable[[], None], None, None]
 Offload = Callable[[Job, Done], Wait]
 
 LARGE_BYTES = 1 << 20
-LARGE_READ_BYTES = 4 << 20  # a GET of a value of at least this size is answered in pieces
+LARGE_READ_TIMES = 4  # a GET of a value of at least this multiple of `large_value_bytes` is answered in pieces
 
 
-def split_columns(slots: list[int], keys: list[bytes], values: list[bytes]) -> tuple[list[Run], list[bytes]]:
+def split_columns(
+    slots: list[int], keys: list[bytes], values: list[bytes], large_bytes: int
+) -> tuple[list[Run], list[bytes]]:
     """Converts plain SETs to runs, with a separate run for each large value. Returns the runs and their body.
 
-    The arguments are parallel lists with the hash slot, key and value of each SET.
+    The lists are parallel, with the hash slot, key and value of each SET. A large value has at least `large_bytes`.
     """
     runs: list[Run] = []
     body: list[bytes] = []
     start = 0
     for position, value in enumerate(values):
-        if len(value) >= LARGE_BYTES:
+        if len(value) >= large_bytes:
             runs += _small_puts(slots[start:position], keys[start:position], values[start:position])
             runs.append(LargePut(slots[position], keys[position], len(value)))
             body.append(value)

@@ -11,7 +11,6 @@ point-in-time snapshot of the buckets.
 from __future__ import annotations
 
 import struct
-import time
 from collections.abc import Iterator
 from hashlib import sha1
 from typing import Final
@@ -101,10 +100,11 @@ class ChecksumJob:
     def advance(self, budget_s: float) -> None:
         """Continues computing the checksum for about `budget_s` seconds."""
         assert self.checksum is not None
-        deadline = time.perf_counter() + budget_s
+        now = self.replica.group.clock.now
+        deadline = now() + budget_s
         try:
             for _ in self.checksum.steps:
-                if time.perf_counter() >= deadline:
+                if now() >= deadline:
                     return
         except Damaged:  # the engine has reported it to the replica, which repairs itself
             self.finish("its data files are corrupt")

@@ -7,7 +7,6 @@ most commands arrive. `respkv.raft.elections` carries out a transfer. A degraded
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -28,17 +27,15 @@ PLACEMENT_LAG_ENTRIES: Final = 1000  # a follower that lags by this much is not 
 class LeaderTransfers:
     """Decides when a replica that leads transfers its leadership, and to which node."""
 
-    def __init__(
-        self, shard: Shard, node: str, group: Group, handle: ShardHandle, role: LeaderRole, now: Callable[[], float]
-    ) -> None:
-        self.placement = Placement(shard.replicas)
+    def __init__(self, shard: Shard, node: str, group: Group, handle: ShardHandle, role: LeaderRole) -> None:
+        self.placement = Placement(shard.replicas, handle.tunables)
         self._shard = shard
         self._node = node
         self._group = group
         self._handle = handle
         self._role = role
-        self._now = now
-        self._elected_at = self._retry_at = now()
+        self._now = group.clock.now
+        self._elected_at = self._retry_at = self._now()
 
     def follow(self, shard: Shard) -> None:
         """Takes the shard's new list of replicas from `shard`, after the cluster topology has changed."""
@@ -51,11 +48,11 @@ class LeaderTransfers:
         self._handle.take_command_counts()
         self.placement.begin(self._node, self._group.elections.transferred_by, self._elected_at)
 
-    def place_leader(self, min_tenure_s: float, *, follow_clients: bool) -> None:
+    def place_leader(self, *, follow_clients: bool) -> None:
         """Transfers leadership to the node that `Placement` chooses.
 
-        The transfer waits until that node has caught up, this replica has led for `min_tenure_s`, and no slow command
-        is still executing here. Without `follow_clients`, the shard's first replica is always chosen.
+        The transfer waits until that node has caught up, this replica has led for `placement_tenure_min_s`, and no
+        slow command is still executing here. Without `follow_clients`, the shard's first replica is always chosen.
         """
         group, placement, now = self._group, self.placement, self._now()
         if not group.leader or group.transferring is not None or self._role.is_suspended:
@@ -65,7 +62,7 @@ class LeaderTransfers:
         elif placement.is_due(now):
             placement.sample(self._handle.take_command_counts(), now)
         target = placement.target
-        if now - self._elected_at < min_tenure_s or placement.is_backing_off(now):
+        if now - self._elected_at < self._handle.tunables.placement_tenure_min_s or placement.is_backing_off(now):
             return
         if self._is_fit(target):
             event = "leadership_returned" if target == self._shard.replicas[0] else "leadership_follows_clients"

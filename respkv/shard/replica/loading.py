@@ -7,12 +7,12 @@ runs in short slices with pauses, which leave the GIL to the event loop and the 
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from respkv.storage.engine import Engine
+from respkv.system.clock import Clock
 from respkv.system.threads import SLICE_PAUSE_S, Worker
 
 SWITCH_INTERVAL_S: Final = 0.0002
@@ -42,14 +42,21 @@ class EngineLoader:
     """
 
     def __init__(
-        self, worker: Worker, open_engine: OpenEngine, done: Callable[[Engine | BaseException], None], transfer_s: float
+        self,
+        worker: Worker,
+        open_engine: OpenEngine,
+        done: Callable[[Engine | BaseException], None],
+        transfer_s: float,
+        clock: Clock,
     ) -> None:
         self._open_engine = open_engine
+        self._now = clock.now
+        self._sleep = worker.sleep
         self._done: Callable[[Engine | BaseException], None] | None = done
         self._engine: Engine | None = None
         self._has_started = False
-        self._slice_ends_at = time.monotonic() + SLICE_S
-        self._paced_until = time.monotonic() + PACED_SHARE * transfer_s
+        self._slice_ends_at = self._now() + SLICE_S
+        self._paced_until = self._now() + PACED_SHARE * transfer_s
         self._wait = worker.submit_slow(self._open, self._on_opened)
 
     def _open(self) -> None:
@@ -67,9 +74,9 @@ class EngineLoader:
     def _pause(self) -> None:
         if self._done is None:
             raise _Cancelled
-        if self._slice_ends_at <= time.monotonic() < self._paced_until:
-            time.sleep(SLICE_PAUSE_S)
-            self._slice_ends_at = time.monotonic() + SLICE_S
+        if self._slice_ends_at <= self._now() < self._paced_until:
+            self._sleep(SLICE_PAUSE_S)
+            self._slice_ends_at = self._now() + SLICE_S
 
     def _on_opened(self, error: BaseException | None) -> None:
         result = error or self._engine

@@ -25,14 +25,6 @@ from respkv.storage.engine import BUSY_RUNS, Engine
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
-SYNC_EVERY_S = 10.0
-SYNC_EVERY_BYTES = 8 << 20
-"""Kept small so that each sync is short: clients wait for journal syncs, which go to the same disk."""
-VERIFIED_FOR_S = 5.0
-MEMBERS_CONNECTED_S = 10.0
-"""An entry counts as stored by all members once they have all stayed connected for this long after it was replicated.
-A follower does not know the other members' match indexes, so it can only estimate this. The delay also allows for
-members that do not sync every write and may lose recent entries."""
 KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
 
 
@@ -52,7 +44,6 @@ class ReplicaMaintenance:
         journal: Journal,
         *,
         worker: Worker,
-        now: Callable[[], float],
         on_corruption: Callable[[Damaged], None],
         fatal: Callable[[BaseException], None],
         trimmable: Callable[[int], int],
@@ -65,11 +56,12 @@ class ReplicaMaintenance:
         self._config = config
         self._journal = journal
         self._worker = worker
-        self._now = now
+        self._now = group.clock.now
+        self._tunables = engine.tunables
         self._on_corruption = on_corruption
         self._fatal = fatal
         self._trimmable = trimmable
-        self._synced_at = now()
+        self._synced_at = self._now()
         self._synced_bytes = self._seen_bytes = engine.written_bytes
         self._verified_at = float("-inf")
         self._stored_by_all = 0  # the index up to which all members have the log
@@ -77,8 +69,8 @@ class ReplicaMaintenance:
 
     @property
     def recently_verified(self) -> bool:
-        """Whether all files passed verification within the last `VERIFIED_FOR_S`."""
-        return self._now() - self._verified_at < VERIFIED_FOR_S
+        """Whether all files passed verification within the last `snapshot_verified_for_s`."""
+        return self._now() - self._verified_at < self._tunables.snapshot_verified_for_s
 
     def use(self, engine: Engine) -> None:
         """Switches to the storage engine that replaces the current one after a snapshot or repair. Call `stop`
@@ -121,13 +113,13 @@ class ReplicaMaintenance:
 
     @property
     def _exceeds_sync_bytes(self) -> bool:
-        return self.engine.written_bytes - self._synced_bytes >= SYNC_EVERY_BYTES
+        return self.engine.written_bytes - self._synced_bytes >= self._tunables.data_sync_every_bytes
 
     def _should_sync(self) -> bool:
         if self.engine.synced >= self.engine.applied:
             return False
         shard_log = self.group.log
-        due = self._exceeds_sync_bytes or self._now() - self._synced_at >= SYNC_EVERY_S
+        due = self._exceeds_sync_bytes or self._now() - self._synced_at >= self._tunables.data_sync_every_s
         return due or shard_log.bytes > self._keep_bytes // 2 or self.group.shard in self._journal.pinned()
 
     async def _sync(self, engine: Engine) -> None:
@@ -148,7 +140,7 @@ class ReplicaMaintenance:
     async def _step(self, engine: Engine, task: Callable[[], None] | None) -> None:
         """Runs `task` in the worker thread, or only yields to the event loop if it is None.
 
-        Then syncs the engine if `SYNC_EVERY_BYTES` were written since the last sync.
+        Then syncs the engine if `data_sync_every_bytes` were written since the last sync.
         """
         if task is None:
             await self._worker.pause()
@@ -190,7 +182,7 @@ class ReplicaMaintenance:
             return
         if self._candidate is not None:
             since, index = self._candidate
-            if now - since < MEMBERS_CONNECTED_S:
+            if now - since < self._tunables.members_connected_s:
                 return
             self._stored_by_all = index
         self._candidate = now, min([group.applied, *map(group.matched, group.nodes if group.leader else ())])

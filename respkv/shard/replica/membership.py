@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from respkv.fileio.disk import is_out_of_space
-from respkv.raft.clock import NEVER, Clock
+from respkv.raft.clock import NEVER
 from respkv.raft.configuration import Configuration, Indexed
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
@@ -152,7 +152,7 @@ class Membership:
 
     def tick(self) -> None:
         """Does the periodic work of a leader or a follower. Call it every few tens of milliseconds."""
-        group, now = self._group, Clock.now()
+        group, now = self._group, self._group.clock.now()
         if self._epoch == 1:
             return
         if group.committed_configuration_index != self._committed.at:
@@ -196,7 +196,7 @@ class Membership:
         if group.may_reconfigure and not self.is_step_deferred and group.term == self._led_in:
             step = next_step(self._situation())
             self._is_changing = step is not None
-            self._take(step, Clock.now())
+            self._take(step, group.clock.now())
 
     def _take(self, step: Step | None, now: float) -> None:
         group = self._group

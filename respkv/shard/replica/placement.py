@@ -13,13 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-BUSY_PER_S = 500  # below this command rate, leadership does not follow clients
+from respkv.tunables import Tunables
+
 MOVE_SHARE = 0.75  # the share of commands that attracts leadership to a node
 STAY_SHARE = 0.5  # the share that keeps it there
-SAMPLE_EVERY_S = 1.0
 AGREEING_SAMPLES = 2  # consecutive samples that must agree
-QUIET_S = 5.0  # leadership returns to the preferred replica after this long below `BUSY_PER_S`
-BACKOFF_S = 10.0
 
 
 class Placement:
@@ -28,8 +26,9 @@ class Placement:
     `replicas` are node ids, with the preferred leader first. Times are in seconds of any one clock.
     """
 
-    def __init__(self, replicas: tuple[str, ...]) -> None:
+    def __init__(self, replicas: tuple[str, ...], tunables: Tunables) -> None:
         self.target = replicas[0]
+        self._tunables = tunables
         self._replicas = replicas
         self._followed = False  # `target` was chosen for its clients
         self._next = self.target
@@ -51,19 +50,21 @@ class Placement:
         self._followed = False
         self._agreed = 0
         self._sampled_at = self._busy_at = now
-        self._backoff_until = {} if transferred_by is None else {transferred_by: now + BACKOFF_S}
+        self._backoff_until = {}
+        if transferred_by is not None:
+            self._backoff_until[transferred_by] = now + self._tunables.placement_backoff_s
 
     def is_due(self, now: float) -> bool:
         """Whether it is time to call `sample` with the next command counts."""
-        return now - self._sampled_at >= SAMPLE_EVERY_S
+        return now - self._sampled_at >= self._tunables.placement_sample_every_s
 
     def sample(self, counts: Mapping[str, int], now: float) -> None:
         """Updates `target` from `counts`: how many commands arrived through each node since the previous sample."""
         elapsed_s, self._sampled_at = now - self._sampled_at, now
         total = sum(counts.values())
-        if total < BUSY_PER_S * elapsed_s or total == 0:
+        if total < self._tunables.placement_busy_per_s * elapsed_s or total == 0:
             self._agreed = 0
-            if now - self._busy_at >= QUIET_S:
+            if now - self._busy_at >= self._tunables.placement_quiet_s:
                 self.reset_target()
             return
         self._busy_at = now
@@ -84,9 +85,9 @@ class Placement:
         self.target, self._followed, self._agreed = self._replicas[0], False, 0
 
     def is_backing_off(self, now: float) -> bool:
-        """Whether leadership must not move to `target` yet, after a transfer to or from it within `BACKOFF_S`."""
+        """Whether leadership must not move to `target` yet, after a recent transfer to or from it."""
         return now < self._backoff_until.get(self.target, now)
 
     def note_transfer(self, now: float) -> None:
-        """Records a leadership transfer to `target`, so that a failed one is not retried for `BACKOFF_S`."""
-        self._backoff_until[self.target] = now + BACKOFF_S
+        """Records a leadership transfer to `target`, so that a failed one is not retried for `placement_backoff_s`."""
+        self._backoff_until[self.target] = now + self._tunables.placement_backoff_s

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -38,6 +37,8 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
@@ -53,7 +54,15 @@ class StartError(Exception):
     """The node cannot start with its data. The message explains why."""
 
 
-def open_journal(config: Config, shards: Sequence[Shard], disk: Disk, *, has_changed: bool = False) -> Journal:
+def open_journal(
+    config: Config,
+    shards: Sequence[Shard],
+    disk: Disk,
+    *,
+    clock: Clock = SYSTEM_CLOCK,
+    tunables: Tunables = DEFAULT_TUNABLES,
+    has_changed: bool = False,
+) -> Journal:
     """Opens the node's journal. If it is corrupt or missing, returns an empty one whose replicas are strangers.
 
     `shards` are the shards that the topology places on this node. `has_changed` means that the cluster has had a
@@ -95,6 +104,8 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk, *, has_cha
             disk=disk,
             status_if_new=voter_status,
             locked=locked,
+            clock=clock,
+            tunables=tunables,
         )
 
     try:
@@ -105,7 +116,7 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk, *, has_cha
         corruption = error
     log.error("replica_damaged", file=str(corruption.file), offset=corruption.offset, reason=corruption.detail)
     stored_map = map_store.read(config.dir)
-    quarantine_directory(directory, config.disk_headroom_bytes, disk)
+    quarantine_directory(directory, config.disk_headroom_bytes, disk, clock)
     if stored_map is not None:  # the configuration cannot replace it
         make_directory(directory, disk)
         map_store.write(config.dir, stored_map, disk)
@@ -149,7 +160,7 @@ def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
         disk.close(fd)
 
 
-def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk) -> None:
+def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk, clock: Clock = SYSTEM_CLOCK) -> None:
     """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy.
 
     That room must include `headroom_bytes` of spare space. Raises OSError.
@@ -157,7 +168,7 @@ def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk) -> None:
     for older in path.parent.glob(f"{path.name}{QUARANTINE_SUFFIX}*"):
         remove_tree(older)
     size = sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file())
-    quarantined = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(time.time())}")
+    quarantined = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(clock.unix_s())}")
     disk.rename(path, quarantined)
     disk.sync_dir(path.parent)
     if shutil.disk_usage(path.parent).free < size + headroom_bytes:

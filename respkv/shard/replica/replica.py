@@ -99,7 +99,6 @@ class Replica:
         snapshot_limit: RateLimit | None = None,
     ) -> None:
         clock = clock if now is None else Clock(now, clock.unix_s)
-        now = clock.now
         self.before_apply: Callable[[int], None] | None = None
         self.shard = shard
         self.node = node
@@ -109,10 +108,10 @@ class Replica:
         self._send = send
         self._worker = worker
         self._fatal = fatal
-        self._now = now
-        self._leader_change_log = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, now())
+        self._clock = clock
+        self._leader_change_log = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, clock.now())
         self.corruption: Damaged | None = None
-        self._receiving_since = now()  # when the last incoming snapshot began
+        self._receiving_since = clock.now()  # when the last incoming snapshot began
         self._loader: EngineLoader | None = None  # set while a received snapshot is being loaded
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
         shard_log = journal.logs[shard.id]
@@ -120,7 +119,14 @@ class Replica:
         known = prepare_start(shard_log, identity, shard.replicas if epoch == 1 else None, invitation)
         is_alone = known.configuration.voters.keys() == {node}
         self.store = store = ReplicaStore(
-            shard.id, config, journal, disk, self._engine_opened, is_only_replica=is_alone
+            shard.id,
+            config,
+            journal,
+            disk,
+            self._engine_opened,
+            clock=clock,
+            tunables=tunables,
+            is_only_replica=is_alone,
         )
         self.engine = store.open()
         machine = Machine(self.engine, unix_ms, clock, MachineSettings(shard.id))
@@ -141,10 +147,12 @@ class Replica:
             timing=timing,
             eager=shard.replicas[0] == node,
             lease=config.read_mode == "lease",
+            clock=clock,
+            tunables=tunables,
         )
         store.is_only_replica = not self.group.is_replicated
         self.snapshots: Snapshots = Snapshots(
-            self.group, send=send, now=now, rate_limit=snapshot_limit, retention_used=self._retention_used
+            self.group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used
         )
         self.maintenance = ReplicaMaintenance(
             self.engine,
@@ -152,7 +160,6 @@ class Replica:
             config,
             journal,
             worker=worker,
-            now=now,
             on_corruption=self._on_corruption,
             fatal=fatal,
             trimmable=self.snapshots.trimmable,
@@ -165,7 +172,7 @@ class Replica:
         )
         self.cleanup = GarbageCollector(self.handle, worker, fatal)
         self.machine.settings.restriction = lambda: self.handle.resource_restriction
-        self.transfers = LeaderTransfers(shard, node, self.group, self.handle, self.leader_role, now)
+        self.transfers = LeaderTransfers(shard, node, self.group, self.handle, self.leader_role)
         self.receiver = SnapshotReceiver(
             shard.id, store.incoming_path, disk, send, self._load_snapshot, store.available_bytes
         )
@@ -299,7 +306,7 @@ class Replica:
             self.snapshots.acknowledged(peer, message)
         elif self.voter_recovery.voter_status <= VoterStatus.LEARNER:
             if message.kind == SNAPSHOT_BEGIN:
-                self._receiving_since = self._now()
+                self._receiving_since = self._clock.now()
             try:
                 self.receiver.receive(peer, message, self.group.applied)
             except OSError as error:
@@ -452,7 +459,8 @@ class Replica:
         Until it is loaded, the replica keeps its current data and takes part in Raft as it did during the transfer.
         """
         open_engine = partial(self.store.open_incoming, index, term)
-        self._loader = EngineLoader(self._worker, open_engine, self._on_loaded, self._now() - self._receiving_since)
+        transfer_s = self._clock.now() - self._receiving_since
+        self._loader = EngineLoader(self._worker, open_engine, self._on_loaded, transfer_s, self._clock)
         return True
 
     def _on_loaded(self, result: Engine | BaseException) -> None:
@@ -514,22 +522,21 @@ class Replica:
 
     def start_maintenance(self) -> None:
         """Starts the periodic background work. Call this about once a second."""
-        self._leader_change_log.poll(self.group, self._now())
+        self._leader_change_log.poll(self.group, self._clock.now())
         self.machine.db.idle.observe()
         self.cleanup.start()
         self.receiver.drop_if_obsolete(self.group.applied)
         self.maintenance.start()
 
-    def place_leader(self, min_tenure_s: float = 3.0, *, follow_clients: bool = True) -> None:
+    def place_leader(self, *, follow_clients: bool = True) -> None:
         """Transfers leadership to the node that should lead. Call this about once a second.
 
-        That is the shard's first replica or, with `follow_clients`, the node through which most commands arrive. A
-        leader keeps its role for at least `min_tenure_s`.
+        That is the shard's first replica or, with `follow_clients`, the node through which most commands arrive.
 
         No transfer starts while a snapshot is in flight, because the next leader would have to send it again.
         """
         if self.corruption is None and not self.snapshots.senders:
-            self.transfers.place_leader(min_tenure_s, follow_clients=follow_clients)
+            self.transfers.place_leader(follow_clients=follow_clients)
 
     def close(self) -> None:
         self._close_files()

@@ -29,7 +29,6 @@ log = structlog.get_logger()
 
 RETRY_S = 2.0
 RETRY_MAX_S = 60.0
-CATCH_UP_S = 30.0  # how long after a transfer the log keeps the entries that the follower lacks
 BURST_S = 0.03  # how much unused time the rate limit saves up; a little more than one tick
 RETENTION_DEADLINE = 0.625  # a transfer is paced to end before this share of the log's retention is in use
 RETENTION_IDLE = 0.125  # the share that is in use without a transfer
@@ -68,7 +67,6 @@ class Snapshots:
         group: Group,
         *,
         send: Callable[[str, Any], bool],
-        now: Callable[[], float],
         rate_limit: RateLimit | None = None,
         retention_used: Callable[[], float] = lambda: 0.0,
     ) -> None:
@@ -77,7 +75,7 @@ class Snapshots:
         self._failed: dict[str, tuple[float, float]] = {}  # peer -> backoff, and when it ends
         self._group = group
         self._send = send
-        self._now = now
+        self._now = group.clock.now
         self._rate_limit = rate_limit
         self._retention_used = retention_used
 
@@ -127,7 +125,7 @@ class Snapshots:
         if sender.delivered:
             self._failed.pop(peer, None)
             self._group.snapshot_delivered(peer, sender.source.index)
-            self._delivered[peer] = (sender.source.index, now + CATCH_UP_S)
+            self._delivered[peer] = (sender.source.index, now + self._group.tunables.snapshot_catch_up_s)
             return
         wait, _ = self._failed.get(peer, (RETRY_S / 2, 0.0))
         wait = min(2 * wait, RETRY_MAX_S)

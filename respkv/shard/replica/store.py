@@ -23,6 +23,8 @@ from respkv.storage.conversion import open_snapshot
 from respkv.storage.engine import Engine, EngineOptions
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import open_engine, refuse_newer
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -75,6 +77,8 @@ class ReplicaStore:
         disk: Disk,
         on_open: Callable[[Engine], None],
         *,
+        clock: Clock,
+        tunables: Tunables,
         is_only_replica: bool,
     ) -> None:
         self.path = config.dir / f"shard-{shard}"
@@ -87,6 +91,8 @@ class ReplicaStore:
         self.config = config
         self._journal = journal
         self._disk = disk
+        self._clock = clock
+        self._tunables = tunables
         self._on_open = on_open
 
     def open(self) -> Engine:
@@ -120,7 +126,7 @@ class ReplicaStore:
 
     def quarantine(self) -> Engine:
         """Moves the data directory out of the way and opens an empty one."""
-        quarantine_directory(self.path, self.config.disk_headroom_bytes, self._disk)
+        quarantine_directory(self.path, self.config.disk_headroom_bytes, self._disk, self._clock)
         return self._open_engine()
 
     def open_incoming(self, index: int, term: int, pause: Callable[[], None] = lambda: None) -> Engine:
@@ -181,6 +187,7 @@ class ReplicaStore:
             merge_dead_ratio=self.config.merge_dead_ratio,
             cache_bytes=self.config.read_cache_bytes // max(1, len(self._journal.logs)),
             pause=pause,
+            tunables=self._tunables,
         )
 
     def _opened(self, engine: Engine) -> Indexed:

@@ -5,7 +5,7 @@ timestamp were just the maximum of the previous one and the wall clock, a wall c
 would stop the shard's time for an hour, and no key would expire. So the leader uses the later of:
 
 - the time of day, that is, the wall clock (`respkv.cluster.timeofday`);
-- the *log's time*: the latest timestamp in the log, plus the time elapsed since then on the monotonic `Clock`.
+- the *log's time*: the latest timestamp in the log, plus the time elapsed since then on the monotonic clock.
 
 While the log's time is ahead, it runs slower by the fraction `SLEW` until the time of day catches up. So `SET key value
 PX 1000` expires after one second, or 1 % later, whatever the wall clocks show. Unix times in commands and replies are
@@ -18,8 +18,8 @@ from collections.abc import Callable
 from copy import copy
 from typing import Final
 
-from respkv.raft.clock import Clock
 from respkv.storage.engine import Engine
+from respkv.system.clock import Clock
 
 SLEW: Final = 0.01
 
@@ -27,10 +27,11 @@ SLEW: Final = 0.01
 class ShardTime:
     """The clock of the shard whose storage engine is `engine`. `unix_ms` returns the time of day in milliseconds."""
 
-    def __init__(self, engine: Engine, unix_ms: Callable[[], int]) -> None:
+    def __init__(self, engine: Engine, unix_ms: Callable[[], int], clock: Clock) -> None:
         self._engine = engine
         self._unix_ms = unix_ms
-        self._polled_at = Clock.now()
+        self._now = clock.now
+        self._polled_at = clock.now()
         self._logged_ms = float(engine.clock_ms)  # the log's time at the last poll
         self._is_ahead = False
 
@@ -46,7 +47,7 @@ class ShardTime:
         if now_ms + 2 <= self._logged_ms and not self._is_ahead:  # the time of day has stepped back since the last poll
             self.poll()
         if self._is_ahead:
-            now_ms = max(now_ms, self._passed_ms(Clock.now()))
+            now_ms = max(now_ms, self._passed_ms(self._now()))
         if now_ms >= logged_ms:
             return now_ms
         self.poll()  # an entry has moved the time forward; it must advance from now, even if the next tick is late
@@ -65,7 +66,7 @@ class ShardTime:
 
     def poll(self) -> None:
         """Advances the log's time and compares it with the time of day. Call it every few tens of milliseconds."""
-        now, logged_ms = Clock.now(), self._engine.clock_ms
+        now, logged_ms = self._now(), self._engine.clock_ms
         self._logged_ms = max(self._logged_ms + (now - self._polled_at) * 1000 * self._rate, logged_ms)
         self._polled_at = now
         self._is_ahead = self._logged_ms >= self._unix_ms() + 2  # more than a rounding error

@@ -9,7 +9,7 @@ command that only the server can send, such as the removal of expired keys.
 
 from __future__ import annotations
 
-import time
+import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -57,6 +57,7 @@ from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.wait_queues import Served, WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.errors import Damaged, StorageError
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -115,16 +116,23 @@ class Executor:
     """Executes commands and internal operations on one shard's keyspace."""
 
     def __init__(
-        self, db: Db, wait_queues: WaitQueues, watches: Watches, settings: MachineSettings, lookups: LookupCounts
+        self,
+        db: Db,
+        wait_queues: WaitQueues,
+        watches: Watches,
+        settings: MachineSettings,
+        lookups: LookupCounts,
+        clock: Clock,
     ) -> None:
-        self.context = Context(seed=time.monotonic_ns())
+        self.context = Context(seed=random.getrandbits(63))
         self.context.may_split_slots = lambda: settings.is_cluster_upgraded()  # noqa: PLW0108 - it is set later
-        self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings)
+        self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
         self.migration = MigrationOps(db, self.scripts, settings)
         self.watches = watches
         self.recent_writes = RecentWrites(db.engine.applied)
         self._local = LocalShard(db, self.scripts.host, self.run_command)
         self._db = db
+        self._now = clock.now
         self._wait_queues = wait_queues
         self._settings = settings
         self._lookups = lookups
@@ -244,7 +252,7 @@ class Executor:
         """Executes `runs` and adds their replies to `result`. Raises as `run` does."""
         db = self._db
         try:
-            values, until = values_of(runs, body), time.perf_counter() + SLOW_RUN_S
+            values, until = values_of(runs, body), self._now() + SLOW_RUN_S
             for run in runs:
                 if isinstance(run, Puts):
                     db.put_encoded(run.keys, run.sizes, run.records)
@@ -264,7 +272,7 @@ class Executor:
     ) -> bool:
         """Executes `commands` and adds their replies to `result`. Returns whether the run stops early.
 
-        After the `perf_counter` time `until`, it stops as soon as `may_stop` allows, and may be suspended until then.
+        After the time `until`, it stops as soon as `may_stop` allows, and may be suspended until then.
         """
         db, context, replies = self._db, self.context, result.replies
         if db.usage is not None and db.usage.lfu:
@@ -272,8 +280,8 @@ class Executor:
                 partial(db.usage.note_all, [key for args in commands for key in keys_of(args, accessed=True)])
             )
         direct = _direct() if db.observer is None else {}
-        written, ready, slow_s, clock = db.written, db.ready, self._settings.slow_s, time.perf_counter
-        after = clock()
+        written, ready, slow_s, now = db.written, db.ready, self._settings.slow_s, self._now
+        after = now()
         for args in commands:
             before = after
             function = direct.get(args[0])
@@ -289,7 +297,7 @@ class Executor:
             if ready:
                 self._wait_queues.serve(db, self.run_bounded)
             replies.append(reply)
-            after = clock()
+            after = now()
             if after - before >= slow_s:
                 result.slow.append((len(replies) - 1, args, after - before))
             if after > until:

@@ -8,7 +8,6 @@ Lua's memory.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -17,6 +16,7 @@ from respkv.keyspace.rdb import BadChecksum, BadFormat, dump_libraries, load_lib
 from respkv.keyspace.system import TYPE, library_key
 from respkv.reply import RespError
 from respkv.scripting.header import require_name, split_header
+from respkv.system.clock import Clock
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
@@ -58,8 +58,9 @@ def _name_of(code: bytes) -> bytes:
 class Libraries:
     """Loads, stores and caches the function libraries of the shard that `db` belongs to."""
 
-    def __init__(self, db: Db) -> None:
+    def __init__(self, db: Db, clock: Clock) -> None:
         self._db = db
+        self._clock = clock
         self._engine: Engine | None = None
         self._compiled: dict[bytes, Library] = {}  # by code; survives a reload from the records
         self._by_name: dict[bytes, Library] | None = None  # None: reload from the records
@@ -100,7 +101,7 @@ class Libraries:
         if self._engine is None:
             from respkv.scripting.engine import Engine
 
-            self._engine = Engine(time.perf_counter)
+            self._engine = Engine(self._clock.now)
         return self._engine
 
     def _compile(self, code: bytes) -> Library:

@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterable
 
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
 from respkv.keyspace.values import ChangeInFlight
-from respkv.raft.clock import Clock
 from respkv.shard.protocol.cross_shard import Intent, decode_intent
 from respkv.shard.protocol.operations import keys_of, uses_only_named_keys
 from respkv.storage.batch import CLEAR_FIELD
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
+from respkv.system.clock import Clock
 
 
 class Locks:
@@ -29,11 +29,12 @@ class Locks:
         on_change: called after `are_held` has changed.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, clock: Clock) -> None:
         self.are_held = engine.has(INTENT_KEY, RECORDS_BUCKET)
         self.on_change: Callable[[], None] = lambda: None
         self._engine = engine
-        self._changed_at = Clock.now()
+        self._now = clock.now
+        self._changed_at = clock.now()
         self._intent: Intent | None = None  # loaded on first use, which followers never make
         self._keys: frozenset[bytes] | None = None
 
@@ -41,13 +42,13 @@ class Locks:
         """Must be called after a Raft log entry has stored or removed the intent."""
         self.are_held = self._engine.has(INTENT_KEY, RECORDS_BUCKET)
         self._intent = self._keys = None
-        self._changed_at = Clock.now()
+        self._changed_at = self._now()
         self.on_change()
 
     @property
     def held_s(self) -> float:
         """The time since this replica applied or loaded the stored intent, or 0 if there is none."""
-        return Clock.now() - self._changed_at if self.are_held else 0.0
+        return self._now() - self._changed_at if self.are_held else 0.0
 
     @property
     def intent(self) -> Intent:

@@ -22,12 +22,12 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
-from respkv.raft.clock import Clock as GlobalClock
+from respkv.raft.clock import GLOBAL_CLOCK
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, check_size, size_of
 from respkv.scripting import Ended
 from respkv.shard.protocol import operations
-from respkv.shard.protocol.large_values import LARGE_READ_BYTES, Slices
+from respkv.shard.protocol.large_values import LARGE_READ_TIMES, Slices
 from respkv.shard.protocol.operations import is_access, keys_of
 from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
@@ -41,7 +41,7 @@ from respkv.storage.batch import CLEAR_FIELD, Columns
 from respkv.storage.engine import Engine, LargeValueReader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import LargeRecord
-from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.system.clock import Clock
 
 _NEVER: Final = float("inf")
 _ONLY_INTENT: Final = [INTENT_KEY]
@@ -65,7 +65,7 @@ class Machine:
         self,
         engine: Engine,
         unix_ms: Callable[[], int] | None = None,
-        clock: Clock = SYSTEM_CLOCK,
+        clock: Clock = GLOBAL_CLOCK,
         settings: MachineSettings | None = None,
         lookups: LookupCounts | None = None,
         db: Db | None = None,
@@ -76,20 +76,22 @@ class Machine:
         self.engine = engine
         self.db = db or Db(engine)
         self.suspender = self.db.suspender
-        self.suspender.now = GlobalClock.now
+        self.suspender.now = clock.now
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
         self.cache = engine.cache
-        self.locks = Locks(engine)
-        self.watches = Watches()
+        self.locks = Locks(engine, clock)
+        self.watches = Watches(clock)
         self.wait_queues = WaitQueues(engine.applied)
         self._forget_names()
         self.db.awaited = self.wait_queues.of_key
         self._unix_ms = unix_ms or clock.unix_ms
-        self.time = ShardTime(engine, self._unix_ms)
+        self.time = ShardTime(engine, self._unix_ms, clock)
         self._reader: Machine | None = None
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
-        self._executor = executor = Executor(self.db, self.wait_queues, self.watches, self.settings, self.lookups)
+        self._executor = executor = Executor(
+            self.db, self.wait_queues, self.watches, self.settings, self.lookups, clock
+        )
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
         self.run_alone, self.discard_run = executor.run_alone, executor.discard_run
@@ -396,7 +398,8 @@ class Machine:
         key = prefix_of(database) + args[1]
         if self.locks.are_held:
             self.locks.check_keys([key])
-        found = self.engine.read_long(key, self.engine.bucket_of(key), LARGE_READ_BYTES)
+        large_bytes = LARGE_READ_TIMES * self.engine.tunables.large_value_bytes
+        found = self.engine.read_long(key, self.engine.bucket_of(key), large_bytes)
         if found is None:
             return None
         if found.type != STRING or 0 < found.expire_ms <= self.time.now_ms():

@@ -49,8 +49,6 @@ CLOCK_SKEW_MS_MAX: Final = 1000
 """A handover waits while it would make keys expire earlier by more than this."""
 SLOW_PART_BYTES: Final = 16 << 20
 """Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
-PURGE_KEYS = 512
-"""A part with a purge deletes or examines about this many keys."""
 
 
 class OutgoingCopy(Protocol):
@@ -220,12 +218,12 @@ class MigrationOps:
     def _purge(self, importing: frozenset[int], purge: Purge) -> int:
         """Deletes the next staged keys of flushed databases. Returns the bucket at which to continue, or `PURGED`."""
         db, staged = self._db, slot_set(importing)
-        deleted = examined = 0
+        deleted, examined, keys_max = 0, 0, db.tunables.migration_delete_keys
         for buckets in staged.ranges_in(purge.databases):
             if buckets.stop <= purge.bucket:
                 continue
             for bucket, keys in db.engine.scan(range(max(buckets.start, purge.bucket), buckets.stop)):
-                if deleted >= PURGE_KEYS or (examined >= PURGE_KEYS and bucket > purge.bucket):
+                if deleted >= keys_max or (examined >= keys_max and bucket > purge.bucket):
                     return bucket
                 deleted += sum(map(db.written.delete, filter(staged.covers, keys)))
                 examined += len(keys)

@@ -8,7 +8,6 @@ transactions.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -27,6 +26,7 @@ from respkv.reply import OK, PONG, Reply, RespError
 from respkv.scripting import Ended
 from respkv.shard.protocol.cross_shard import needs_coordinator
 from respkv.shard.state.restriction import Restriction
+from respkv.system.clock import Clock
 
 
 class ScriptServer(Protocol):
@@ -109,12 +109,7 @@ class NoServer:
         """Does nothing, because there are no statistics."""
 
 
-def _time(_args: list[bytes]) -> Reply:
-    return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
-
-
 _BUILT_IN: Final[dict[str, Callable[[list[bytes]], Reply]]] = {
-    "time": _time,
     "echo": lambda args: args[1],
     "ping": lambda args: args[1] if len(args) > 1 else PONG,
 }
@@ -141,8 +136,9 @@ class Running(msgspec.Struct, eq=False):
     name: bytes
     keys: Sequence[bytes]
     args: Sequence[bytes]
+    now: Callable[[], float]
+    began_at: float
     is_function: bool
-    began_at: float = msgspec.field(default_factory=time.monotonic)
     is_killed: bool = False
 
     @property
@@ -153,7 +149,7 @@ class Running(msgspec.Struct, eq=False):
 
     @property
     def seconds(self) -> float:
-        return time.monotonic() - self.began_at
+        return self.now() - self.began_at
 
     def busy(self) -> RespError:
         """Returns the BUSY error for commands that would have to wait for this script."""
@@ -177,6 +173,7 @@ class ScriptHost:
 
     run_command: Callable[[list[bytes], Db], Reply]
     db: Db  # database 0
+    clock: Clock
     user: bytes | None = None  # whose ACL rules apply; None for an unrestricted user
     clustered: bool = False  # whether the client uses `cluster-port`, so that the rules of Redis Cluster apply
     is_tentative: bool = False  # whether a script that needs another shard is aborted, to be resubmitted
@@ -230,12 +227,13 @@ class Script(msgspec.Struct, eq=False):
         except RespError as restriction:
             server.failed(spec or COMMANDS.get(name), restriction, ran=False)
             return restriction.with_traceback(None)
-        began_at = time.perf_counter()
+        now = self.running.now
+        began_at = now()
         try:
             reply = self._run(spec, words) if spec.kind == "server" else self.host.run_command(words, self.db)
         except RespError as error:
             reply = error.with_traceback(None)
-        seconds = time.perf_counter() - began_at
+        seconds = now() - began_at
         words[0] = written
         server.called(spec, words, self.db.number, seconds)
         if type(reply) is RespError:
@@ -298,6 +296,8 @@ class Script(msgspec.Struct, eq=False):
                 raise errors.generic("SELECT is not allowed in cluster mode")
             self.db = self.host.db.database(database(words[1], DATABASES_MAX))
             return OK
+        if spec.name == "time":
+            return [b"%d" % part for part in divmod(int(self.host.clock.unix_s() * 1_000_000), 1_000_000)]
         if spec.name in _PUBLISHING:  # the message is kept until the script's writes commit
             if self.host.db.is_full:
                 raise errors.batch_too_large(WRITTEN_BYTES_MAX)

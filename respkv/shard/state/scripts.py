@@ -7,7 +7,6 @@ storage engine, so every replica has them, and they survive restarts, failovers 
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,6 +26,7 @@ from respkv.shard.state.libraries import Libraries
 from respkv.shard.state.script_calls import Running, Script, ScriptHost
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.errors import Damaged
+from respkv.system.clock import Clock
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
@@ -111,12 +111,15 @@ class Scripts:
     ran here, by SHA-1 with the least recently used first. It is rebuilt from the records after being invalidated.
     """
 
-    def __init__(self, db: Db, run_command: Callable[[list[bytes], Db], Reply], settings: MachineSettings) -> None:
-        self.libraries = Libraries(db)
+    def __init__(
+        self, db: Db, run_command: Callable[[list[bytes], Db], Reply], settings: MachineSettings, clock: Clock
+    ) -> None:
+        self.libraries = Libraries(db, clock)
         self.running: Running | None = None
-        self.host = ScriptHost(run_command, db)
+        self.host = ScriptHost(run_command, db, clock)
         self._settings = settings
         self._db = db
+        self._now = clock.now
         self._engine: Engine | None = None
         self._texts: dict[bytes, CachedScript] | None = None
         self._bytes = 0
@@ -127,7 +130,7 @@ class Scripts:
         if self._engine is None:
             from respkv.scripting.engine import Engine
 
-            self._engine = Engine(time.perf_counter)
+            self._engine = Engine(self._now)
         return self._engine
 
     def _discard_exhausted_engine(self) -> None:
@@ -260,12 +263,13 @@ class Scripts:
         """Runs a compiled script in `db`. `reads` forbids writes. Raises RespError."""
         texts = self._cache()
         text = texts[sha] = texts.pop(sha)
-        return self._run(db, self.engine, text, Running(sha, keys, args, is_function=False), reads=reads)
+        running = Running(sha, keys, args, self._now, self._now(), is_function=False)
+        return self._run(db, self.engine, text, running, reads=reads)
 
     def call(self, db: Db, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
         """Runs a library function in `db`. `reads` forbids writes. Raises RespError."""
         function = self.libraries.functions[name.lower()]
-        running = Running(function.name, keys, args, is_function=True)
+        running = Running(function.name, keys, args, self._now, self._now(), is_function=True)
         return self._run(db, self.libraries.engine, function, running, reads=reads)
 
     def _run(self, db: Db, engine: Engine, code: CachedScript | Function, running: Running, *, reads: bool) -> Reply:

@@ -17,8 +17,9 @@ from typing import Any, Final
 
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.db import Db
-from respkv.raft.group import Clock
+from respkv.raft.clock import GLOBAL_CLOCK
 from respkv.shard.protocol.transaction import Watched
+from respkv.system.clock import Clock
 
 VERSIONS_MAX: Final = 65_536
 WATCH_S: Final = 3600.0
@@ -31,7 +32,8 @@ class Watches:
     first.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = GLOBAL_CLOCK) -> None:
+        self._now = clock.now
         # A plain dict would find its first key more slowly with every key that is removed from the front.
         self.watch_versions: dict[bytes, tuple[int, float]] = OrderedDict()
         self._numbers = itertools.count(random.getrandbits(62))  # random, to differ from other leaders and restarts
@@ -48,7 +50,7 @@ class Watches:
     def issue(self, db: Db, keys: list[bytes]) -> list[Any]:
         """Executes WATCH: returns the fingerprint (content checksum) and the version of each key, in one flat list."""
         found: list[Any] = []
-        now = Clock.now()
+        now = self._now()
         for key in keys:
             watch_versions = (
                 db.watch_versions if db.has_written(key) else self.watch_versions
@@ -81,7 +83,7 @@ class Watches:
             del watch_versions[key]
         if changes is not None:
             watch_versions.update(changes.watch_versions)
-        self._drop_old(Clock.now())
+        self._drop_old(self._now())
 
     def is_current(self, watched: Watched) -> bool:
         """Whether the version is still valid, so that no applied entry has written the key since WATCH."""
