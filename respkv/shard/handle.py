@@ -168,8 +168,9 @@ class ShardHandle:
             tunables=tunables,
         )
         self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send)
+        responder = Responder(leadership, hooks, send, tunables)
         self.requests = ForwardServer(
-            batcher, inflight, reads, state, Responder(leadership, hooks, send), self.restrictions, self._outcome_server
+            batcher, inflight, reads, state, responder, self.restrictions, self._outcome_server
         )
 
         # Bound directly, to keep a call layer off the per-command path.

@@ -10,6 +10,11 @@ class ShardTunables(RaftTunables, frozen=True, kw_only=True):
     """A value of this size is never copied as a whole (`respkv.shard.protocol.large_values`)."""
     entry_replies_bytes_max: int = 64 << 10
     """Larger replies to a forwarded request are left out of its log entry."""
+    slow_run_s: float = 0.05
+    """After this long, a run leaves its remaining commands to the next entry if possible. Raft heartbeats are then sent
+    before those commands execute."""
+    slow_response_bytes: int = 32 << 20
+    """Encoding a response of this size to a forwarded request blocks the event loop noticeably."""
     no_evidence_grace_s: float = 1.0
     """After one replica has reported that it cannot tell a request's outcome, the others have this long to tell it."""
 
@@ -43,6 +48,8 @@ class ShardTunables(RaftTunables, frozen=True, kw_only=True):
     migration_part_rows: int = 512
     migration_large_key_bytes: int = 1 << 20
     """A larger key gets a part of its own or, if it is a string, one part per chunk."""
+    migration_slow_part_bytes: int = 16 << 20
+    """Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
     migration_probed_pages_max: int = 1024
     """Page numbers up to this one are looked up one by one. Collections with higher ones need a scan of all pages."""
     migration_delete_keys: int = 512

@@ -18,7 +18,6 @@ from respkv.keyspace.slots import Attempt, slot_set
 from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, client_key, is_name, part_key, part_of
 from respkv.shard.migration.rows import RowReader, StringStream
 from respkv.shard.protocol.migration import PURGED, Purge, Row, Stage
-from respkv.shard.state.migration import SLOW_PART_BYTES
 from respkv.storage.engine import Engine
 from respkv.storage.record import CLEAR_FIELD, Columns
 
@@ -236,7 +235,7 @@ class SlotCopy:
         if self._stream is not None:
             part.chunk = self._stream.next_chunk()
             self.copied_bytes += len(part.chunk.data)
-        elif self._reader.size_of(key) >= SLOW_PART_BYTES and not self._is_stall_announced:
+        elif self._reader.size_of(key) >= self._tunables.migration_slow_part_bytes and not self._is_stall_announced:
             self._is_stall_announced = True
             self._announce_stall()
         else:

@@ -38,9 +38,9 @@ from respkv.shard.protocol.runs import Ops, count_commands, count_ops
 from respkv.shard.protocol.validation import check_commands, checked_runs
 from respkv.shard.state.local import LocalState
 from respkv.storage.errors import Damaged
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 REPLY_BYTES_MAX = 4 << 20  # a response takes no further reads once its replies exceed this size
-SLOW_RESPONSE_BYTES = 32 << 20  # encoding a response of this size blocks the event loop noticeably
 
 
 class Responder(NamedTuple):
@@ -49,6 +49,7 @@ class Responder(NamedTuple):
     leadership: LeaderHint
     hooks: ServerHooks
     send: Send
+    tunables: Tunables = DEFAULT_TUNABLES
 
 
 class Forwarded(Caller):
@@ -108,7 +109,7 @@ class Forwarded(Caller):
         self._send_delay(TRANSFER_BYTES_PER_S)
 
     def _send_delay(self, value_bytes: int) -> None:
-        leadership, _, send = self._responder
+        leadership, _, send, _ = self._responder
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
@@ -125,12 +126,12 @@ class Forwarded(Caller):
     def done(self) -> None:
         if self._kind is ReadResponse and RespError in map(type, self._values):
             self._cut_at_overflow()
-        leadership, _, send = self._responder
+        leadership, _, send, tunables = self._responder
         shard, request, values = leadership.shard, self._request, self._values
         if self.failed is None:
             parts = Parts(part for value in values if isinstance(value, LargeBulk) for part in value.parts)
             response = self._kind(shard, request, APPLIED, values, parts)
-            if self.value_bytes - sum(map(len, parts)) >= SLOW_RESPONSE_BYTES:
+            if self.value_bytes - sum(map(len, parts)) >= tunables.slow_response_bytes:
                 leadership.extend_election_timeout()
                 self._send_delay(self.value_bytes)
                 # Even empty `Parts` mark the message as large, so the link sends these notices before it encodes it.
@@ -162,7 +163,7 @@ class ForwardServer:
         self._reads = reads
         self._state = state
         self._responder = responder
-        self._leadership, _, self._send = responder
+        self._leadership, self._send = responder.leadership, responder.send
         self._restrictions = restrictions
         self._outcomes = outcomes
 

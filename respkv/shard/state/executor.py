@@ -61,11 +61,7 @@ from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
-SLOW_RUN_S: Final = 0.05
-"""After this long, a run leaves its remaining commands to the next entry if possible.
-
-Raft heartbeats are then sent before those commands execute.
-"""
+SLOW_RUN_S: Final = 0.05  # unused; remove it once no test patches it
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
 
@@ -178,7 +174,7 @@ class Executor:
         Args:
             body: the values of the large SETs in `runs`, in chunks.
             is_untouched: returns whether a watched key is unchanged. It replaces the usual check for WATCH.
-            may_stop: once the run has taken `SLOW_RUN_S`, it stops after the n-th command if `may_stop(n)` is true.
+            may_stop: once the run has taken `slow_run_s`, it stops after the n-th command if `may_stop(n)` is true.
             admit: `admit(position, size)` returns whether the command at `position` may have a large reply.
 
         Raises:
@@ -252,7 +248,7 @@ class Executor:
         """Executes `runs` and adds their replies to `result`. Raises as `run` does."""
         db = self._db
         try:
-            values, until = values_of(runs, body), self._now() + SLOW_RUN_S
+            values, until = values_of(runs, body), self._now() + db.tunables.slow_run_s
             for run in runs:
                 if isinstance(run, Puts):
                     db.put_encoded(run.keys, run.sizes, run.records)

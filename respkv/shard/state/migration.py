@@ -47,8 +47,6 @@ log = structlog.get_logger()
 
 CLOCK_SKEW_MS_MAX: Final = 1000
 """A handover waits while it would make keys expire earlier by more than this."""
-SLOW_PART_BYTES: Final = 16 << 20
-"""Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
 
 
 class OutgoingCopy(Protocol):
@@ -194,7 +192,7 @@ class MigrationOps:
 
     def stage(self, encoded: bytes) -> Reply:
         """Executes `STAGE_OP`. Replies with the admission error if the shard is out of memory or disk space."""
-        if len(encoded) >= SLOW_PART_BYTES:
+        if len(encoded) >= self._db.tunables.migration_slow_part_bytes:
             self._db.suspender.before_slow_step()
         record, part = self._db.read_slot_record(), decode_stage(encoded)
         if not _is_open(record, part.attempt) or _lacks_parts(record, part.number):
