@@ -24,6 +24,7 @@ class Changes:
     applied."""
 
     batch: ChainBatch
+    written_bytes_max: int
     large_bytes: int = 0
     hits: int = 0  # counted by `Db.read_string`
     misses: int = 0
@@ -51,14 +52,14 @@ class Changes:
 
     @property
     def are_full(self) -> bool:
-        """Whether the written values have reached `WRITTEN_BYTES_MAX`."""
+        """Whether the written values have reached `written_bytes_max`."""
         batch = self.batch
-        if batch.put_bytes < WRITTEN_BYTES_MAX:
+        if batch.put_bytes < self.written_bytes_max:
             return False
         # Recount without overwritten values.
         self.retained_bytes = sum(size for key, size in self.retained.items() if key is None or batch.has(key))
         batch.put_bytes = sum(map(_value_bytes, batch.changes.values())) + self.retained_bytes
-        return batch.put_bytes >= WRITTEN_BYTES_MAX
+        return batch.put_bytes >= self.written_bytes_max
 
     @property
     def touched(self) -> Iterator[bytes]:

@@ -22,7 +22,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
 from respkv import errors
-from respkv.keyspace.changes import WRITTEN_BYTES_MAX
 from respkv.keyspace.collection_ops import CollectionOps
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
@@ -112,8 +111,9 @@ class Db(StringOps, CollectionOps):
             target = there.stored(target)
         value = self.any_collection(source, whole=False)
         if value is not None:
-            if value.is_larger_than(WRITTEN_BYTES_MAX):
-                raise errors.batch_too_large(WRITTEN_BYTES_MAX)
+            bytes_max = self.tunables.entry_written_bytes_max
+            if value.is_larger_than(bytes_max):
+                raise errors.batch_too_large(bytes_max)
             self.set_collection(type(value), target, value.content(), self.expire_at_ms(source))
             if isinstance(value, HashValue):
                 self.expire_fields(target, value.expiries())

@@ -30,8 +30,6 @@ from respkv.keyspace.system import (
 from respkv.storage.engine import Engine, ExpiryIndex
 from respkv.storage.errors import Damaged
 
-SCAN_STEP_KEYS = 2048
-"""The number of keys after which `SlotSet.scan` yields."""
 _DUE_KEYS_EXAMINED_MAX: Final = 20_000
 
 
@@ -190,7 +188,7 @@ class SlotSet:
             for bucket, keys in engine.scan(buckets):
                 found += keys if bucket in self.whole_buckets else filter(self.covers, keys)
                 examined += len(keys)
-                if examined >= SCAN_STEP_KEYS:
+                if examined >= engine.tunables.slot_scan_step_keys:
                     yield found
                     found, examined = [], 0
         yield found

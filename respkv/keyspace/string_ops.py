@@ -13,7 +13,7 @@ from respkv.keyspace.values import STRING
 from respkv.keyspace.view import NO_EXPIRY, Found, length_of
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.storage.batch import Patch, is_expiry
-from respkv.storage.engine import LARGE_BYTES, Engine
+from respkv.storage.engine import Engine
 
 
 class StringOps(WriteTxn):
@@ -96,7 +96,7 @@ class StringOps(WriteTxn):
         length = len(found) if isinstance(found, bytes) else self.string_length(key) or 0
         if length + len(data) > length_max:
             raise errors.string_too_long()
-        if not isinstance(found, bytes) or length >= LARGE_BYTES:
+        if not isinstance(found, bytes) or length >= self.tunables.large_string_bytes:
             return self.write_part(key, length, data)
         self.set_string(key, found + data, raw=True)
         return length + len(data)
@@ -122,7 +122,7 @@ class StringOps(WriteTxn):
         """The `Patch` that collects the changed bytes of a large string for its delta; None if `key` has to be
         rewritten in full. `found` is the result of looking `key` up: its value, its metadata, an existing patch, or
         None."""
-        if isinstance(found, bytes) and len(found) < LARGE_BYTES:
+        if isinstance(found, bytes) and len(found) < self.tunables.large_string_bytes:
             return None
         if isinstance(found, Patch):
             self._begin_write(key)
@@ -132,7 +132,7 @@ class StringOps(WriteTxn):
         state = self.batch.changes.get(key)
         if not (state is None or is_expiry(state)) or (not isinstance(found, bytes) and found.type != STRING):
             return None
-        if (len(found) if isinstance(found, bytes) else length_of(found)) < LARGE_BYTES:
+        if (len(found) if isinstance(found, bytes) else length_of(found)) < self.tunables.large_string_bytes:
             return None
         changes = self._begin_write(key)
         changes.patched.append(key)

@@ -12,17 +12,17 @@ from typing import Final
 
 from respkv.storage.engine import Engine
 
-HELD_BYTES_MAX: Final = 128 << 20
 _RAW_MAX: Final = 10_000
 
 
 class LargeStringCache:
-    """Caches large strings, up to `HELD_BYTES_MAX` in total, so that SETBIT need not read a whole string from disk."""
+    """Caches large strings, so that SETBIT need not read a whole string from disk."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._strings: dict[bytes, tuple[int | None, bytearray]] = {}  # the oldest first
         self._bytes = 0
+        self._bytes_max = engine.tunables.large_string_cache_bytes
 
     def take(self, key: bytes) -> bytearray | None:
         """Removes and returns the cached value of `key`; None if it is not cached or is out of date."""
@@ -35,12 +35,12 @@ class LargeStringCache:
     def hold(self, key: bytes, string: bytearray) -> None:
         """Caches `string`, which must be the value of `key` as of the last applied Raft entry, and evicts the oldest
         strings if necessary."""
-        if len(string) > HELD_BYTES_MAX:
+        if len(string) > self._bytes_max:
             return
         self.take(key)
         self._strings[key] = self._engine.value_version(key), string
         self._bytes += len(string)
-        while self._bytes > HELD_BYTES_MAX:
+        while self._bytes > self._bytes_max:
             self.take(next(iter(self._strings)))
 
 

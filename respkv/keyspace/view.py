@@ -35,8 +35,6 @@ from respkv.storage.engine import Engine, ExpiryIndex, Measure
 from respkv.storage.record import LargeRecord, Record
 
 NO_EXPIRY: Final = 0
-SLOW_LOAD_BYTES: Final = 64 << 20
-"""Loading a string of this size may block the event loop for longer than the election timeout."""
 
 Found = bytes | Record | Patch | Measure
 """The contents of a live key, without loading a large value: `bytes` for a string without expiry, a `Patch` for a large
@@ -106,7 +104,7 @@ class ReadView:
         return None if not found.type or 0 < found.expire_ms <= self.now_ms else found
 
     def _before_measuring(self, key: bytes) -> None:
-        if self.engine.stored_bytes(key) >= SLOW_LOAD_BYTES:
+        if self.engine.stored_bytes(key) >= self.tunables.slow_load_bytes:
             self.suspender.before_slow_step()
 
     def lookup(self, key: bytes) -> Record | None:
@@ -192,9 +190,9 @@ class ReadView:
         return found if isinstance(found, Record) else self._load(key, found)
 
     def _load(self, key: bytes, found: Patch | Measure) -> Record:
-        """Loads a large value of which `_find` returned only metadata or pending changes. From `SLOW_LOAD_BYTES` on,
+        """Loads a large value of which `_find` returned only metadata or pending changes. From `slow_load_bytes` on,
         the command first yields to the event loop."""
-        if length_of(found) >= SLOW_LOAD_BYTES:
+        if length_of(found) >= self.tunables.slow_load_bytes:
             self.suspender.before_slow_step()
         whole = self._source.get(key)
         assert whole is not None

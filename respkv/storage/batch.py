@@ -49,15 +49,6 @@ EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # equal to GONE, but distingu
 
 _CLEAR: Final = Record(record.CLEAR, 0, b"")
 
-DELTAS_MAX: Final = 64
-"""Once a string has this many deltas, its next partial update joins them into one or rewrites the string."""
-DELTA_COST: Final = 512
-"""The cost of reading one record, expressed as the number of bytes that take as long to write."""
-PIECES_MAX: Final = 4096
-"""A string with more changed ranges than this is rewritten in full."""
-REWRITTEN_BYTES_MAX: Final = 1 << 30
-"""The maximum bytes of patched strings that one batch rewrites in full, because the batch must fit in one file."""
-
 _FIELDS: Final = {record.TOMBSTONE: TOMBSTONE_FIELD, record.CLEAR: CLEAR_FIELD}
 
 
@@ -157,7 +148,7 @@ class Batch:
 
         `Bitcask.commit_in_slices` writes it without joining the chunks. `bucket` is not used.
         """
-        self.changes[key] = LargeRecord(key, value)
+        self.changes[key] = LargeRecord(key, value, self._engine.tunables.value_chunk_bytes)
 
     def delete(self, key: bytes, bucket: int | None = None, *, expired: bool = False) -> bool:
         """Removes `key` and returns whether it existed. `expired` says that it had already expired."""
@@ -192,8 +183,8 @@ class Batch:
         self.changes[key] = make_record((STRING, delta.flagged(expire_ms, empty=True), b""))
 
     def patch(self, key: bytes) -> Patch:
-        """Starts a partial update of a stored string of at least 1 KiB (`engine.LARGE_BYTES`), whose value this batch
-        has not written yet."""
+        """Starts a partial update of a stored large string (see `Engine.measure`), whose value this batch has not
+        written yet."""
         found = self._engine.measure(key, self._engine.bucket_of(key))
         assert found is not None
         self.changes[key] = patch = Patch(self.expire_of(key), found.value_bytes)
@@ -373,7 +364,7 @@ class Batch:
         if Patch not in set(map(type, changes.values())):
             states += changes.values()  # type: ignore[arg-type]  # none of them is a patch
         else:
-            budget_bytes = REWRITTEN_BYTES_MAX
+            budget_bytes = self._engine.tunables.batch_rewritten_bytes_max
             for key, state in changes.items():
                 if isinstance(state, Patch):
                     state = self._record_for_patch(key, state, budget_bytes)
@@ -384,22 +375,23 @@ class Batch:
     def _record_for_patch(self, key: bytes, patch: Patch, budget_bytes: int) -> Record:
         """Returns the record to write for a patch: a delta, a delta that joins all earlier ones, or the whole string.
 
-        Every read of a string also reads its deltas, so their cost (size plus `DELTA_COST` each) is kept to at most
-        half of the string's length. If the whole string would exceed `budget_bytes`, a plain delta is written
+        Every read of a string also reads its deltas, so their cost (size plus `delta_cost_bytes` each) is kept to at
+        most half of the string's length. If the whole string would exceed `budget_bytes`, a plain delta is written
         regardless.
         """
+        tunables = self._engine.tunables
         pieces = delta.join(patch.pieces)
         value = delta.encode(patch.length, pieces) if patch.pieces else b""
         if patch.expire_ms <= delta.EXPIRY_MAX:
             before = self._engine.sizes_of_deltas(key)
-            weight = sum(before) + len(value) + DELTA_COST * (len(before) + 1)
-            is_light = not patch.pieces or (2 * weight <= patch.length and len(pieces) <= PIECES_MAX)
-            if patch.length > budget_bytes or (is_light and len(before) < DELTAS_MAX):
+            weight = sum(before) + len(value) + tunables.delta_cost_bytes * (len(before) + 1)
+            is_light = not patch.pieces or (2 * weight <= patch.length and len(pieces) <= tunables.delta_pieces_max)
+            if patch.length > budget_bytes or (is_light and len(before) < tunables.string_deltas_max):
                 return Record(record.STRING, delta.flagged(patch.expire_ms, empty=not value), value)
             if is_light:
                 with suppress(delta.BadDelta):  # if the deltas are corrupt, try writing the whole string
                     pieces = delta.combine(0, [*self._engine.deltas_of(key), value])[1]
-                    if len(pieces) <= PIECES_MAX:
+                    if len(pieces) <= tunables.delta_pieces_max:
                         value = delta.encode(patch.length, pieces)
                         return Record(record.STRING, delta.flagged(patch.expire_ms, joined=True), value)
         return Record(record.STRING, patch.expire_ms, bytes(self.whole(key, patch)))

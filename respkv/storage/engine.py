@@ -41,9 +41,6 @@ from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, LargeRecord, Record
 from respkv.tunables import Tunables
 
-LARGE_BYTES: Final = 1024
-"""A string of at least this length is large: a partial update is written as a delta, not as a new base."""
-
 BUSY_RUNS: Final = 240
 """The write load counts as heavy if it would fill a data file within this many calls of `Engine.maintain`."""
 
@@ -274,7 +271,7 @@ class Engine(Protocol):
         """
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
-        """The metadata of `key` if its value has at least `LARGE_BYTES`, otherwise None."""
+        """The metadata of `key` if its value is large (`Tunables.large_string_bytes`), otherwise None."""
 
     def is_short(self, key: bytes) -> bool:
         """Whether `key` is stored as a single record of less than 4 KiB. False if corruption prevents the lookup."""

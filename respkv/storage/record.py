@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 from respkv.fileio.checksum import crc32
 from respkv.fileio.reader import AHEAD_BYTES, Contents
+from respkv.tunables import DEFAULT_TUNABLES
 
 TOMBSTONE = 0
 STRING = 1
@@ -44,9 +45,6 @@ CRC_RESIDUE = 0x2144DF1C
 
 PLAIN = b"\x01" + bytes(8)
 """The first bytes of the record of a string without expiry, called a *plain* string."""
-
-SLICE_BYTES = 8 << 20
-PART_BYTES = 1 << 20
 
 KEY_BYTES_MAX = VALUE_BYTES_MAX = 0xFFFFFFFF
 
@@ -155,8 +153,10 @@ class LargeRecord:
 
     __slots__ = ("_head", "_value", "_value_bytes")
 
-    def __init__(self, key: bytes, value: list[memoryview]) -> None:
-        self._value = [part[at : at + PART_BYTES] for part in value for at in range(0, len(part), PART_BYTES)]
+    def __init__(
+        self, key: bytes, value: list[memoryview], chunk_bytes: int = DEFAULT_TUNABLES.value_chunk_bytes
+    ) -> None:
+        self._value = [part[at : at + chunk_bytes] for part in value for at in range(0, len(part), chunk_bytes)]
         self._value_bytes = sum(map(len, value))
         self._head = _PLAIN_HEADER.pack(PLAIN, len(key), self._value_bytes) + key
 
@@ -185,15 +185,17 @@ class LargeRecord:
         return b"".join(self._value)
 
 
-def pieces_of(parts: Iterable[bytes | memoryview | LargeRecord]) -> Iterator[list[bytes | memoryview]]:
-    """Yields the bytes of `parts` in order, grouped into lists of about `SLICE_BYTES`."""
+def pieces_of(
+    parts: Iterable[bytes | memoryview | LargeRecord], slice_bytes: int
+) -> Iterator[list[bytes | memoryview]]:
+    """Yields the bytes of `parts` in order, grouped into lists of about `slice_bytes`."""
     pieces: list[bytes | memoryview] = []
     size = 0
     for part in parts:
         for piece in part if isinstance(part, LargeRecord) else (part,):
             pieces.append(piece)
             size += len(piece)
-            if size >= SLICE_BYTES:
+            if size >= slice_bytes:
                 yield pieces
                 pieces, size = [], 0
     yield pieces

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import pytest
 
-from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.digest import digest
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
@@ -21,8 +20,9 @@ from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
+from respkv.tunables import Tunables
 from tests.compat.targets import Command, comparable, plain
-from tests.support.engines import compact, open_test_engine
+from tests.support.engines import compact, open_test_engine, random_page_limits
 
 TYPES: Final = "hlsztx"
 """A key's first letter gives its usual type: hash, list, set, sorted set, text, or `x` for any type."""
@@ -188,12 +188,13 @@ class ReplicasTarget:
     def __init__(self, directory: Path, seed: int) -> None:
         self.rng = random.Random(seed)
         self.reads = History(~seed)
+        self.tunables = Tunables(**random_page_limits(random.Random(seed)))
         self.paths = [directory / "a", directory / "b"]
         self.machines = [self._open(path) for path in self.paths]
 
     def _open(self, path: Path) -> Machine:
         file_bytes = self.rng.choice((40_000, 1 << 22))
-        machine = Machine(open_test_engine(path, segment_bytes=file_bytes, cache_bytes=1 << 14))
+        machine = Machine(open_test_engine(path, segment_bytes=file_bytes, cache_bytes=1 << 14, tunables=self.tunables))
         machine.db.pages.limit(self.rng.choice((1, 1 << 14, 1 << 28)))
         return machine
 
@@ -281,9 +282,4 @@ class ReplicasTarget:
 
 
 def small_pages(patch: pytest.MonkeyPatch, rng: random.Random) -> None:
-    """Shrinks the page limits so that a few items make deep trees and cause splits and joins."""
-    patch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
-    patch.setattr(pages, "PAGE_BYTES_MAX", rng.choice((300, 16 << 10)))
-    patch.setattr(pages, "_JOINED_ITEMS", rng.choice((2, 8)))
-    patch.setattr(pages, "_SMALL_BYTES", rng.choice((0, 256)))
-    patch.setattr(memory, "_ROOT_BYTES_MAX", rng.choice((400, 32 << 10)))
+    """Does nothing: `ReplicasTarget` chooses its own page limits."""

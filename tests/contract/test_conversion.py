@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from respkv.fileio.disk import Disk
 from respkv.storage import Bitcask
 from respkv.storage.batch import Batch
 from respkv.storage.conversion import convert, open_snapshot
@@ -21,8 +20,9 @@ from respkv.storage.engine import Engine
 from respkv.storage.errors import EngineUnavailable, Locked, StorageError, WrongEngine
 from respkv.storage.opening import ENGINES, check_directory, engine_of, last_index, open_engine
 from respkv.storage.record import CLEAR_FIELD, STRING, TOMBSTONE_FIELD, Record
-from tests.contract.test_engine import ALL, HASH, LARGE, LAYOUT, all_due, copy_snapshot, entry, frozen_contents
-from tests.contract.test_engine import put_every_kind as fill
+from tests.support.engine_data import ALL, HASH, LARGE, LAYOUT, all_due, copy_snapshot, entry, frozen_contents
+from tests.support.engine_data import put_every_kind as fill
+from tests.support.fault_disk import FaultDisk
 
 OPTIONS: Any = LAYOUT | {"segment_bytes": 1 << 17, "cache_bytes": 1 << 16}
 each_direction = pytest.mark.parametrize(("source", "target"), list(permutations(ENGINES, 2)))
@@ -125,30 +125,18 @@ class Interrupted(BaseException):
     pass
 
 
-class InterruptingDisk(Disk):
-    """Raises `Interrupted` instead of the rename with this number, and of all later ones."""
-
-    def __init__(self, renames: int) -> None:
-        self.renames = renames
-
-    def rename(self, old: Path, new: Path) -> None:
-        self.renames -= 1
-        if self.renames < 0:
-            raise Interrupted
-        super().rename(old, new)
-
-
 @each_direction
 def test_an_interrupted_conversion_loses_nothing(tmp_path: Path, source: str, target: str) -> None:
     outcomes = set()
     for renames in count():
-        path, disk = tmp_path / str(renames), InterruptingDisk(renames)
+        path, disk = tmp_path / str(renames), FaultDisk()
+        fault = disk.fail("rename", Interrupted, skip=renames)
         with open_engine(path, source, **OPTIONS) as engine:
             fill(engine)
             expected = observed(engine)
         with suppress(Interrupted):
             convert(path, target, **OPTIONS, disk=disk)
-        if disk.renames >= 0:
+        if not fault.hits:
             break
         outcomes.add(engine_of(path))
         with open_engine(path, **OPTIONS) as engine:

@@ -14,7 +14,7 @@ import pytest
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import ENGINES, check_directory, last_index, open_engine
-from tests.contract.test_engine import ALL, LAYOUT, frozen_contents, put, run
+from tests.support.engine_data import ALL, LAYOUT, frozen_contents, put, run
 
 pytestmark = pytest.mark.parametrize("name", ENGINES)
 

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from respkv.fileio.disk import Disk, make_directory, replace_file
+from respkv.fileio.disk import make_directory, replace_file
 from tests.sim.disk import ProcessDied, SimDisk
+from tests.support.fault_disk import FaultDisk
 from tests.support.running import Wire, respkv
 
 OLD, NEW = b"old" * 3000, b"new" * 4000
@@ -42,16 +43,12 @@ def test_a_power_loss_during_replacement_leaves_the_old_or_the_new_file(tmp_path
 
 
 def test_new_directories_are_synced_from_the_top_down(tmp_path: Path) -> None:
-    synced: list[Path] = []
-
-    class RecordingDisk(Disk):
-        def sync_dir(self, path: Path) -> None:
-            synced.append(path)
-
-    make_directory(tmp_path / "a" / "b" / "c", RecordingDisk())
-    make_directory(tmp_path / "a" / "b", RecordingDisk())
+    disk = FaultDisk()
+    synced = disk.record("sync_dir")
+    make_directory(tmp_path / "a" / "b" / "c", disk)
+    make_directory(tmp_path / "a" / "b", disk)
     assert (tmp_path / "a" / "b" / "c").is_dir()
-    assert synced == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
+    assert [call.path for call in synced] == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
 
 
 def test_mode_and_symlink_are_preserved(tmp_path: Path) -> None:
@@ -101,14 +98,12 @@ def test_group_permissions_are_dropped_if_the_group_cannot_be_preserved(
 
 @pytest.mark.parametrize("code", [errno.EBUSY, errno.EROFS])
 def test_a_failed_replacement_leaves_the_file_unchanged(tmp_path: Path, code: int) -> None:
-    class Mounted(Disk):
-        def rename(self, old: Path, new: Path) -> None:
-            raise OSError(code, os.strerror(code), str(old), None, str(new))
 
-    file = tmp_path / "file"
+    file, disk = tmp_path / "file", FaultDisk()
+    disk.fail("rename", code)
     file.write_bytes(OLD)
     with pytest.raises(OSError, match="mount its directory" if code == errno.EBUSY else "Read-only") as raised:
-        replace_file(file, NEW, disk=Mounted())
+        replace_file(file, NEW, disk=disk)
     assert raised.value.errno == code
     assert file.read_bytes() == OLD
     assert list(tmp_path.iterdir()) == [file]

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from respkv.fileio.checksum import crc32
-from respkv.keyspace.collections import memory, pages
+from respkv.keyspace.collections import memory
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
@@ -25,7 +25,8 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import PARTS_BUCKET, part_of
-from tests.support.engines import open_test_engine
+from respkv.tunables import Tunables
+from tests.support.engines import open_test_engine, random_page_limits
 from tests.support.one_shard import writing
 
 KINDS = {b"h": HashValue, b"l": ListValue, b"s": SetValue, b"z": SortedSetValue}
@@ -34,7 +35,8 @@ KINDS = {b"h": HashValue, b"l": ListValue, b"s": SetValue, b"z": SortedSetValue}
 class World:
     """A `Db` and its model. The first letter of each key gives its type."""
 
-    def __init__(self, path: Path, rng: random.Random) -> None:
+    def __init__(self, path: Path, rng: random.Random, tunables: Tunables) -> None:
+        self.tunables = tunables
         self.path = path
         self.rng = rng
         self.model: dict[bytes, Any] = {}
@@ -43,7 +45,7 @@ class World:
 
     def open(self) -> None:
         file_bytes = self.rng.choice((30_000, 1 << 20))
-        self.engine = open_test_engine(self.path, segment_bytes=file_bytes)
+        self.engine = open_test_engine(self.path, tunables=self.tunables, segment_bytes=file_bytes)
         self.db = Db(self.engine)
         self.db.now_ms = 1_700_000_000_000
         self.db.pages.limit(self.rng.choice((1 << 10, 1 << 14, 1 << 28)))
@@ -175,13 +177,9 @@ def walk(value: HashValue | SortedSetValue) -> list[tuple[bytes, Any]]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_collections_match_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_collections_match_the_model(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
-    monkeypatch.setattr(pages, "PAGE_BYTES_MAX", rng.choice((300, 16 << 10)))
-    monkeypatch.setattr(pages, "_JOINED_ITEMS", 2)
-    monkeypatch.setattr(memory, "_ROOT_BYTES_MAX", rng.choice((400, 32 << 10)))
-    world, width = World(tmp_path, rng), rng.choice((20, 300, 2000))
+    world, width = World(tmp_path, rng, Tunables(**random_page_limits(rng))), rng.choice((20, 300, 2000))
     for step in range(1500):
         with world.run():
             for _ in range(rng.choice((1, 1, 3, 30))):
@@ -199,11 +197,9 @@ def test_collections_match_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyP
     world.engine.close()
 
 
-def test_part_numbers_are_never_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_part_numbers_are_never_reused(tmp_path: Path) -> None:
     """A part deep in the tree splits while the item count stays the same, so nothing else in the root changes."""
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 4)
-    monkeypatch.setattr(memory, "_ROOT_BYTES_MAX", 600)
-    world = World(tmp_path, random.Random(1))
+    world = World(tmp_path, random.Random(1), Tunables(page_items_max=4, root_page_bytes_max=600))
     fields = {b"%d" % number: b"v" for number in range(300)}
     with writing(world.db):
         world.db.set_collection(HashValue, b"h", fields)

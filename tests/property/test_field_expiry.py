@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from respkv.commands.keys.keys import expire_keys
-from respkv.keyspace.collections import memory, pages, timers
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import TIMERS_BUCKET
 from respkv.keyspace.values import ReadNeedsLog
-from tests.support.engines import open_test_engine
+from respkv.tunables import Tunables
+from tests.support.engines import open_test_engine, random_page_limits
 
 KEYS = [b"a", b"b", b"c"]
 Model = dict[bytes, dict[bytes, tuple[bytes, int]]]
@@ -27,7 +27,8 @@ Model = dict[bytes, dict[bytes, tuple[bytes, int]]]
 
 
 class World:
-    def __init__(self, path: Path, rng: random.Random) -> None:
+    def __init__(self, path: Path, rng: random.Random, tunables: Tunables) -> None:
+        self.tunables = tunables
         self.path = path
         self.rng = rng
         self.model: Model = {}
@@ -36,7 +37,9 @@ class World:
         self.open()
 
     def open(self) -> None:
-        self.engine = open_test_engine(self.path, segment_bytes=self.rng.choice((30_000, 1 << 20)))
+        self.engine = open_test_engine(
+            self.path, tunables=self.tunables, segment_bytes=self.rng.choice((30_000, 1 << 20))
+        )
         self.db = Db(self.engine)
 
     @contextmanager
@@ -130,13 +133,10 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_fields_exist_until_they_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_fields_exist_until_they_expire(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
-    monkeypatch.setattr(pages, "_JOINED_ITEMS", 2)
-    monkeypatch.setattr(timers, "FIELDS_MAX", rng.choice((100, 30_000)))
-    monkeypatch.setattr(memory, "_ROOT_BYTES_MAX", rng.choice((400, 32 << 10)))
-    world, width = World(tmp_path, rng), rng.choice((20, 300))
+    tunables = Tunables(**random_page_limits(rng), expiry_step_fields=rng.choice((100, 30_000)))
+    world, width = World(tmp_path, rng, tunables), rng.choice((20, 300))
     slow_reads = 0
     for _ in range(800):
         world.now_ms += rng.choice((0, 0, 1, 10, 100, 3000))

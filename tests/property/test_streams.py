@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.collections.streams import ID_MAX, Consumer, Pending, StreamValue
 from respkv.keyspace.db import Db
-from tests.support.engines import open_test_engine
+from respkv.tunables import Tunables
+from tests.support.engines import open_test_engine, random_page_limits
 from tests.support.one_shard import writing
 
 KEY = b"s"
@@ -23,7 +23,8 @@ def entry_id(number: int) -> bytes:
 class World:
     """A stream and its model: `entries` maps ids to fields, and `pending` maps ids to consumers."""
 
-    def __init__(self, path: Path, rng: random.Random) -> None:
+    def __init__(self, path: Path, rng: random.Random, tunables: Tunables) -> None:
+        self.tunables = tunables
         self.path, self.rng = path, rng
         self.entries: dict[bytes, list[bytes]] = {}
         self.pending: dict[bytes, bytes] = {}
@@ -33,7 +34,9 @@ class World:
             self.db.changing(StreamValue, KEY).make_group(b"g", entry_id(0), 0)
 
     def open(self) -> None:
-        self.engine = open_test_engine(self.path, segment_bytes=self.rng.choice((30_000, 1 << 20)))
+        self.engine = open_test_engine(
+            self.path, tunables=self.tunables, segment_bytes=self.rng.choice((30_000, 1 << 20))
+        )
         self.db = Db(self.engine)
         self.db.pages.limit(self.rng.choice((1 << 14, 1 << 28)))
 
@@ -87,12 +90,9 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_stream_matches_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_a_stream_matches_the_model(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
-    monkeypatch.setattr(pages, "PAGE_BYTES_MAX", rng.choice((300, 16 << 10)))
-    monkeypatch.setattr(memory, "_ROOT_BYTES_MAX", rng.choice((400, 32 << 10)))
-    world = World(tmp_path, rng)
+    world = World(tmp_path, rng, Tunables(**random_page_limits(rng)))
     for _ in range(400):
         with writing(world.db):
             for _ in range(rng.choice((1, 1, 3, 30))):

@@ -12,9 +12,9 @@ import pytest
 
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.system import LAYOUT
-from respkv.storage import batch
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.record import encode_puts
+from respkv.tunables import Tunables
 
 KEYS = (b"a", b"b", b"c")
 SIZES = (0, 1, 1023, 1024, 4095, 9000, 20_000)
@@ -36,7 +36,8 @@ class Strings:
 
     def open(self, name: str) -> Db:
         sizes = {"segment_bytes": 200_000, "cache_bytes": 10_000}
-        db = Db(Bitcask(self.directory / name, **LAYOUT, **sizes, merge_dead_ratio=0.1))
+        tunables = Tunables(string_deltas_max=6, delta_cost_bytes=50)  # so that a few changes reach every code path
+        db = Db(Bitcask(self.directory / name, **LAYOUT, **sizes, merge_dead_ratio=0.1, tunables=tunables))
         db.now_ms = self.now_ms
         return db
 
@@ -128,9 +129,7 @@ class Strings:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_strings_match_a_plain_bytes_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(batch, "DELTAS_MAX", 6)  # so that a few changes reach every code path
-    monkeypatch.setattr(batch, "DELTA_COST", 50)
+def test_strings_match_a_plain_bytes_model(tmp_path: Path, seed: int) -> None:
     strings = Strings(tmp_path, Random(seed))
     for _ in range(150):
         strings.run_iteration()

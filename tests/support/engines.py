@@ -7,6 +7,7 @@ Tests of Bitcask's own files, or of settings that the selected engine refuses, p
 from __future__ import annotations
 
 import os
+import random
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,15 @@ ENGINE = os.environ.get("RESPKV_TEST_ENGINE") or None  # read at import, because
 def open_test_engine(path: Path, engine: str | None = None, **options: Any) -> Engine:
     """Opens a shard's data with `engine`, by default the selected one."""
     return open_engine(path, engine or ENGINE, **LAYOUT, **options)
+
+
+def random_page_limits(rng: random.Random) -> dict[str, int]:
+    """Returns tunables with which, in most cases, a few items make deep trees and cause splits and joins."""
+    return {
+        "page_items_max": rng.choice((4, 16, 512)),
+        "page_bytes_max": rng.choice((300, 16 << 10)),
+        "root_page_bytes_max": rng.choice((400, 32 << 10)),
+    }
 
 
 def compact(engine: Engine) -> None:

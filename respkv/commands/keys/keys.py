@@ -30,7 +30,7 @@ def expire_keys(db: Db, keys: list[bytes]) -> int:
 
     The shard's leader chose `keys` earlier. One that has been written since, and is no longer expired, is kept.
     """
-    count, fields_max = 0, timers.FIELDS_MAX
+    count, fields_max = 0, db.tunables.expiry_step_fields
     for key in keys:
         hash_key = timed_key(key)
         if hash_key is None:

@@ -17,7 +17,6 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
-from respkv.keyspace.strings import HELD_BYTES_MAX
 from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
 
@@ -214,7 +213,7 @@ def _part_reader(db: Db, key: bytes, length: int) -> Callable[[int, int], bytes]
 
     A string that is too large for the shard's cache is loaded once here, instead of from disk for every slice.
     """
-    if length <= HELD_BYTES_MAX:
+    if length <= db.tunables.large_string_cache_bytes:
         return partial(db.string_part, key)
     value = db.string(key) or b""
     return lambda start, end: value[start:end]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from respkv.keyspace.collections.pages import PAGE_ITEMS_MAX, Items, Page
+from respkv.keyspace.collections.pages import Items, Page
 from respkv.keyspace.collections.tree import Root, count_items
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import LIST
@@ -80,11 +80,11 @@ class ListValue(Collection):
 
     def remove(self, positions: list[int]) -> None:
         """Removes the items at `positions`, which are in descending order."""
-        done = 0
+        done, span_max = 0, self._db.tunables.page_items_max
         while done < len(positions):
             last = first = positions[done]
             end = done + 1
-            while end < len(positions) and first - positions[end] <= _SPLICE_GAP_MAX and last - first < PAGE_ITEMS_MAX:
+            while end < len(positions) and first - positions[end] <= _SPLICE_GAP_MAX and last - first < span_max:
                 first = positions[end]
                 end += 1
             kept = self.slice(first, last + 1)

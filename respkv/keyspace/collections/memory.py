@@ -46,9 +46,8 @@ SLICE_BYTES: Final = 1 << 19
 """The amount of memory to free in one step, which takes up to a millisecond."""
 _IN_USE_MAX: Final = 64
 """The number of list pages that are kept unpacked."""
-UNPACKED_NEW_MAX = 1024
+UNPACKED_NEW_MAX: Final = 1024
 """A new hash, set or sorted set is packed once this many newer ones exist."""
-_ROOT_BYTES_MAX: Final = 32 << 10
 _PAGES_PER_CHECK: Final = 16  # pages written between two calls of `check`
 _TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM))
 
@@ -75,6 +74,7 @@ class Pages:
         self._memory_bytes = memory_bytes
         self.check = check
         self._engine = engine
+        self._tunables = engine.tunables
         self._newer: dict[bytes, Page] = {}  # small collections, and the roots of large ones
         self._older: dict[bytes, Page] = {}
         self._newer_bytes = self._older_bytes = 0  # including the pages below the roots
@@ -421,10 +421,10 @@ class Pages:
             self._names.append(name)
         for order, top in enumerate(root.tops):
             self._finish_node(batch, root, top)
-            if top.has_too_many_items:
+            if len(top) > self._tunables.page_items_max:
                 self._add_level(batch, root, order)
         record = root.record(expire_ms)
-        if root.base_bytes > _ROOT_BYTES_MAX and any(len(top) > 1 for top in root.tops):
+        if root.base_bytes > self._tunables.root_page_bytes_max and any(len(top) > 1 for top in root.tops):
             for order, top in enumerate(root.tops):
                 if len(top) > 1:
                     self._add_level(batch, root, order)
@@ -437,9 +437,9 @@ class Pages:
     def _write(self, batch: Batch, root: Page, page: Page, expire_ms: int = 0) -> int:
         """Writes the record of `page` to `batch` and returns 1. If the page is too large, writes nothing and returns
         the number of pages into which it must be split."""
-        record = page.record_within_limits(expire_ms)
+        record = page.record_within_limits(expire_ms, self._tunables)
         if record is None:
-            return page.split_count
+            return page.split_count(self._tunables)
         batch.put_record(page.key, record)
         if not page.deltas:  # recounting at each full rewrite is accurate enough
             self._account(root, page)
@@ -497,10 +497,8 @@ class Pages:
                 batch.changes[child.key] = GONE
                 self._remove(root, number)
                 node.replace(at, 1, [], [], [])
-                if at - 1 in node.changed and left[-1:] != [
-                    at - 1
-                ]:  # the left sibling absorbed this child and must be written
-                    left.append(at - 1)
+                if at - 1 in node.changed and left[-1:] != [at - 1]:
+                    left.append(at - 1)  # the left sibling absorbed this child and must be written
                 continue
             pieces = self._write(batch, root, child)
             if pieces > 1:
@@ -517,7 +515,7 @@ class Pages:
         """Moves the items of an underfull child into its left sibling, if that is cached and has room. Returns whether
         it did."""
         before = root.parts.get(node.numbers[at - 1]) if at else None
-        if before is None or not before.has_capacity(child):
+        if before is None or not before.has_capacity(child, self._tunables):
             return False
         if isinstance(child, Node):
             child.bounds[0] = node.bounds[at]  # lower than the child's own bound if its first page was removed
@@ -529,7 +527,7 @@ class Pages:
         """Adds a level to tree number `order` by splitting its top node."""
         top = root.tops[order]
         higher = Node(top.type, b"", top.height + 1, [], [], [], [])
-        higher.replace(0, 0, *self._split(batch, root, top, max(2, top.split_count)))
+        higher.replace(0, 0, *self._split(batch, root, top, max(2, top.split_count(self._tunables))))
         higher.due_ms = top.due_ms
         root.tops[order] = higher
         root.base_bytes = 0

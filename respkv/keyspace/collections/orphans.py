@@ -28,7 +28,6 @@ PARTS_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
 _KEYS_PER_STEP: Final = 5000  # keys examined per step
 _READS_PER_STEP: Final = 10  # roots read per step
-_GONE_MAX: Final = 100_000  # collections whose pages one scan looks for
 _STEPS_PER_ROUND: Final = 30  # about 3 % of the CPU at one round per second
 _Seen = tuple[int, bytes, int]  # the name part's version, the collection's key, and its root's base version
 _UNSEEN: Final[_Seen] = (-1, b"", -1)
@@ -84,7 +83,7 @@ class Orphans:
                 self._steps_owed += 1
                 self._new_names.clear()
                 yield []
-            if len(gone) >= _GONE_MAX:
+            if len(gone) >= self._engine.tunables.orphan_scan_collections_max:
                 yield gone
                 gone = []
         if gone:

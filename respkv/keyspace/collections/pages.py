@@ -33,11 +33,9 @@ from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
 from respkv.keyspace.values import HASH, SET
 from respkv.storage.delta import EXPIRY_MAX, flagged
 from respkv.storage.record import Record
+from respkv.tunables import Tunables
 
-PAGE_ITEMS_MAX = 512
-PAGE_BYTES_MAX = 16 << 10
-"""A page above either limit is split, unless it has only one item."""
-_JOINED_ITEMS = 64
+_JOINED_ITEMS: Final = 64
 """A page with fewer items is merged into its left sibling."""
 _SPLIT_FILL: Final = 3 / 4  # the fill factor of pages after a split
 _SMALL_BYTES: Final = 256  # an image of this size costs no more than a delta
@@ -201,38 +199,31 @@ class Page(_PageState, gc=False, eq=False):
         self.base_bytes, self.delta_bytes, self.deltas = len(value), 0, 0
         return Record(self.type, expire_ms, value)
 
-    def record_within_limits(self, expire_ms: int) -> Record | None:
+    def record_within_limits(self, expire_ms: int, tunables: Tunables) -> Record | None:
         """Like `record`, but returns None if the page has to be split instead."""
         count = len(self)
-        if count > PAGE_ITEMS_MAX:
+        if count > tunables.page_items_max:
             return None
         record = self.record(expire_ms)
-        return None if self.base_bytes > PAGE_BYTES_MAX and count > 1 else record
-
-    @property
-    def has_too_many_items(self) -> bool:
-        """Whether the page has more than `PAGE_ITEMS_MAX` items."""
-        return len(self) > PAGE_ITEMS_MAX
+        return None if self.base_bytes > tunables.page_bytes_max and count > 1 else record
 
     @property
     def is_underfull(self) -> bool:
         """Whether the page has so few items that its left sibling should `absorb` them."""
         return len(self) < _JOINED_ITEMS
 
-    def has_capacity(self, other: Page) -> bool:
+    def has_capacity(self, other: Page, tunables: Tunables) -> bool:
         """Whether the page would be at most half full after absorbing `other`."""
-        if len(self) + len(other) > PAGE_ITEMS_MAX // 2:
+        if len(self) + len(other) > tunables.page_items_max // 2:
             return False
-        available_bytes = PAGE_BYTES_MAX // 2 - self.base_bytes - self.delta_bytes
+        available_bytes = tunables.page_bytes_max // 2 - self.base_bytes - self.delta_bytes
         return available_bytes > 0 and len(other.image()) <= available_bytes
 
-    @property
-    def split_count(self) -> int:
+    def split_count(self, tunables: Tunables) -> int:
         """The number of pages into which this one should be split; 1 if it is within the limits."""
         count = len(self)
-        if count <= 1 or (count <= PAGE_ITEMS_MAX and self.base_bytes <= PAGE_BYTES_MAX):
-            return 1
-        return min(count, max(_pieces(count, PAGE_ITEMS_MAX), _pieces(self.base_bytes, PAGE_BYTES_MAX)))
+        needed = max(_pieces(count, tunables.page_items_max), _pieces(self.base_bytes, tunables.page_bytes_max))
+        return max(1, min(count, needed))
 
 
 def _pieces(size: int, size_max: int) -> int:

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
 
-CHUNK_KEYS_MAX = 1024
+CHUNK_KEYS_MAX: Final = 1024
 """A chunk of `SortedKeys` with more keys is split in half."""
 _KEY_BYTES: Final = 72  # a bytes object of up to 24 bytes, and the pointer to it
 _OWNER_BYTES: Final = 350

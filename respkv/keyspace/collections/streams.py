@@ -38,9 +38,6 @@ COUNT_MAX: Final = (1 << 63) - 1
 _ENTRIES, _GROUPS = 0, 1
 GROUP, CONSUMER, PENDING = b"\0", b"\1", b"\2"
 """The first byte of each kind of key in the tree of groups."""
-SCANNED_MAX = 128
-"""A query may scan this many pending entries before it builds an in-memory index of them. Small groups therefore need
-no index."""
 
 Index = TypeVar("Index", bound=PendingIndex)
 
@@ -319,13 +316,13 @@ class StreamValue(Collection):
     ) -> Iterator[Pending]:
         """Yields the pending entries of `consumer` with ids from `start` to `end` inclusive.
 
-        The in-memory index by consumer is built only if the caller is still iterating after `SCANNED_MAX` of the
-        group's pending entries were scanned. That matters on a follower, where every write to the stream discards the
-        index.
+        The in-memory index by consumer is built only if the caller is still iterating after `pending_scanned_max` of
+        the group's pending entries were scanned. That matters on a follower, where every write to the stream discards
+        the index.
         """
         if not self._has_index(group, OwnerIndex):
             for scanned, pending in enumerate(self.pending(group, start, end)):
-                if scanned == SCANNED_MAX:
+                if scanned == self._db.tunables.pending_scanned_max:
                     start = pending.id
                     break
                 if pending.owner == consumer:
@@ -404,7 +401,7 @@ class StreamValue(Collection):
 
     def _needs_index(self, group: Group, kind: builtins.type[PendingIndex]) -> bool:
         """Whether a query about all pending entries of `group` should use an index rather than scan them."""
-        return self._has_index(group, kind) or self.pending_count(group) > SCANNED_MAX
+        return self._has_index(group, kind) or self.pending_count(group) > self._db.tunables.pending_scanned_max
 
     def _index(self, group: Group, kind: builtins.type[Index]) -> Index:
         """Returns the in-memory index of class `kind` (by consumer or by delivery time) of the pending entries of

@@ -14,7 +14,6 @@ is corrected when it fires. If many fields expire at once, the timer fires repea
 from __future__ import annotations
 
 import sys
-from typing import Final
 
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.pages import Page
@@ -25,9 +24,6 @@ from respkv.keyspace.system import TYPE, timer_key
 from respkv.keyspace.values import HASH, ReadNeedsLog
 from respkv.storage.batch import GONE
 from respkv.storage.record import Record
-
-FIELDS_MAX: Final = 30_000
-"""The number of fields that active expiry examines in one step, which takes about 10 ms."""
 
 
 def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:

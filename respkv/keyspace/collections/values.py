@@ -26,6 +26,7 @@ from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import TREE_FLAG
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch
+from respkv.tunables import Tunables
 
 LOOKUPS_PER_CHECK: Final = 16
 """The number of tree lookups between two checks for whether to suspend a slow command. A check reads the clock."""
@@ -39,6 +40,7 @@ class CollectionOwner(Protocol):
 
     now_ms: int
     pages: Pages
+    tunables: Tunables
     encodings: Encodings
 
     @property

@@ -48,7 +48,7 @@ from respkv.storage.bitcask.chain import CHAIN_MIN, newest
 from respkv.storage.bitcask.data_meter import DataMeter
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
-from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, FILES_MAX, Keydir, locate, locate_all
+from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, Keydir, locate, locate_all
 from respkv.storage.bitcask.maintenance import Maintenance
 from respkv.storage.bitcask.queries import KeydirQueries
 from respkv.storage.bitcask.recovery import Recovery
@@ -113,8 +113,7 @@ class Bitcask(KeydirQueries):
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
             raise ValueError(f"segment_bytes must be from 1024 to {FILE_BYTES_MAX - 1}, not {segment_bytes}")
         disk = disk or Disk()
-        super().__init__(Path(path), Keydir(buckets, bucket_of, hidden, groups), disk, cache_bytes)
-        self.tunables = tunables
+        super().__init__(Path(path), Keydir(buckets, bucket_of, hidden, groups), disk, cache_bytes, tunables)
         self.segment_bytes = segment_bytes
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False
@@ -265,7 +264,7 @@ class Bitcask(KeydirQueries):
         at = offset + FRAME_HEAD_BYTES
         self.is_appending = True
         try:
-            for pieces in pieces_of(body):
+            for pieces in pieces_of(body, self.tunables.append_slice_bytes):
                 yield partial(self._write_slice, active.fd, pieces, at)
                 at += sum(map(len, pieces))
             head = encode_head(active.seed, offset, body_bytes, index, term, clock_ms, self.synced)
@@ -396,11 +395,11 @@ class Bitcask(KeydirQueries):
 
         Once all numbers have been allocated, those of merged files are reused, the oldest first.
         """
-        numbered = self.numbered
-        if len(numbered) < FILES_MAX:
+        numbered, numbers_max = self.numbered, self.tunables.data_file_numbers_max
+        if len(numbered) < numbers_max:
             numbered.append(None)
             return len(numbered) - 1
-        following = (number % FILES_MAX for number in count(self._last_reused + 1))
+        following = (number % numbers_max for number in count(self._last_reused + 1))
         self._last_reused = next(number for number in following if numbered[number] is None)
         return self._last_reused
 
@@ -534,7 +533,7 @@ class Bitcask(KeydirQueries):
             for file in self.files.copy():
                 if FileHead.decode(file.contents(ahead_bytes=0)[0:FILE_HEAD_BYTES]) != file.head:
                     raise Damaged(file.path, 0, "the file header is corrupt")
-                for step in slices(file):
+                for step in slices(file, self.tunables.maintenance_slice_records):
                     yield step if isinstance(step, Task) else None
         except Damaged as corruption:
             self.on_damage(corruption)

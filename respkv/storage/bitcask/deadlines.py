@@ -22,12 +22,8 @@ from typing import Any, Final
 from respkv.storage.bitcask.table import LEAF_KEYS_MAX, Leaf, Positions, SplitTable, Table, bounded, leaves_of, select
 
 _NEVER: Final = 1 << 62
-_BLOCK_BUCKETS: Final = 128
-_SMALL_LEAF_KEYS: Final = 64  # a bucket up to this size has no front
-_FRONT_KEYS_MAX: Final = 512
 # The work of a search is counted in deadlines examined.
 _LEAF_WORK: Final = 32  # the fixed cost of visiting a leaf
-_SEARCH_WORK: Final = 50_000
 _WORK_PER_KEY: Final = 64  # allowed in addition for each key that the caller asks for
 _NO_KEYS: Final[Leaf] = {}  # shared by all buckets without expiries, and never written
 
@@ -40,9 +36,10 @@ class _Front:
         earliest_ms: no deadline in the leaf is before this time.
     """
 
-    __slots__ = ("earliest_ms", "horizon_ms", "keys")
+    __slots__ = ("_keys_max", "earliest_ms", "horizon_ms", "keys")
 
-    def __init__(self) -> None:
+    def __init__(self, keys_max: int) -> None:
+        self._keys_max = keys_max
         self.keys: dict[bytes, None] = {}
         self.earliest_ms = self.horizon_ms = 0
 
@@ -51,7 +48,7 @@ class _Front:
         the next search examines the whole leaf."""
         self.earliest_ms = min(self.earliest_ms, at_ms)
         self.keys[key] = None
-        if len(self.keys) > _FRONT_KEYS_MAX:
+        if len(self.keys) > self._keys_max:
             self.keys, self.horizon_ms = {}, self.earliest_ms
 
     def due(self, leaf: Leaf, now_ms: int) -> list[bytes]:
@@ -64,7 +61,7 @@ class _Front:
             self.horizon_ms = horizon_ms = later[size] if size < len(later) else _NEVER
             near = {key: at_ms for key, at_ms in leaf.items() if at_ms < horizon_ms}
         self.earliest_ms = min(near.values(), default=self.horizon_ms)
-        if len(near) > _FRONT_KEYS_MAX:
+        if len(near) > self._keys_max:
             self.keys, self.horizon_ms = {}, self.earliest_ms
         else:
             self.keys = dict.fromkeys(near)
@@ -75,18 +72,34 @@ class Deadlines:
     """The deadlines, in Unix milliseconds, of the keys in `buckets` buckets. Implements `ExpiryIndex`, the storage
     engine's interface for finding expired keys.
 
+    A bucket with at most `small_leaf_keys` keys has no front. `search_work` bounds the work of one search.
+
     Attributes:
         tables: the deadlines by bucket. Callers must not modify them.
         count: the number of keys that have a deadline.
         work: the work that all searches have done, in deadlines examined.
     """
 
-    def __init__(self, buckets: int) -> None:
+    def __init__(
+        self,
+        buckets: int,
+        *,
+        block_buckets: int = 128,
+        small_leaf_keys: int = 64,
+        leaf_keys_max: int = LEAF_KEYS_MAX,
+        front_keys_max: int = 512,
+        search_work: int = 50_000,
+    ) -> None:
+        self._block_buckets = block_buckets
+        self._small_leaf_keys = small_leaf_keys
+        self._leaf_keys_max = leaf_keys_max
+        self._front_keys_max = front_keys_max
+        self._search_work = search_work
         self.tables: list[Table] = [_NO_KEYS] * buckets
         self.count = 0
         self.work = 0
         self._earliest_ms = [_NEVER] * buckets
-        self._block_earliest_ms = [_NEVER] * -(-buckets // _BLOCK_BUCKETS)
+        self._block_earliest_ms = [_NEVER] * -(-buckets // self._block_buckets)
         self._horizon_ms = [_NEVER] * buckets  # a deadline from this time on affects no bound or front of the bucket
         self._end = 0  # no bucket from this one on has ever had a deadline
         self._fronts: dict[int, dict[int, _Front]] = {}  # by bucket, then by the lowest hash of the leaf
@@ -111,8 +124,8 @@ class Deadlines:
                     self._end = bucket + 1
             table[key] = at_ms
             count += len(table) - size
-            if size >= LEAF_KEYS_MAX:
-                tables[bucket] = bounded(table)
+            if size >= self._leaf_keys_max:
+                tables[bucket] = bounded(table, self._leaf_keys_max)
             if at_ms < horizons_ms[bucket]:
                 self._lower_bounds(bucket, key, at_ms)
         self.count = count
@@ -127,7 +140,7 @@ class Deadlines:
         size = len(table)
         table.update(zip(keys, deadlines, strict=True))
         self.count += len(table) - size
-        self.tables[bucket] = bounded(table)
+        self.tables[bucket] = bounded(table, self._leaf_keys_max)
         self._end = max(self._end, bucket + 1)
         self._lower_bounds(bucket, keys[deadlines.index(earliest_ms)], earliest_ms)
 
@@ -155,7 +168,7 @@ class Deadlines:
     def _lower_bounds(self, bucket: int, key: bytes, at_ms: int) -> None:
         if at_ms < self._earliest_ms[bucket]:
             self._earliest_ms[bucket] = at_ms
-            block = bucket // _BLOCK_BUCKETS
+            block = bucket // self._block_buckets
             if at_ms < self._block_earliest_ms[block]:
                 self._block_earliest_ms[block] = at_ms
         fronts = self._fronts.get(bucket)
@@ -172,7 +185,7 @@ class Deadlines:
     def due(self, now_ms: int, limit: int) -> list[bytes]:
         """Returns up to `limit` keys that expire at or before `now_ms`. Its work is bounded, so it may miss some."""
         found: dict[bytes, int] = {}
-        work_max = self.work + _SEARCH_WORK + _WORK_PER_KEY * limit
+        work_max = self.work + self._search_work + _WORK_PER_KEY * limit
         for leaf, keys in self._search(range(len(self.tables)), now_ms):
             found.update(zip(keys, map(leaf.__getitem__, keys), strict=True))
             if len(found) >= limit or self.work >= work_max:
@@ -185,7 +198,7 @@ class Deadlines:
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         """The number of keys that `due_in` yields, or an estimate from a sample if counting them is too much work."""
-        count, work_max = 0, self.work + _SEARCH_WORK
+        count, work_max = 0, self.work + self._search_work
         for _, keys in self._search(buckets, now_ms):
             count += len(keys)
             if self.work >= work_max:
@@ -195,7 +208,7 @@ class Deadlines:
     def _extrapolate_due(self, buckets: range, now_ms: int) -> int:
         leaves = leaves_of(self.tables[buckets.start : buckets.stop])
         total = sum(map(len, leaves))
-        sampled = [at_ms for leaf in leaves[:: 1 + total // _SEARCH_WORK] for at_ms in leaf.values()]
+        sampled = [at_ms for leaf in leaves[:: 1 + total // self._search_work] for at_ms in leaf.values()]
         return total * sum(map(now_ms.__ge__, sampled)) // max(1, len(sampled))
 
     def _search(self, buckets: range, now_ms: int) -> Iterator[tuple[Leaf, list[bytes]]]:
@@ -205,10 +218,10 @@ class Deadlines:
         The bounds are valid at every yield, so the caller may stop there or start another search.
         """
         block_earliest_ms, earliest_ms = self._block_earliest_ms, self._earliest_ms
-        covering = range(buckets.start // _BLOCK_BUCKETS, -(-buckets.stop // _BLOCK_BUCKETS))
+        covering = range(buckets.start // self._block_buckets, -(-buckets.stop // self._block_buckets))
         blocks = [block for block in covering if block_earliest_ms[block] <= now_ms]
         for block in sorted(blocks, key=block_earliest_ms.__getitem__):
-            start, stop = block * _BLOCK_BUCKETS, (block + 1) * _BLOCK_BUCKETS
+            start, stop = block * self._block_buckets, (block + 1) * self._block_buckets
             for bucket in compress(range(start, stop), map(now_ms.__ge__, earliest_ms[start:stop])):
                 if bucket in buckets:
                     yield from self._search_bucket(bucket, now_ms)
@@ -216,7 +229,7 @@ class Deadlines:
 
     def _search_bucket(self, bucket: int, now_ms: int) -> Iterator[tuple[Leaf, list[bytes]]]:
         table = self.tables[bucket]
-        if isinstance(table, dict) and len(table) <= _SMALL_LEAF_KEYS:
+        if isinstance(table, dict) and len(table) <= self._small_leaf_keys:
             self.work += _LEAF_WORK + len(table)
             self._fronts.pop(bucket, None)
             self._earliest_ms[bucket] = self._horizon_ms[bucket] = min(table.values(), default=_NEVER)
@@ -228,7 +241,7 @@ class Deadlines:
         fronts = self._fronts.setdefault(bucket, {})
         self._horizon_ms[bucket] = _NEVER  # until all fronts are known
         for start, leaf in leaves.items():
-            front = fronts.get(start) or fronts.setdefault(start, _Front())
+            front = fronts.get(start) or fronts.setdefault(start, _Front(self._front_keys_max))
             if front.earliest_ms <= now_ms:
                 self.work += _LEAF_WORK + (len(front.keys) if now_ms < front.horizon_ms else 2 * len(leaf))
                 yield leaf, front.due(leaf, now_ms)

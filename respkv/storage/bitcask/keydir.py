@@ -45,9 +45,6 @@ OFFSET_MASK = 0xFFFFFFFF
 FILE_BYTES_MAX = 1 << 32
 """The maximum size of a data file, limited by the 32-bit offset in a location."""
 
-FILES_MAX = 1 << 64 - NUMBER_SHIFT
-"""The number of distinct file numbers in a location."""
-
 LOAD_SLICE_KEYS = 1000
 _DISCARD_LEAVES = 16  # kept small: near the end the allocator releases whole arenas, which is slow
 

@@ -13,6 +13,7 @@ from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.table import Table
 from respkv.storage.engine import PendingSync
+from respkv.tunables import Tunables
 
 
 class Log(Protocol):
@@ -20,6 +21,7 @@ class Log(Protocol):
 
     path: Path
     disk: Disk
+    tunables: Tunables
     files: list[DataFile]
     numbered: list[DataFile | None]
     buckets: list[Table]

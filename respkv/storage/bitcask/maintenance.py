@@ -242,7 +242,7 @@ class Maintenance:
 
     def _write_hint(self, file: DataFile) -> Steps:
         hint = Hint()
-        for step in slices(file):
+        for step in slices(file, self._cask.tunables.maintenance_slice_records):
             if isinstance(step, Task):
                 yield step
             else:

@@ -36,14 +36,11 @@ from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, locate, offset_of
 from respkv.storage.bitcask.live import Pieces, find
 from respkv.storage.bitcask.log import Log
-from respkv.storage.bitcask.slices import SLICE_BYTES, SLICE_RECORDS, Steps, Task, slices, verify_large
+from respkv.storage.bitcask.slices import SLICE_BYTES, Steps, Task, slices, verify_large
 from respkv.storage.columns import LARGE_BYTES, SIZE_MASK, Records, Row, row_at
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger(__name__)
-
-_KEYS_PER_RECORD = 8
-"""The number of keydir entries that can be scanned in the time that it takes to read and skip one dead record."""
 
 _FREED_BYTES = 8 << 20
 
@@ -60,6 +57,7 @@ class Merge:
     def __init__(self, cask: Log, run: list[DataFile], needs_tombstones: bool) -> None:
         self._cask = cask
         self._disk = cask.disk
+        self._slice_records = cask.tunables.maintenance_slice_records
         self._run = run
         self._needs_tombstones = needs_tombstones
         first, last = run[0], run[-1]
@@ -110,7 +108,7 @@ class Merge:
         if self._needs_tombstones and any(file.tombstone_bytes for file in self._run):
             return False
         dead = sum(file.rows * (1 - file.live_bytes / max(1, file.put_bytes)) for file in self._run)
-        return sum(map(len, self._cask.buckets)) <= _KEYS_PER_RECORD * dead
+        return sum(map(len, self._cask.buckets)) <= self._cask.tunables.merge_keys_per_record * dead
 
     def _copy_live_records(self) -> Steps:
         used = [file for file in self._run if file.live_bytes]  # `live_bytes` is never too low: the others are dead
@@ -127,7 +125,7 @@ class Merge:
             if size == SIZE_MASK:
                 size = record.size_at(contents, offset)
             is_large = size >= LARGE_BYTES
-            if near and (is_large or len(near) >= SLICE_RECORDS or offset + size - near[0][0] > SLICE_BYTES):
+            if near and (is_large or len(near) >= self._slice_records or offset + size - near[0][0] > SLICE_BYTES):
                 self._copy_near(file, contents, near)  # first, because recovery applies deltas in file order
                 near = []
                 yield None
@@ -159,7 +157,7 @@ class Merge:
             if not file.live_bytes and not (self._needs_tombstones and file.tombstone_bytes):
                 continue  # `live_bytes` is never too low, so nothing in the file is needed
             contents = file.contents()
-            for step in slices(file):
+            for step in slices(file, self._slice_records):
                 if isinstance(step, Task):
                     yield step
                 else:
@@ -265,9 +263,9 @@ class Merge:
     def _relocate(self, number: int) -> Steps:
         base = number << NUMBER_SHIFT
         next_byte = 0
-        for row in range(0, len(self._hint), SLICE_RECORDS):
-            keys, locations, next_byte = self._hint.keys_and_extents(row, next_byte, SLICE_RECORDS)
-            originals = self._originals[row : row + SLICE_RECORDS]
+        for row in range(0, len(self._hint), self._slice_records):
+            keys, locations, next_byte = self._hint.keys_and_extents(row, next_byte, self._slice_records)
+            originals = self._originals[row : row + self._slice_records]
             for key, location, original in zip(keys, locations, originals, strict=True):
                 if original:
                     self._cask.relocate(key, original, base | location)

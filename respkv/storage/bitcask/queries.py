@@ -23,6 +23,7 @@ from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.bitcask.reading import Reader
 from respkv.storage.bitcask.table import Positions, walk
 from respkv.storage.engine import StoredRecord
+from respkv.tunables import Tunables
 
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
 
@@ -32,8 +33,8 @@ class KeydirQueries(Reader):
 
     applied: int
 
-    def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int) -> None:
-        super().__init__(path, keydir, disk, cache_bytes)
+    def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int, tunables: Tunables) -> None:
+        super().__init__(path, keydir, disk, cache_bytes, tunables)
         self.deadlines = keydir.deadlines
         self.expiring_count = 0
         """The number of keys that have an expiry."""

@@ -28,11 +28,11 @@ from respkv.storage.bitcask.tail import Tail
 from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
-from respkv.storage.engine import LARGE_BYTES, Measure
+from respkv.storage.engine import Measure
 from respkv.storage.errors import Damaged, Failed
 from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record, make_record
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
-_PIECE_BYTES = 1 << 20
 _MEASURED_MAX = 1000
 _CRC_RESIDUE = record.CRC_RESIDUE
 
@@ -40,8 +40,11 @@ _CRC_RESIDUE = record.CRC_RESIDUE
 class Reader:
     """The read path over a keydir and its data files."""
 
-    def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int) -> None:
+    def __init__(
+        self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int, tunables: Tunables = DEFAULT_TUNABLES
+    ) -> None:
         self.path = path
+        self.tunables = tunables
         self.disk = disk
         self._read = disk.read
         self._keydir = keydir
@@ -218,17 +221,17 @@ class Reader:
         return [self._measure_at(link, key)[1] for link in links(entry)[:-1]]
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
-        """Returns the type, expiry and length of `key` if its value has at least `LARGE_BYTES` (1 KiB), otherwise
-        None."""
+        """Returns the type, expiry and length of `key` if its value is large, otherwise None."""
         entry = self.buckets[bucket].get(key, 0)
-        if entry & SIZE_MASK < min(SIZE_MASK, LARGE_BYTES + OVERHEAD_BYTES + len(key)):
+        large_bytes = self.tunables.large_string_bytes
+        if entry & SIZE_MASK < min(SIZE_MASK, large_bytes + OVERHEAD_BYTES + len(key)):
             return None
         *deltas, base = links(entry)
         record_type, value_bytes = self._measure_at(base, key)
         if record_type == STRING:
             value_bytes = self._length_after(deltas, key) or value_bytes
         expire_ms = self._expiries[bucket].get(key, 0)
-        return Measure(record_type, expire_ms, value_bytes) if value_bytes >= LARGE_BYTES else None
+        return Measure(record_type, expire_ms, value_bytes) if value_bytes >= large_bytes else None
 
     def _measure_at(self, location: int, key: bytes) -> tuple[int, int]:
         """Returns the type and value length of one record.
@@ -301,8 +304,9 @@ class Reader:
         if deltas:
             expire_ms = expiry_of(deltas[-1].expire_ms)
         changes = self._combine(entry, value_bytes, deltas)
+        chunk_bytes = self.tunables.value_chunk_bytes
         return LargeValueReader(
-            file.path, offset, key, record_type, expire_ms, value_bytes, changes, make_error, self._read
+            file.path, offset, key, record_type, expire_ms, value_bytes, changes, make_error, self._read, chunk_bytes
         )
 
     def _file_of(self, location: int) -> DataFile:
@@ -358,6 +362,7 @@ class LargeValueReader:
         changes: tuple[int, list[Piece]],
         make_error: Callable[[OSError | None], Damaged],
         read: Read,
+        chunk_bytes: int,
     ) -> None:
         self.type = type
         self.expire_ms = expire_ms
@@ -365,6 +370,7 @@ class LargeValueReader:
         self._base_bytes = base_bytes
         self._make_error = make_error
         self._read = read
+        self._chunk_bytes = chunk_bytes
         self._offset = offset
         self._key = key
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -380,7 +386,7 @@ class LargeValueReader:
             head = self._read(self._fd, at - self._offset, self._offset)
             crc, end = crc32(head), at + self._base_bytes
             while at < end:
-                piece = self._read(self._fd, min(_PIECE_BYTES, end - at), at)
+                piece = self._read(self._fd, min(self._chunk_bytes, end - at), at)
                 crc, at = crc32(piece, crc), at + len(piece)
                 if not piece or (at == end and not self._is_intact(crc, head, end)):
                     raise self._make_error(None)

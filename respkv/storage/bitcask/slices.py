@@ -12,7 +12,6 @@ from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, frames
 from respkv.storage.columns import Records, read_records
 from respkv.storage.errors import Damaged
 
-SLICE_RECORDS = 500
 SLICE_BYTES = 256 << 10
 
 
@@ -44,7 +43,7 @@ class Task:
 Steps = Generator[Task | None, None, None]
 
 
-def slices(file: DataFile) -> Iterator[Task | list[Records]]:
+def slices(file: DataFile, slice_records: int) -> Iterator[Task | list[Records]]:
     """Yields all records that the file holds now, in order, verified, one slice at a time. A large record (1 MiB or
     more) forms its own slice.
 
@@ -61,7 +60,7 @@ def slices(file: DataFile) -> Iterator[Task | list[Records]]:
             break
         try:
             for records in read_records(contents, frame.body_start, frame.body_end):
-                if parts and (records.is_large or count >= SLICE_RECORDS or size >= SLICE_BYTES):
+                if parts and (records.is_large or count >= slice_records or size >= SLICE_BYTES):
                     yield parts
                     parts, count, size = [], 0, 0
                 if records.is_large:

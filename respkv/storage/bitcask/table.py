@@ -69,9 +69,10 @@ class SplitTable(MutableMapping[bytes, int]):
         readers: the snapshots that may share its leaves, and must copy a leaf before it changes.
     """
 
-    __slots__ = ("_count", "leaves", "readers", "starts")
+    __slots__ = ("_count", "_leaf_keys_max", "leaves", "readers", "starts")
 
-    def __init__(self, entries: Leaf) -> None:
+    def __init__(self, entries: Leaf, leaf_keys_max: int = LEAF_KEYS_MAX) -> None:
+        self._leaf_keys_max = leaf_keys_max
         self.readers: list[FrozenValues] = []
         self.starts = [0]
         self.leaves = [entries]
@@ -98,7 +99,7 @@ class SplitTable(MutableMapping[bytes, int]):
             preserve(self.readers, leaf)
         self._count += key not in leaf
         leaf[key] = value
-        if len(leaf) > LEAF_KEYS_MAX:
+        if len(leaf) > self._leaf_keys_max:
             self._split(index)
 
     def __delitem__(self, key: bytes) -> None:
@@ -125,7 +126,7 @@ class SplitTable(MutableMapping[bytes, int]):
         """Replaces one leaf with leaves that are about half full."""
         leaf = self.leaves[index]
         hashes = list(map(hash_of, leaf))
-        step = -(-len(leaf) // max(2, 2 * len(leaf) // LEAF_KEYS_MAX))
+        step = -(-len(leaf) // max(2, 2 * len(leaf) // self._leaf_keys_max))
         starts = sorted(hashes)[step::step]
         parts: list[Leaf] = [{} for _ in range(len(starts) + 1)]
         for (key, value), key_hash in zip(leaf.items(), hashes, strict=True):
@@ -137,9 +138,9 @@ class SplitTable(MutableMapping[bytes, int]):
 Table = Leaf | SplitTable
 
 
-def bounded(table: Table) -> Table:
+def bounded(table: Table, leaf_keys_max: int = LEAF_KEYS_MAX) -> Table:
     """Returns `table`, or the `SplitTable` that must replace it if it is a dict with too many keys."""
-    return SplitTable(table) if isinstance(table, dict) and len(table) > LEAF_KEYS_MAX else table
+    return SplitTable(table, leaf_keys_max) if isinstance(table, dict) and len(table) > leaf_keys_max else table
 
 
 def select(items: Sequence[T], indexes: Sequence[int]) -> Sequence[T]:

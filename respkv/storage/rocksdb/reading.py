@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from respkv.storage import record
 from respkv.storage.cache import ReadCache
-from respkv.storage.engine import LARGE_BYTES, Measure, StoredRecord
+from respkv.storage.engine import Measure, StoredRecord
 from respkv.storage.errors import Damaged
 from respkv.storage.record import STRING, Record, make_record
 from respkv.storage.rocksdb import rows
@@ -18,6 +18,7 @@ from respkv.storage.rocksdb.listing import Deadlines, KeyTable
 from respkv.storage.rocksdb.metadata import Metadata
 from respkv.storage.rocksdb.rows import Head, Layout
 from respkv.storage.rocksdb.values import FrozenView, LargeValueReader, Values
+from respkv.tunables import Tunables
 
 _HEADS_MAX: Final = 256
 
@@ -25,6 +26,8 @@ _HEADS_MAX: Final = 256
 class Reader:
     """The read path. The most recently read heads are cached until the next write, because one command looks up the
     same key several times."""
+
+    tunables: Tunables
 
     def __init__(self, database: Database, layout: Layout, cache_bytes: int) -> None:
         self._database = database
@@ -126,7 +129,7 @@ class Reader:
         if head is None:
             return None
         length = len(head.value) if head.chain is None else head.chain.length
-        return Measure(head.type, head.expire_ms, length) if length >= LARGE_BYTES else None
+        return Measure(head.type, head.expire_ms, length) if length >= self.tunables.large_string_bytes else None
 
     def is_short(self, key: bytes) -> bool:
         try:

@@ -22,7 +22,7 @@ from respkv.fileio.disk import Disk
 from respkv.storage import directory
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed
-from respkv.storage.record import CLEAR_FIELD, SLICE_BYTES, Columns, LargeRecord, pieces_of
+from respkv.storage.record import CLEAR_FIELD, Columns, LargeRecord, pieces_of
 from respkv.storage.rocksdb import files, maintenance, rows, snapshot
 from respkv.storage.rocksdb.check import require_synced
 from respkv.storage.rocksdb.database import Database, new_batch
@@ -173,8 +173,9 @@ class RocksDB(Reader):
     ) -> Iterator[Callable[[], None]]:
         """The jobs write the value rows, which stay unreferenced until the heads are written at the end."""
         update = self._begin(index, term, clock_ms)
-        pieces = (piece for group in pieces_of(body) for piece in group)
-        if sum(columns.sizes) <= SLICE_BYTES:  # small enough to be kept for snapshots
+        slice_bytes = self.tunables.append_slice_bytes
+        pieces = (piece for group in pieces_of(body, slice_bytes) for piece in group)
+        if sum(columns.sizes) <= slice_bytes:  # small enough to be kept for snapshots
             columns = columns._replace(records=b"".join(pieces))
             steps = update.add(columns, io.BytesIO(columns.records).read)
         else:
@@ -188,7 +189,7 @@ class RocksDB(Reader):
                     self._database.write(update.values)  # one step at a time, because a write holds the GIL
                     update.values = new_batch()
                     size_bytes += step_bytes
-                    if size_bytes >= SLICE_BYTES:
+                    if size_bytes >= slice_bytes:
                         break
                 else:
                     outcome.append(None)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from respkv.commands.strings import bits
 from respkv.keyspace.collections.streams import StreamValue
+from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 LENGTH = 1 << 20
@@ -31,12 +31,13 @@ def test_queries_of_a_large_bitmap_do_not_load_it_again(shard: OneShard, monkeyp
 
 
 def test_bitpos_loads_a_bitmap_that_is_too_large_for_the_cache_only_once(
-    shard: OneShard, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    shard = OneShard(tmp_path, tunables=Tunables(large_string_cache_bytes=LENGTH - 1))
     shard([b"SET", b"k", bytes(LENGTH - 1) + b"\x01"])
-    monkeypatch.setattr(bits, "HELD_BYTES_MAX", LENGTH - 1)
     monkeypatch.setattr(shard.db, "string_part", None)
     assert shard("BITPOS k 1") == 8 * LENGTH - 1
+    shard.engine.close()
 
 
 def test_trimming_acknowledged_entries_does_not_visit_unread_ones(

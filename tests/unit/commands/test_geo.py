@@ -13,10 +13,10 @@ from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, spec_keys
 from respkv.commands.zsets import geohash
 from respkv.commands.zsets.geohash import LATITUDE_MAX, Box, Circle, Point
-from respkv.keyspace.collections import pages
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.events import Observer
 from respkv.reply import Decimal, NullArray, RespError
+from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 SYNTAX = "ERR syntax error"
@@ -29,9 +29,8 @@ PALERMO = [Decimal(b"13.36138933897018433"), Decimal(b"38.11555639549629859")]
 
 
 @pytest.fixture
-def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OneShard]:
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 16)
-    shard = OneShard(tmp_path)
+def shard(tmp_path: Path) -> Iterator[OneShard]:
+    shard = OneShard(tmp_path, tunables=Tunables(page_items_max=16))
     yield shard
     shard.engine.close()
 

@@ -49,13 +49,13 @@ from respkv.commands.core.glob import key_matcher, matcher, matches
     ],
 )
 @pytest.mark.parametrize("as_long_pattern", [False, True])
-def test_pattern(
-    pattern: bytes, matched: list[bytes], unmatched: list[bytes], as_long_pattern: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if as_long_pattern:
-        monkeypatch.setattr(glob, "_SHORT_PATTERN_BYTES", -1)
-    assert [text for text in matched if not matches(pattern, text)] == []
-    assert [text for text in unmatched if matches(pattern, text)] == []
+def test_pattern(pattern: bytes, matched: list[bytes], unmatched: list[bytes], as_long_pattern: bool) -> None:
+
+    def is_match(text: bytes) -> bool:
+        return glob._LongPattern(pattern, False).matches(text) if as_long_pattern else matches(pattern, text)
+
+    assert [text for text in matched if not is_match(text)] == []
+    assert [text for text in unmatched if is_match(text)] == []
 
 
 def test_a_single_star_means_every_key() -> None:

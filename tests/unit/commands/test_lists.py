@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from respkv.keyspace.collections import pages
 from respkv.keyspace.events import GENERIC, LIST, Observer
 from respkv.reply import NULL_ARRAY, OK, RespError
+from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 SYNTAX = "ERR syntax error"
@@ -141,27 +141,23 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_lists_of_many_pages_behave_like_small_ones(
-    shard: OneShard, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_lists_of_many_pages_behave_like_small_ones(tmp_path: Path, seed: int) -> None:
     """Runs the same commands on a single-page list and a multi-page list."""
     rng = random.Random(seed)
     items = [b"%d" % rng.randrange(9) for _ in range(300)]
-    for key in (b"small", b"large"):
-        monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 1000 if key == b"small" else 4)
-        shard([b"RPUSH", key, *items])
+    small, large = (OneShard(tmp_path / str(size), tunables=Tunables(page_items_max=size)) for size in (1000, 4))
+    for shard in (small, large):
+        shard([b"RPUSH", b"k", *items])
     for _ in range(300):
         at, item, number = b"%d" % rng.randrange(-310, 310), b"%d" % rng.randrange(9), b"%d" % rng.randrange(-3, 4)
         line = rng.choice([
-            [b"LPOS", b"", item, b"COUNT", b"0", b"RANK", rng.choice([b"1", b"3", b"-1", b"-3"]), b"MAXLEN",
+            [b"LPOS", b"k", item, b"COUNT", b"0", b"RANK", rng.choice([b"1", b"3", b"-1", b"-3"]), b"MAXLEN",
              b"%d" % rng.randrange(310)],
-            [b"LREM", b"", number, item], [b"LINSERT", b"", b"BEFORE", item, at], [b"LRANGE", b"", at, b"-4"],
-            [b"LTRIM", b"", b"1", b"-2"], [b"LPUSH", b"", *items[:9]], [b"RPOP", b"", b"3"], [b"LINDEX", b"", at],
-            [b"LSET", b"", at, item], [b"LMOVE", b"", b"", rng.choice([b"LEFT", b"RIGHT"]), b"LEFT"],
+            [b"LREM", b"k", number, item], [b"LINSERT", b"k", b"BEFORE", item, at], [b"LRANGE", b"k", at, b"-4"],
+            [b"LTRIM", b"k", b"1", b"-2"], [b"LPUSH", b"k", *items[:9]], [b"RPOP", b"k", b"3"], [b"LINDEX", b"k", at],
+            [b"LSET", b"k", at, item], [b"LMOVE", b"k", b"k", rng.choice([b"LEFT", b"RIGHT"]), b"LEFT"],
         ])  # fmt: skip
-        replies = []
-        for key in (b"small", b"large"):
-            monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 1000 if key == b"small" else 4)
-            replies.append(shard([word or key for word in line]))
-        assert replies[0] == replies[1], line
-        assert shard("LRANGE small 0 -1") == shard("LRANGE large 0 -1"), line
+        assert small(line) == large(line), line
+        assert small("LRANGE k 0 -1") == large("LRANGE k 0 -1"), line
+    small.engine.close()
+    large.engine.close()

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from respkv.keyspace.collections import pages
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.events import Observer
 from respkv.reply import NullArray, Pairs, RespError
+from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 SYNTAX = "ERR syntax error"
@@ -31,9 +31,8 @@ NAMES = ("ZADD n 0 a 0 ab 0 b 0 c 0 d", 5)
 
 
 @pytest.fixture(params=[512, 2], ids=["one page", "a tree"])
-def shard(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[OneShard]:
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", request.param)
-    shard = OneShard(tmp_path)
+def shard(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[OneShard]:
+    shard = OneShard(tmp_path, tunables=Tunables(page_items_max=request.param))
     yield shard
     shard.engine.close()
 

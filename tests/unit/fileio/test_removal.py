@@ -13,7 +13,7 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.removal import list_entries, remove_empty, remove_tree
 from respkv.shard.replica.repair import FREE_STEP_BYTES, delete_directory
 from respkv.storage.opening import ENGINES, open_engine
-from tests.contract.test_engine import LAYOUT, copy_snapshot, put
+from tests.support.engine_data import LAYOUT, copy_snapshot, put
 
 
 def open_files() -> set[Path]:

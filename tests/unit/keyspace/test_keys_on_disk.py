@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import tracemalloc
 from collections import Counter, deque
@@ -12,20 +13,22 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.transfer.dumping import live_keys
-from respkv.keyspace.collections import orphans, pages
+from respkv.keyspace.collections import orphans
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
+from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PARTS_BUCKET, script_key
 from respkv.keyspace.victims import keys_bytes
 from respkv.server.verification.coordinator import next_range
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
+from respkv.tunables import Tunables
 from tests.support.engines import compact
 from tests.support.one_shard import NOW_MS, OneShard
 
 
 @pytest.fixture
 def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path, "rocksdb")
+    shard = OneShard(tmp_path, "rocksdb", Tunables(page_items_max=4, orphan_scan_collections_max=3))
     yield shard
     shard.engine.close()
 
@@ -39,12 +42,11 @@ def peak_bytes(work: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
-def add_large_sets(shard: OneShard, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 4)
+def add_large_sets(shard: OneShard, count: int) -> None:
     with shard.batch():
         shard.db.set_string(b"other", b"")
-    for number in range(count):
-        shard(f"SADD set{number} a b c d e f g h i j")
+        for number in range(count):
+            shard.db.set_collection(SetValue, b"set%d" % number, b"a b c d e f g h i j".split())
     assert shard.engine.bucket_size(PARTS_BUCKET) > 2 * count
 
 
@@ -56,22 +58,20 @@ def test_an_export_does_not_list_all_keys_first(shard: OneShard) -> None:
     assert sorted(name for _, name, _, _ in live_keys(shard.db, NOW_MS)) == keys
 
 
-def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(
-    shard: OneShard, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("respkv.keyspace.keys._RANDOM_TRIES_MAX", 0)
+def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(shard: OneShard) -> None:
     shard("MSET a 1 {b}1 1 {b}2 1")
     shard("SET expired 1 PX 1")
     shard.db.now_ms += 10
     rng = random.Random(1)
-    found = Counter(shard.db.keys.random(rng) for _ in range(150))
+    with shard.batch():
+        shard.db.flush(1)  # after any flush, the key is chosen by a scan, as when all random picks fail
+        found = Counter(shard.db.keys.random(rng) for _ in range(150))
     assert found.keys() == {b"a", b"{b}1", b"{b}2"}
     assert min(found.values()) > 30
 
 
-def test_the_orphan_search_remembers_no_collections(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(orphans, "_GONE_MAX", 3)
-    add_large_sets(shard, monkeypatch, 60)
+def test_the_orphan_search_remembers_no_collections(shard: OneShard) -> None:
+    add_large_sets(shard, 60)
     parts = shard.engine.bucket_size(PARTS_BUCKET)
     search = Orphans(shard.engine, shard.db.pages.new_names)
     assert not any(search.find())
@@ -85,14 +85,13 @@ def test_the_orphan_search_remembers_no_collections(shard: OneShard, monkeypatch
     assert all(shard(f"SMISMEMBER set{number} a e j") == [1, 1, 1] for number in range(40, 60))
 
 
-def test_a_costly_orphan_search_postpones_the_next(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(orphans, "_STEPS_PER_ROUND", 1)
-    add_large_sets(shard, monkeypatch, 30)
+def test_a_costly_orphan_search_postpones_the_next(shard: OneShard) -> None:
+    add_large_sets(shard, 700)
     search = Orphans(shard.engine, shard.db.pages.new_names)
     assert not search.skips_round()
-    steps = len(list(search.find()))
-    assert steps >= 3
-    assert [search.skips_round() for _ in range(steps)] == [True] * (steps - 1) + [False]
+    rounds = math.ceil(len(list(search.find())) / orphans._STEPS_PER_ROUND)
+    assert rounds >= 3
+    assert [search.skips_round() for _ in range(rounds)] == [True] * (rounds - 1) + [False]
 
 
 def test_timers_and_statistics_survive_corrupt_keys(shard: OneShard) -> None:

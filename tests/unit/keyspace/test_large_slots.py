@@ -18,6 +18,7 @@ from respkv.keyspace import keys as keys_module
 from respkv.keyspace.keys import SCAN_PART_KEYS
 from respkv.keyspace.usage import Recency
 from respkv.keyspace.victims import victims
+from respkv.storage.engine import hash_of
 from tests.support.one_shard import NOW_MS, OneShard
 
 KEYS = [b"{site}:%d" % number for number in range(10_000)]
@@ -99,7 +100,7 @@ def test_the_parts_of_a_slot_include_the_changes_of_the_open_transaction(shard: 
 
 
 def test_a_scan_advances_when_many_keys_have_the_same_rank(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keys_module, "RANK_SHIFT", 63)
+    monkeypatch.setattr(keys_module, "hash_of", lambda key: hash_of(key) & 1 << 63)  # real collisions are too rare
     calls = scan_all(shard, 10)
     assert sorted(key for keys in calls for key in keys) == sorted(KEYS)
     assert len(list(filter(None, calls))) == 2

@@ -8,15 +8,14 @@ from pathlib import Path
 import pytest
 
 from respkv.keyspace.collections import memory
+from respkv.keyspace.collections.sets import SetValue
 from tests.support.one_shard import OneShard
 
-UNPACKED = 4
 FIELDS = " ".join(f"field{number} {number}" for number in range(20))
 
 
 @pytest.fixture
-def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OneShard]:
-    monkeypatch.setattr(memory, "UNPACKED_NEW_MAX", UNPACKED)
+def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
     shard.engine.close()
@@ -24,9 +23,11 @@ def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OneShard]
 
 def create_others(shard: OneShard) -> None:
     """Creates enough collections for all earlier ones to be packed, and deletes them again."""
-    for number in range(UNPACKED):
-        shard(f"SADD other{number} x")
-        shard(f"DEL other{number}")
+    keys = [b"other%d" % number for number in range(memory.UNPACKED_NEW_MAX)]
+    with shard.batch():
+        for key in keys:
+            shard.db.set_collection(SetValue, key, [b"x"])
+    shard([b"DEL", *keys])
 
 
 def test_a_hash_is_packed_once_and_unpacked_by_its_next_use(shard: OneShard) -> None:

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from respkv.keyspace import suspension
-from respkv.keyspace.collections import pages, pending, streams
+from respkv.keyspace.collections.pending import CHUNK_KEYS_MAX, SortedKeys
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.reply import RespError
+from respkv.tunables import Tunables
 from tests.support.one_leader import Leader, leading, ops
 
 PENDING = 3000
@@ -96,13 +96,25 @@ def test_an_index_counts_toward_the_page_cache(leader: Leader) -> None:
     assert leader.machine.db.pages.used_bytes - before > 50 * PENDING
 
 
-def test_an_interrupted_build_leaves_no_partial_index(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(suspension, "_TOGETHER", 100)
+def test_an_interrupted_build_leaves_no_partial_index(leader: Leader) -> None:
     ticks = count()
     leader.machine.suspender.now = lambda: float(next(ticks) >= 2)
     with pytest.raises(ReadTooSlow):
         leader.machine.read([b"XPENDING", b"s", b"g"])
     assert leader("XPENDING s g")[0][3] == [[b"busy", b"%d" % (PENDING - 2)], [b"quiet", b"2"]]
+
+
+def test_sorted_keys_stay_in_order_while_chunks_are_split_and_emptied() -> None:
+    rng, keys = random.Random(1), [b"%05d" % number for number in range(6 * CHUNK_KEYS_MAX)]
+    model, found = set(keys[::3]), SortedKeys(keys[::3])
+    added = rng.sample(sorted(set(keys) - model), len(keys) - len(model))
+    for step, key in enumerate([*added, *keys[len(keys) // 4 :], *keys[: len(keys) // 4], *added[:9]]):
+        (found.remove if key in model else found.add)(key)
+        model ^= {key}
+        if step % 500 == 0 or len(model) < 10:
+            start = rng.choice(keys)
+            assert list(found.starting_at(start)) == sorted(each for each in model if each >= start)
+            assert len(found) == len(model)
 
 
 def random_command(rng: random.Random) -> str:
@@ -143,14 +155,13 @@ def assert_indexes_match_rows(replica: Leader, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_indexes_match_the_rows_across_discarded_runs_eviction_and_leader_changes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
-    monkeypatch.setattr(streams, "SCANNED_MAX", 5)
-    monkeypatch.setattr(pending, "CHUNK_KEYS_MAX", 4)
-    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 8)
+def test_indexes_match_the_rows_across_discarded_runs_eviction_and_leader_changes(tmp_path: Path, seed: int) -> None:
+    tunables = Tunables(pending_scanned_max=5, page_items_max=8)
     rng, log = random.Random(seed), []
-    with leading(tmp_path / "a", log) as leader, leading(tmp_path / "b", log) as follower:
+    with (
+        leading(tmp_path / "a", log, tunables=tunables) as leader,
+        leading(tmp_path / "b", log, tunables=tunables) as follower,
+    ):
         leader(*[f"XADD s {number} f v" for number in range(1, 80)], "XGROUP CREATE s g 0")
         for _ in range(200):
             leader.now_ms = follower.now_ms = leader.now_ms + rng.randrange(10)

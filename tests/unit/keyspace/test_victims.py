@@ -10,12 +10,11 @@ from typing import ClassVar
 import pytest
 
 from respkv.commands.keys.keys import evict_keys
-from respkv.keyspace import usage as usage_module
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT, PARTS_BUCKET, client_key
-from respkv.keyspace.usage import LFU_INIT, LFU_MAX, NEVER, Frequency, Recency
+from respkv.keyspace.usage import GENERATION_MAX, LFU_INIT, LFU_MAX, NEVER, Frequency, Recency
 from respkv.keyspace.victims import EXPIRY_BYTES, KEY_BYTES, PART_BYTES, enough, keys_bytes, random_keys, victims
 from respkv.storage import Bitcask
 from tests.support.one_shard import writing
@@ -166,18 +165,16 @@ def test_the_growth_and_decay_of_a_counter_are_configurable() -> None:
     assert frequency.count(b"k") == LFU_MAX
 
 
-def test_use_is_forgotten_after_two_generations(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage_module, "GENERATION_MAX", 10)
+def test_use_is_forgotten_after_two_generations() -> None:
+    keys = [b"%d" % number for number in range(3 * GENERATION_MAX)]
     recency = Recency()
     recency.now_ms = 7
     recency.note(b"old")
-    for number in range(15):
-        recency.note(b"%d" % number)
+    recency.note_all(keys[: len(keys) // 2])
     assert recency.used_ms(b"old") == 7
-    for number in range(15, 30):
-        recency.note(b"%d" % number)
+    recency.note_all(keys[len(keys) // 2 :])
     assert recency.used_ms(b"old") == 0
-    assert recency.used_ms(b"29") == 7
+    assert recency.used_ms(keys[-1]) == 7
 
 
 def test_the_fast_path_does_not_record_a_key_that_it_leaves_to_the_slow_path() -> None:

@@ -309,19 +309,20 @@ def test_a_command_of_many_arguments() -> None:
 
 
 @pytest.mark.parametrize("portion", [1, 2, 3, 7, 1000])
-@pytest.mark.parametrize("value_bytes", [8, 9, 100])
-def test_a_large_argument_is_assembled_from_chunks_of_any_size(
-    monkeypatch: pytest.MonkeyPatch, portion: int, value_bytes: int
-) -> None:
-    monkeypatch.setattr(strict, "LARGE_BYTES", 8)
-    value = bytes(range(33, 33 + value_bytes))
+@pytest.mark.parametrize("extra_bytes", [0, 1, 92])
+def test_a_large_argument_is_assembled_from_chunks_of_any_size(portion: int, extra_bytes: int) -> None:
+    value = b"<" + bytes(strict.LARGE_BYTES + extra_bytes - 2) + b">"
     commands = [[b"SET", b"a", value], [b"PING"], [b"MSET", b"b", value, b"c", value[::-1]], [b"GET", b"c"]]
     data = encode_commands(commands)
     parser = strict.StrictParser(Limits())
     got: list[list[bytes]] = []
-    for start in range(0, len(data), portion):
-        got += parser.feed(data[start : start + portion])
-        assert 0 <= parser.pending_bytes <= start + portion
+    start = 0
+    while start < len(data):
+        is_inside = data.startswith(bytes(20), start - 10)  # only the ends of a value are fed in small portions
+        size = max(portion, min(data.find(b"\r", start) - start - 12, 100_000)) if is_inside else portion
+        got += parser.feed(data[start : start + size])
+        start += size
+        assert 0 <= parser.pending_bytes <= start
     assert got == commands
     assert all(type(argument) is bytes for command in got for argument in command)
     assert parser.pending_bytes == 0

@@ -14,29 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from respkv.fileio.disk import Disk
 from respkv.storage import Bitcask, Damaged, Failed, Locked, Record, check, encode_puts
-from respkv.storage.bitcask import merge
 from respkv.storage.bitcask.frame import SEAL_MAGIC
 from respkv.storage.bitcask.keydir import locate, locate_all
-
-
-class QuickDisk(Disk):
-    """A disk that skips syncs."""
-
-    def sync(self, fd: int) -> None: ...
-
-    def sync_dir(self, path: Path) -> None: ...
-
-
-@pytest.fixture(params=["by reading", "by the keydir"])
-def merge_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs the test with each strategy by which a merge finds live records."""
-    monkeypatch.setattr(merge, "_KEYS_PER_RECORD", 1 << 60 if request.param == "by the keydir" else -1)
-
-
-def contents(cask: Bitcask) -> dict[bytes, Record | None]:
-    return {key: cask.get(key) for key in cask}
+from respkv.tunables import Tunables
+from tests.support.casks import contents, each_merge_strategy
+from tests.support.fault_disk import Call, FaultDisk
 
 
 def test_expires_is_a_live_view(tmp_path: Path) -> None:
@@ -220,10 +203,10 @@ def test_an_index_that_is_not_above_the_last_is_refused(tmp_path: Path, index: i
         cask.commit(cask.batch(), 4, 1, 1)
 
 
-@pytest.mark.usefixtures("merge_strategy")
-def test_records_larger_than_a_segment_are_stored_merged_and_kept(tmp_path: Path) -> None:
+@each_merge_strategy
+def test_records_larger_than_a_segment_are_stored_merged_and_kept(tmp_path: Path, tunables: Tunables) -> None:
     value = os.urandom(3 << 20)
-    with Bitcask(tmp_path, segment_bytes=4096) as cask:
+    with Bitcask(tmp_path, segment_bytes=4096, tunables=tunables) as cask:
         cask.put(b"big", value)
         cask.put(b"gone", value[::-1])
         cask.put(b"small", b"1")
@@ -235,13 +218,13 @@ def test_records_larger_than_a_segment_are_stored_merged_and_kept(tmp_path: Path
         assert cask.get(b"big") == Record(1, 0, value)
         before = contents(cask)
     assert check(tmp_path) == []
-    with Bitcask(tmp_path, segment_bytes=4096) as cask:
+    with Bitcask(tmp_path, segment_bytes=4096, tunables=tunables) as cask:
         assert contents(cask) == before
 
 
-@pytest.mark.usefixtures("merge_strategy")
-def test_merging_keeps_the_content_and_frees_space(tmp_path: Path) -> None:
-    with Bitcask(tmp_path, segment_bytes=4096) as cask:
+@each_merge_strategy
+def test_merging_keeps_the_content_and_frees_space(tmp_path: Path, tunables: Tunables) -> None:
+    with Bitcask(tmp_path, segment_bytes=4096, tunables=tunables) as cask:
         for number in range(2000):
             cask.put(b"key:%d" % (number % 40), b"%d" % number, expire_ms=number if number % 3 == 0 else 0)
             if number % 7 == 0:
@@ -252,7 +235,7 @@ def test_merging_keeps_the_content_and_frees_space(tmp_path: Path) -> None:
         assert cask.file_bytes < 3 * 4096
         assert list(cask.maintain()) == []
     assert check(tmp_path) == []
-    with Bitcask(tmp_path, segment_bytes=4096) as cask:
+    with Bitcask(tmp_path, segment_bytes=4096, tunables=tunables) as cask:
         assert (contents(cask), cask.expires, cask.applied) == (before, expires, index)
 
 
@@ -303,14 +286,16 @@ def test_dropped_maintenance_resumes_where_it_stopped(tmp_path: Path) -> None:
         assert all(file.hinted for file in cask.files[:-1])
 
 
-@pytest.mark.usefixtures("merge_strategy")
+@each_merge_strategy
 @pytest.mark.parametrize("clears", [False, True])
-def test_writes_between_any_two_slices_of_maintenance_are_kept(tmp_path: Path, clears: bool) -> None:
+def test_writes_between_any_two_slices_of_maintenance_are_kept(
+    tmp_path: Path, tunables: Tunables, clears: bool
+) -> None:
     steps = 0
     finished = False
     while not finished:
         steps += 1
-        with Bitcask(tmp_path / str(steps), segment_bytes=1024, disk=QuickDisk()) as cask:
+        with Bitcask(tmp_path / str(steps), segment_bytes=1024, disk=FaultDisk(), tunables=tunables) as cask:
             for number in range(60):
                 cask.put(b"%d" % (number % 4 or number), b"%d" % number * 20)
             work = cask.maintain()
@@ -330,7 +315,7 @@ def test_writes_between_any_two_slices_of_maintenance_are_kept(tmp_path: Path, c
             before = contents(cask)
             cask.merge()
             assert contents(cask) == before
-        with Bitcask(tmp_path / str(steps), disk=QuickDisk()) as cask:
+        with Bitcask(tmp_path / str(steps), disk=FaultDisk(), tunables=tunables) as cask:
             assert contents(cask) == before
     assert steps > 25
 
@@ -405,35 +390,16 @@ def test_install_rejects_an_invalid_snapshot(tmp_path: Path) -> None:
         Bitcask.install(tmp_path / "to", tmp_path / "incoming")
 
 
-class FullDisk(Disk):
-    """Writes half of the data and raises ENOSPC while `full` is set. Syncs fail while `sync_fails` is set."""
-
-    def __init__(self) -> None:
-        self.full = False
-        self.sync_fails = False
-
-    def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-        if self.full:
-            super().write(fd, data[: len(data) // 2], offset)
-            raise OSError(errno.ENOSPC, "no space")
-        super().write(fd, data, offset)
-
-    def sync(self, fd: int) -> None:
-        if self.sync_fails:
-            raise OSError(errno.EIO, "sync")
-        super().sync(fd)
-
-
 @pytest.mark.parametrize("value_bytes", [10, 4000, 3 << 20])
 def test_a_failed_write_changes_nothing_and_stops_writing_until_reopened(tmp_path: Path, value_bytes: int) -> None:
-    disk = FullDisk()
+    disk = FaultDisk()
     cask = Bitcask(tmp_path, disk=disk, segment_bytes=8192)
     cask.put(b"a", b"1")
-    disk.full = True
-    with pytest.raises(OSError, match="no space"):
+    full = disk.fail("write", errno.ENOSPC, torn=True)
+    with pytest.raises(OSError, match="No space"):
         cask.put(b"a", b"2" * value_bytes)
     assert (cask.get(b"a"), cask.applied, cask.failed) == (Record(1, 0, b"1"), 1, True)
-    disk.full = False
+    full.active = False
     with pytest.raises(Failed):
         cask.put(b"a", b"3")
     with pytest.raises(Failed):
@@ -446,16 +412,16 @@ def test_a_failed_write_changes_nothing_and_stops_writing_until_reopened(tmp_pat
 
 
 def test_a_full_disk_aborts_a_merge_but_not_reads_or_later_writes(tmp_path: Path) -> None:
-    disk = FullDisk()
+    disk = FaultDisk()
     with Bitcask(tmp_path, disk=disk, segment_bytes=4096) as cask:
         for number in range(500):
             cask.put(b"%d" % (number % 50), b"%d" % number)
         before = contents(cask)
-        disk.full = True
-        with pytest.raises(OSError, match="no space"):
+        full = disk.fail("write", errno.ENOSPC, torn=True)
+        with pytest.raises(OSError, match="No space"):
             cask.merge()
         assert contents(cask) == before
-        disk.full = False
+        full.active = False
         cask.put(b"more", b"1")
         cask.merge()
         assert contents(cask) == before | {b"more": Record(1, 0, b"1")}
@@ -463,12 +429,12 @@ def test_a_full_disk_aborts_a_merge_but_not_reads_or_later_writes(tmp_path: Path
 
 
 def test_a_failed_sync_fails_the_store(tmp_path: Path) -> None:
-    disk = FullDisk()
+    disk = FaultDisk()
     cask = Bitcask(tmp_path, disk=disk)
     cask.put(b"a", b"1")
-    disk.sync_fails = True
+    disk.fail("sync")
     point = cask.sync_point()
-    with pytest.raises(OSError, match="sync"):
+    with pytest.raises(OSError, match="Input/output error"):
         point.run()
     assert (cask.failed, cask.synced) == (True, 0)
     cask.close()
@@ -506,31 +472,22 @@ def test_no_descriptor_is_left_open(tmp_path: Path) -> None:
 
 def test_a_file_is_synced_before_its_seal_is_written(tmp_path: Path) -> None:
     """Recovery takes a seal as proof that all earlier data was durable, and pages reach the disk in any order."""
-    dirty: set[int] = set()
-    seals = 0
+    disk, dirty, seals = FaultDisk(), set[Path](), []
 
-    class Strict(QuickDisk):
-        def create(self, path: Path, size_bytes: int = 0) -> int:
-            fd = super().create(path, size_bytes)
-            dirty.add(fd)
-            return fd
+    def writing(call: Call) -> None:
+        if SEAL_MAGIC in call.data and call.path.suffix == ".data":  # not a merge's temporary file
+            seals.append(call)
+            assert call.path not in dirty
+        dirty.add(call.path)
 
-        def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-            nonlocal seals
-            if SEAL_MAGIC in bytes(data) and fd in {file.fd for file in cask.files}:
-                seals += 1
-                assert fd not in dirty
-            dirty.add(fd)
-            super().write(fd, data, offset)
+    disk.before("create write", writing)
+    disk.before("sync", lambda call: dirty.discard(call.path))
 
-        def sync(self, fd: int) -> None:
-            dirty.discard(fd)
-
-    with Bitcask(tmp_path, segment_bytes=4096, disk=Strict()) as cask:
+    with Bitcask(tmp_path, segment_bytes=4096, disk=disk) as cask:
         for number in range(20):
             cask.put(b"key", b"%d" % number * 500)
         cask.merge()
-    assert seals > 1
+    assert len(seals) > 1
 
 
 @pytest.mark.parametrize("pattern", [b"key:%d", b"%08d"], ids=["of several sizes", "of one size"])
@@ -562,7 +519,7 @@ def _allocation_sizes(file: str) -> Counter[int]:
 
 @pytest.mark.parametrize("steps", [0, 1, 20, 1000])
 def test_a_closed_log_is_freed_without_the_garbage_collector(tmp_path: Path, steps: int) -> None:
-    cask = Bitcask(tmp_path, segment_bytes=4096, cache_bytes=1 << 20, disk=QuickDisk())
+    cask = Bitcask(tmp_path, segment_bytes=4096, cache_bytes=1 << 20, disk=FaultDisk())
     for number in range(1000):
         cask.put(b"%d" % (number % 100), b"%d" % number)
     work = cask.maintain()

@@ -12,33 +12,35 @@ from struct import pack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from respkv.storage import Bitcask, Damaged, Record, batch, check, record
 from respkv.storage import delta as delta_format
 from respkv.storage.batch import Patch
-from respkv.storage.bitcask import bitcask, chain, live, merge
+from respkv.storage.bitcask import chain, live
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES
-from respkv.storage.bitcask.keydir import locate, offset_of
+from respkv.storage.bitcask.keydir import NUMBER_SHIFT, locate, offset_of
 from respkv.storage.columns import LARGE_BYTES, SIZE_MASK
 from respkv.storage.delta import EXPIRY_MAX
-from tests.unit.storage.test_recovery import QuickDisk, abandon, contents
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from tests.support.casks import abandon, contents, each_merge_strategy
+from tests.support.fault_disk import FaultDisk
 
 KEY = b"key"
 LARGE = bytes(range(256)) * 40  # large enough for deltas
 GROUPS = [range(2), range(2, 4)]
-OPEN = {"buckets": 4, "groups": GROUPS, "disk": QuickDisk(), "segment_bytes": 1 << 17}
+OPEN = {"buckets": 4, "groups": GROUPS, "disk": FaultDisk(), "segment_bytes": 1 << 17}
 
 
-@pytest.fixture(params=["by reading", "by the keydir"])
-def merge_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs the test with each strategy by which a merge finds live records."""
-    monkeypatch.setattr(merge, "_KEYS_PER_RECORD", 1 << 60 if request.param == "by the keydir" else -1)
+def with_tunables(**tunables: int) -> pytest.MarkDecorator:
+    """Opens the `cask` fixture with these tunables."""
+    return pytest.mark.parametrize("cask", [Tunables(**tunables)], indirect=True, ids=["tuned"])
 
 
 @pytest.fixture
-def cask(tmp_path: Path) -> Iterator[Bitcask]:
-    with Bitcask(tmp_path, **OPEN) as cask:
+def cask(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bitcask]:
+    with Bitcask(tmp_path, **OPEN, tunables=getattr(request, "param", DEFAULT_TUNABLES)) as cask:
         yield cask
 
 
@@ -104,8 +106,8 @@ def test_the_encoding_of_a_delta(cask: Bitcask) -> None:
     assert cask.get(KEY) == Record(1, 0, LARGE[:7] + b"one" + LARGE[10:] + b"\0\0three")
 
 
-def test_the_deltas_of_a_long_chain_are_joined(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "DELTAS_MAX", 3)
+@with_tunables(string_deltas_max=3)
+def test_the_deltas_of_a_long_chain_are_joined(cask: Bitcask) -> None:
     cask.put(KEY, LARGE)
     for number in range(4):
         change(cask, KEY, (number * 2, b"%02d" % number), expire_ms=77)
@@ -206,7 +208,8 @@ def test_a_malformed_delta_is_rejected(value: bytes) -> None:
 # ---------------------------------------------------------------------- what is written
 
 
-def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
+@with_tunables(delta_pieces_max=3)
+def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask) -> None:
     cask.put(KEY, LARGE)
     change(cask, KEY, (0, b"x" * (len(LARGE) // 2)))
     assert entry_of(cask) < CHAIN_MIN
@@ -214,9 +217,8 @@ def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask, monk
     for number in range(100):
         change(cask, KEY, (number * 9, b"%d" % number))
         sizes.append(len(links(entry_of(cask))))
-    assert max(sizes) * batch.DELTA_COST <= len(LARGE) // 2 + batch.DELTA_COST
+    assert max(sizes) * cask.tunables.delta_cost_bytes <= len(LARGE) // 2 + cask.tunables.delta_cost_bytes
     assert sizes.count(1) > 3
-    monkeypatch.setattr(batch, "PIECES_MAX", 3)
     cask.put(KEY, LARGE)
     change(cask, KEY, *((number * 9, b"x") for number in range(3)))
     assert entry_of(cask) >= CHAIN_MIN
@@ -224,8 +226,8 @@ def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask, monk
     assert entry_of(cask) < CHAIN_MIN
 
 
-def test_a_batch_limits_the_bytes_that_it_rewrites(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "REWRITTEN_BYTES_MAX", 5 * len(LARGE) // 2)
+@with_tunables(batch_rewritten_bytes_max=5 * len(LARGE) // 2)
+def test_a_batch_limits_the_bytes_that_it_rewrites(cask: Bitcask) -> None:
     keys = [b"%d" % number for number in range(4)]
     for key in keys:
         cask.put(key, LARGE)
@@ -265,10 +267,12 @@ def test_a_fingerprint_is_independent_of_deltas(cask: Bitcask) -> None:
 # ---------------------------------------------------------------------- several files
 
 
-@pytest.mark.usefixtures("merge_strategy")
+@each_merge_strategy
 @pytest.mark.parametrize("positions", [(0,), (1,), (2,), (3,), (0, 1), (1, 2), (1, 2, 3), (0, 1, 2, 3)], ids=str)
-def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(tmp_path: Path, positions: tuple[int]) -> None:
-    with Bitcask(tmp_path, **OPEN) as cask:
+def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(
+    tmp_path: Path, tunables: Tunables, positions: tuple[int]
+) -> None:
+    with Bitcask(tmp_path, **OPEN, tunables=tunables) as cask:
         cask.put(KEY, LARGE[::-1])  # dead
         cask.put(KEY, LARGE, expire_ms=3)
         roll_over(cask)
@@ -295,15 +299,15 @@ def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(tmp_path: 
         assert expected[KEY] == Record(1, 7, b"Otwo" + LARGE[4:] + b"three")
         assert len(links(entry_of(cask))) == in_use
     assert check(tmp_path) == []
-    with Bitcask(tmp_path, **OPEN) as cask:
+    with Bitcask(tmp_path, **OPEN, tunables=tunables) as cask:
         assert contents(cask) == expected
         cask.merge()
         assert contents(cask) == expected
 
 
-@pytest.mark.usefixtures("merge_strategy")
-def test_a_merge_keeps_large_and_small_deltas_in_order(tmp_path: Path) -> None:
-    with Bitcask(tmp_path, **OPEN | {"segment_bytes": 1 << 26}) as cask:
+@each_merge_strategy
+def test_a_merge_keeps_large_and_small_deltas_in_order(tmp_path: Path, tunables: Tunables) -> None:
+    with Bitcask(tmp_path, **OPEN | {"segment_bytes": 1 << 26}, tunables=tunables) as cask:
         cask.put(KEY, LARGE)  # dead; without one, the merge never scans the keydir
         cask.put(KEY, bytes(16 * LARGE_BYTES))
         change(cask, KEY, (0, b"earlier"))
@@ -317,7 +321,7 @@ def test_a_merge_keeps_large_and_small_deltas_in_order(tmp_path: Path) -> None:
         cask.cache.clear()
         assert cask.get(KEY).value[:8] == expected
     assert check(tmp_path) == []
-    with Bitcask(tmp_path, **OPEN) as cask:
+    with Bitcask(tmp_path, **OPEN, tunables=tunables) as cask:
         assert cask.get(KEY).value[:8] == expected
 
 
@@ -328,13 +332,13 @@ def bytes_in_use(cask: Bitcask, number: int) -> int:
     return sum(record.size_at(contents, offset_of(link)) for link in found)
 
 
-@pytest.mark.usefixtures("merge_strategy")
+@each_merge_strategy
 @pytest.mark.parametrize("end", ["replaced", "deleted", "cleared", "group cleared", "deleted, and there again"])
 @pytest.mark.parametrize("first", [0, 1, 2, 3])
 @pytest.mark.parametrize("second", [0, 1, 2, 3])
-def test_a_dead_chain_never_comes_back(tmp_path: Path, end: str, first: int, second: int) -> None:
+def test_a_dead_chain_never_comes_back(tmp_path: Path, tunables: Tunables, end: str, first: int, second: int) -> None:
     """Any merge order is safe, although it may leave dead deltas after a different base or after none."""
-    with Bitcask(tmp_path, **OPEN) as cask:
+    with Bitcask(tmp_path, **OPEN, tunables=tunables) as cask:
         cask.put(b"stays", b"1")
         cask.put(KEY, LARGE[::-1])
         roll_over(cask)
@@ -365,22 +369,20 @@ def test_a_dead_chain_never_comes_back(tmp_path: Path, end: str, first: int, sec
         merge_only(cask, second)
     assert check(tmp_path, buckets=4, groups=GROUPS) == check(tmp_path) == []
     for _ in range(2):
-        with Bitcask(tmp_path, **OPEN) as cask:
+        with Bitcask(tmp_path, **OPEN, tunables=tunables) as cask:
             assert (contents(cask), cask.expires) == (expected, expires)
             cask.merge()
 
 
-@pytest.mark.usefixtures("merge_strategy")
+@each_merge_strategy
 @pytest.mark.parametrize("after", ["change", "expire", "join", "replace", "delete"])
-def test_a_chain_may_change_at_any_moment_of_a_merge(
-    tmp_path: Path, after: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(batch, "DELTAS_MAX", 3 if after == "join" else 64)
+def test_a_chain_may_change_at_any_moment_of_a_merge(tmp_path: Path, tunables: Tunables, after: str) -> None:
+    tunables = replace(tunables, string_deltas_max=3 if after == "join" else 64)
     finished, step = False, 0
     while not finished:
         step += 1
         path = tmp_path / str(step)
-        with Bitcask(path, **OPEN) as cask:
+        with Bitcask(path, **OPEN, tunables=tunables) as cask:
             cask.put(KEY, LARGE)
             change(cask, KEY, (0, b"one"))
             roll_over(cask)
@@ -404,28 +406,32 @@ def test_a_chain_may_change_at_any_moment_of_a_merge(
             cask.merge()
             assert contents(cask) == expected
         assert check(path) == []
-        with Bitcask(path, **OPEN) as cask:
+        with Bitcask(path, **OPEN, tunables=tunables) as cask:
             assert contents(cask) == expected
     assert step > 10
 
 
-def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "DELTA_COST", 0)
-    monkeypatch.setattr(live, "SLICE_KEYS", 100)
-    keys = [b"%d" % number for number in range(20)]
+@with_tunables(delta_cost_bytes=0)
+def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask) -> None:
+    cask.segment_bytes = 4 << 20
+    roll_over(cask)
+    keys = [b"%d" % number for number in range(150)]
     for key in keys:
         cask.put(key, LARGE)
-        for number in range(60):
-            change(cask, key, (number, b"x"))
+    for number in range(60):
+        changes = cask.batch()
+        for key in keys:
+            changes.patch(key).write(number, b"x")
+        cask.commit(changes, cask.applied + 1, 1, 1)
     roll_over(cask)
     parts = list(live.locations(cask.buckets))
-    assert max(map(len, parts)) < 200
+    assert max(map(len, parts)) < live.SLICE_KEYS + 100 < sum(map(len, parts)) / 2
     assert sorted(link for part in parts for link in part) == sorted(
         link for key in keys for link in links(entry_of(cask, key))
     )
     cask.put(keys[0], b"")
     tally(cask)
-    file = cask.files[0]
+    file = cask.files[1]
     assert file.live_bytes == bytes_in_use(cask, file.number)
     assert file.put_bytes - file.live_bytes == len(record.encode(1, 0, keys[0], LARGE)) + 60 * (22 + 13)
     assert not file.clean
@@ -450,11 +456,12 @@ def test_a_snapshot_preserves_chains(tmp_path: Path) -> None:
         assert contents(cask) == expected
 
 
-def test_file_numbers_are_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_numbers_are_reused(tmp_path: Path) -> None:
     """A location must fit in 64 bits, or it would be mistaken for a chain."""
-    monkeypatch.setattr(bitcask, "FILES_MAX", 8)
     random = Random(1)
-    with Bitcask(tmp_path, buckets=4, disk=QuickDisk(), segment_bytes=30_000, cache_bytes=3 * 4096) as cask:
+    assert DEFAULT_TUNABLES.data_file_numbers_max << NUMBER_SHIFT == CHAIN_MIN
+    sizes = {"segment_bytes": 30_000, "cache_bytes": 3 * 4096, "tunables": Tunables(data_file_numbers_max=8)}
+    with Bitcask(tmp_path, buckets=4, disk=FaultDisk(), **sizes) as cask:
         model: dict[bytes, Record | None] = {}
         for number in range(300):
             key = b"%d" % random.randrange(3)
@@ -478,7 +485,7 @@ def test_file_numbers_are_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 def log_with_chains(path: Path) -> tuple[dict[int, dict[bytes, Record | None]], dict[int, int]]:
     """Writes a log with chains. Returns the state at each index, and the file offset at which each index ends."""
-    cask = Bitcask(path, **OPEN)
+    cask = Bitcask(path, **OPEN, tunables=Tunables(delta_cost_bytes=0, string_deltas_max=2))
     states, ends = {0: contents(cask)}, {0: FILE_HEAD_BYTES}
     value = bytes(range(256)) * 5
     steps = [
@@ -498,11 +505,7 @@ def log_with_chains(path: Path) -> tuple[dict[int, dict[bytes, Record | None]], 
     return states, ends
 
 
-def test_a_log_with_chains_truncated_at_any_byte_recovers_its_last_complete_batch(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(batch, "DELTA_COST", 0)
-    monkeypatch.setattr(batch, "DELTAS_MAX", 2)
+def test_a_log_with_chains_truncated_at_any_byte_recovers_its_last_complete_batch(tmp_path: Path) -> None:
     states, ends = log_with_chains(tmp_path)
     file = tmp_path / "000001.0.data"
     data = file.read_bytes()[: ends[max(ends)]]

@@ -10,8 +10,6 @@ from zlib import crc32
 
 import pytest
 
-from respkv.storage.bitcask import deadlines as deadlines_module
-from respkv.storage.bitcask import table as table_module
 from respkv.storage.bitcask.deadlines import Deadlines
 from respkv.storage.bitcask.table import LEAF_KEYS_MAX, leaves_of
 
@@ -28,16 +26,12 @@ def all_due(deadlines: Deadlines, now_ms: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_it_agrees_with_a_dict_under_random_writes_and_clock_changes(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_it_agrees_with_a_dict_under_random_writes_and_clock_changes(seed: int) -> None:
     """The limits are so small that leaves split, fronts overflow and searches stop early all the time."""
-    for name, value in {"_BLOCK_BUCKETS": 2, "_SMALL_LEAF_KEYS": 2, "_FRONT_KEYS_MAX": 4, "LEAF_KEYS_MAX": 8}.items():
-        monkeypatch.setattr(deadlines_module, name, value)
-    monkeypatch.setattr(table_module, "LEAF_KEYS_MAX", 8)
     rng = random.Random(seed)
     buckets, key_count = rng.choice([1, 3, 5]), rng.choice([10, 100])
-    deadlines, model, now_ms = Deadlines(buckets), dict[bytes, int](), 50
+    deadlines = Deadlines(buckets, block_buckets=2, small_leaf_keys=2, leaf_keys_max=8, front_keys_max=4)
+    model, now_ms = dict[bytes, int](), 50
     for _ in range(1500):
         choice, key = rng.random(), b"%d" % rng.randrange(key_count)
         due = sorted(key for key, at_ms in model.items() if at_ms <= now_ms)
@@ -105,9 +99,9 @@ def test_steady_expiry_examines_few_deadlines_per_key(buckets: int) -> None:
 
 
 @LAYOUTS
-def test_one_call_does_bounded_work_when_all_bounds_pass_at_once(buckets: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deadlines_module, "_SEARCH_WORK", 5000)
-    deadlines, keys, work_max = Deadlines(buckets), [b"%d" % key for key in range(60_000)], 6000 + 2 * LEAF_KEYS_MAX
+def test_one_call_does_bounded_work_when_all_bounds_pass_at_once(buckets: int) -> None:
+    deadlines = Deadlines(buckets, search_work=5000)
+    keys, work_max = [b"%d" % key for key in range(60_000)], 6000 + 2 * LEAF_KEYS_MAX
     set_all(deadlines, ((key, 100) for key in keys))
     set_all(deadlines, ((key, 200 + number % 2) for number, key in enumerate(keys[1:])))
     for _ in range(100):

@@ -1,6 +1,6 @@
 """When any disk call fails, once or permanently, no synced data is lost and no wrong data is read.
 
-`Faulty` fails the n-th call of a fixed scenario, for every n, with EIO or ENOSPC; a failing write is half done. Written
+The n-th disk call of a fixed scenario fails, for every n, with EIO or ENOSPC; a failing write is half done. Written
 data survives, as in a process crash. Power failures are tested in `tests/property`.
 """
 
@@ -15,13 +15,9 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
-from unittest.mock import MagicMock
 
 import pytest
 
-from respkv.cluster.slots import SLOTS, slot_of
-from respkv.cluster.topology import Shard
-from respkv.config import load
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import Contents
 from respkv.raft import segment
@@ -33,62 +29,31 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, SnapshotChunk, SnapshotEnd
 from respkv.raft.segment import JournalCorrupt
 from respkv.raft.snapshot import SnapshotReceiver
-from respkv.shard.replica.repair import open_journal
-from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged, Failed, check
-from tests.property.test_bitcask import CrashDisk, PowerCutError, WriteScenario, abandon, contents, open_cask
-from tests.unit.raft.test_journal import states
+from tests.support.casks import abandon
+from tests.support.damaged_replica import lay_out, make_replica
+from tests.support.fault_disk import CHANGES, FaultDisk, Hook
+from tests.support.power_loss import CrashDisk, PowerCutError, WriteScenario, contents, open_cask
+
+CALLS = f"{CHANGES} open"
+FAULTS = [(errno.EIO, 1), (errno.ENOSPC, 1), (errno.EIO, None)]  # the error, and how many calls fail
 
 
-class Faulty(CrashDisk):
-    """Fails its `at`-th call (counted from 1; 0: none), and all later ones if `lasting`."""
-
-    def __init__(self, root: Path, at: int, code: int, *, lasting: bool = False) -> None:
-        super().__init__(root)
-        self._at = at
-        self._code = code
-        self._lasting = lasting
-        self.faults = 0
-
-    def _call(self) -> None:
-        self.calls += 1
-        if self._at and (self.calls == self._at or (self._lasting and self.calls > self._at)):
-            self.faults += 1
-            raise OSError(self._code, os.strerror(self._code))
-
-    def open(self, path: Path) -> int:
-        self._call()
-        return super().open(path)
-
-    def allocate(self, fd: int, size_bytes: int) -> None:
-        self._call()
-        Disk.allocate(self, fd, size_bytes)
-
-    def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-        try:
-            super().write(fd, data, offset)
-        except OSError:
-            Disk.write(self, fd, data[: len(data) // 2], offset)
-            raise
-
-
-FAULTS = [(errno.EIO, False), (errno.ENOSPC, False), (errno.EIO, True)]
-
-
-def each_call(tmp_path: Path, scenario: Callable[[Path, Faulty], Any], step: int = 1) -> Iterator[tuple[Path, Faulty]]:
-    """Yields a fresh directory and a faulty disk for each disk call of `scenario`, cycling through the kinds of
+def each_call(tmp_path: Path, scenario: Callable[[Path, Disk], Any]) -> Iterator[tuple[Path, FaultDisk, Hook]]:
+    """Yields a fresh directory, a disk and its fault for each disk call of `scenario`, cycling through the kinds of
     fault."""
     whole = tmp_path / "whole"
     whole.mkdir()
-    disk = Faulty(whole, 0, 0)
+    disk = FaultDisk()
+    calls = disk.record(CALLS)
     scenario(whole, disk)
     shutil.rmtree(whole)
-    assert disk.calls > 3
-    for at in range(1, disk.calls + 1, step):
-        code, lasting = FAULTS[at % len(FAULTS)]
-        root = tmp_path / f"at-{at}"
+    assert len(calls) > 3
+    for at in range(1, len(calls) + 1):
+        code, times = FAULTS[at % len(FAULTS)]
+        root, disk = tmp_path / f"at-{at}", FaultDisk()
         root.mkdir()
-        yield root, Faulty(root, at, code, lasting=lasting)
+        yield root, disk, disk.fail(CALLS, code, skip=at - 1, times=times, torn=True)
         shutil.rmtree(root)
 
 
@@ -98,18 +63,18 @@ def each_call(tmp_path: Path, scenario: Callable[[Path, Faulty], Any], step: int
 def test_a_failed_call_loses_no_synced_bitcask_data(tmp_path: Path) -> None:
     """The scenario covers opening, rollover, sealing, hints, merges, a clear, a snapshot installation and closing."""
     refused = 0
-    for root, disk in each_call(tmp_path, lambda root, disk: WriteScenario(root, disk).run()):
+    for root, disk, fault in each_call(tmp_path, lambda root, disk: WriteScenario(root, disk).run()):
         scenario = WriteScenario(root, disk)
         try:
             scenario.run()
         except (OSError, Failed):
             refused += 1
-        assert disk.faults
+        assert fault.hits
         if scenario.cask is not None and not scenario.cask.closed:
             assert contents(scenario.cask) == scenario.states[scenario.cask.applied]  # reads stay correct
         abandon(scenario.cask)
         scenario.states.setdefault(0, {})
-        cask = open_cask(root / "log", CrashDisk(root))
+        cask = open_cask(root / "log", FaultDisk())
         assert cask.applied >= scenario.synced
         assert contents(cask) == scenario.states[cask.applied]
         cask.put(b"more", b"1")
@@ -120,10 +85,10 @@ def test_a_failed_call_loses_no_synced_bitcask_data(tmp_path: Path) -> None:
 
 
 def test_a_failed_sync_is_not_retried(tmp_path: Path) -> None:
-    disk = Faulty(tmp_path, 0, errno.EIO)
+    disk = FaultDisk()
     cask = open_cask(tmp_path / "log", disk)
     cask.put(b"key", b"value")
-    disk._at = disk.calls + 1
+    disk.fail("sync", times=1)
     with pytest.raises(OSError, match="Input/output error"):
         cask.flush()
     with pytest.raises(Failed):
@@ -135,24 +100,12 @@ def test_a_failed_sync_is_not_retried(tmp_path: Path) -> None:
     cask.close()
 
 
-class Unreadable(Disk):
-    """A disk on which reads fail for the files named in `bad`."""
-
-    def __init__(self) -> None:
-        self.bad: set[str] = set()
-
-    def read(self, fd: int, size_bytes: int, offset: int) -> bytes:  # type: ignore[override]
-        if Path(f"/proc/self/fd/{fd}").readlink().name in self.bad:
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return os.pread(fd, size_bytes, offset)
-
-
 LONG = b"long" * 5000
 
 
-def unreadable_cask(path: Path) -> tuple[Bitcask, Unreadable, list[Damaged]]:
-    """Returns a Bitcask whose first of two files is unreadable, its disk, and the errors passed to `on_damage`."""
-    disk = Unreadable()
+def unreadable_cask(path: Path) -> tuple[Bitcask, Hook, list[Damaged]]:
+    """Returns a Bitcask whose first of two files is unreadable, that fault, and the errors passed to `on_damage`."""
+    disk = FaultDisk()
     cask = Bitcask(path, segment_bytes=1 << 16, disk=disk)
     cask.put(b"bad", b"value")
     cask.put(b"bad-long", LONG)
@@ -166,8 +119,7 @@ def unreadable_cask(path: Path) -> tuple[Bitcask, Unreadable, list[Damaged]]:
     cask.commit(batch, cask.applied + 1, 1, 1)
     cask._measured.clear()
     cask.on_damage = reported.append
-    disk.bad.add("000001.0.data")
-    return cask, disk, reported
+    return cask, disk.fail("read", when=lambda call: call.path.name == "000001.0.data"), reported
 
 
 @pytest.mark.parametrize(
@@ -185,23 +137,23 @@ def unreadable_cask(path: Path) -> tuple[Bitcask, Unreadable, list[Damaged]]:
     ],
 )
 def test_a_read_error_affects_only_its_own_record(tmp_path: Path, read: Callable[[Bitcask], Any]) -> None:
-    cask, disk, reported = unreadable_cask(tmp_path)
+    cask, fault, reported = unreadable_cask(tmp_path)
     with pytest.raises(Damaged, match=r"000001\.0\.data is corrupt at byte \d+: .*cannot be read"):
         read(cask)
     assert [corruption.file.name for corruption in reported] in (["000001.0.data"], [])
     assert cask.get_plain(cask.bucket_of(b"good"), b"good") == b"value"
     cask.put(b"more", b"1")
-    disk.bad.clear()
+    fault.active = False
     assert cask.get_plain(cask.bucket_of(b"bad"), b"bad") == b"value"
     cask.close()
 
 
 def test_a_read_error_during_a_streaming_read_is_reported_as_corruption(tmp_path: Path) -> None:
-    cask, disk, reported = unreadable_cask(tmp_path)
-    disk.bad.clear()
+    cask, fault, reported = unreadable_cask(tmp_path)
+    fault.active = False
     reading = cask.read_long(b"bad-long", cask.bucket_of(b"bad-long"), 10000)
     assert reading is not None
-    disk.bad.add("000001.0.data")
+    fault.active = True
     with pytest.raises(Damaged, match="cannot be read"):
         list(reading)
     assert len(reported) == 1
@@ -210,8 +162,8 @@ def test_a_read_error_during_a_streaming_read_is_reported_as_corruption(tmp_path
 
 def test_external_truncation_of_an_open_file_is_reported_as_corruption(tmp_path: Path) -> None:
     """With mmap, this would kill the process with SIGBUS."""
-    cask, disk, reported = unreadable_cask(tmp_path)
-    disk.bad.clear()
+    cask, fault, reported = unreadable_cask(tmp_path)
+    fault.active = False
     os.truncate(tmp_path / "000002.0.data", 100)
     os.truncate(tmp_path / "000001.0.data", 100)
     for key in (b"good", b"bad-long"):
@@ -226,19 +178,23 @@ def test_external_truncation_of_an_open_file_is_reported_as_corruption(tmp_path:
 
 @pytest.mark.parametrize("bad", ["000001.0.data", "000002.0.data"])
 def test_opening_refuses_a_file_that_cannot_be_read(tmp_path: Path, bad: str) -> None:
-    cask, disk, _ = unreadable_cask(tmp_path)
-    disk.bad.clear()
+    cask, fault, _ = unreadable_cask(tmp_path)
+    fault.active, disk = False, FaultDisk()
     state = contents(cask)
     abandon(cask)  # nothing is sealed
-    disk.bad.add(bad)
+    fault = disk.fail("read", when=lambda call: call.path.name == bad)
     with pytest.raises(Damaged, match=f"{bad} .*cannot be read"):
         open_cask(tmp_path, disk)
-    disk.bad.clear()
+    fault.active = False
     with open_cask(tmp_path, disk) as cask:
         assert contents(cask) == state
 
 
 # --- journal ---
+
+
+def states(journal: Journal) -> dict[int, Any]:
+    return {shard: (log.term, log.voted_for, list(log)) for shard, log in journal.logs.items()}
 
 
 def test_a_journal_that_cannot_be_read_counts_as_corrupt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -256,7 +212,7 @@ def test_a_journal_that_cannot_be_read_counts_as_corrupt(tmp_path: Path, monkeyp
     Journal.open(tmp_path, (0,)).close()
 
 
-def run_journal_scenario(root: Path, disk: Faulty, synced: list[Any]) -> None:
+def run_journal_scenario(root: Path, disk: Disk, synced: list[Any]) -> None:
     """Runs a scenario of opening, rollover, trimming, segment reuse, log loss and closing.
 
     `synced` receives the states that recovery may find afterwards.
@@ -302,14 +258,14 @@ def only_checkpoint(old: Any, new: Any, voter_status: VoterStatus) -> Any:
 
 def test_a_failed_call_is_reported_and_loses_no_synced_journal_data(tmp_path: Path) -> None:
     refused = 0
-    for root, disk in each_call(tmp_path, lambda root, disk: run_journal_scenario(root, disk, [])):
+    for root, disk, fault in each_call(tmp_path, lambda root, disk: run_journal_scenario(root, disk, [])):
         synced: list[Any] = []
         try:
             run_journal_scenario(root, disk, synced)
         except OSError:
             refused += 1
-        assert disk.faults
-        assert not disk.open_files, "every descriptor is closed"
+        assert fault.hits
+        assert not disk.descriptors, "every descriptor is closed"
         journal = Journal.open(root / "journal", (0,), segment_bytes=1024)
         found = (states(journal), journal.logs[0].voter_status)
         assert not synced or found in [*synced, only_checkpoint(synced[0][0][0], synced[-1][0][0], synced[-1][1])]
@@ -496,14 +452,13 @@ def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_p
 
 
 def test_a_failed_call_leaves_the_old_or_the_new_identity(tmp_path: Path) -> None:
-    def scenario(root: Path, disk: Faulty) -> None:
+    def scenario(root: Path, disk: Disk) -> None:
         identity = Identity(root, disk)
         identity.remember(0, "n2", "a life")
         identity.remember(0, "n2", "another life")
 
-    for root, disk in each_call(tmp_path, scenario):
+    for root, disk, _ in each_call(tmp_path, scenario):
         Identity(root, Disk()).remember(0, "n3", "kept")
-        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         before = Identity(root, Disk()).incarnation
         try:
             scenario(root, disk)
@@ -538,7 +493,7 @@ def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_stat
             files = [(file.name, os.pread(file.fd, file.length, 0)) for file in snapshot.files]
             index = snapshot.index
 
-    def scenario(root: Path, disk: Faulty) -> None:
+    def scenario(root: Path, disk: Disk) -> None:
         def install(index: int, term: int) -> None:
             Bitcask.install(root / "log", root / "log.incoming", disk)
 
@@ -553,14 +508,13 @@ def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_stat
             receiver.drop()  # as a node does when it stops
 
     outcomes = set()
-    for root, disk in each_call(tmp_path, scenario):
+    for root, disk, _ in each_call(tmp_path, scenario):
         with Bitcask(root / "log", segment_bytes=1024, buckets=7) as cask:
             cask.put(b"old", b"1")
             old = contents(cask)
-        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         with suppress(OSError):
             scenario(root, disk)
-        assert not disk.open_files, "every descriptor is closed"
+        assert not disk.descriptors, "every descriptor is closed"
         assert not (root / "log.incoming").exists()
         with Bitcask(root / "log", segment_bytes=1024, buckets=7) as cask:
             found = contents(cask)
@@ -572,69 +526,17 @@ def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_stat
 # --- repair ---
 
 
-def make_replica(root: Path, disk: Disk, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> Replica:
-    small = {"journal-segment-bytes": "64kb", "segment-bytes": "64kb"}
-    config = load(environ={}, flags={"dir": str(root), "read-cache-bytes": "0", **small})
-    shard = Shard(0, (0,), replicas)
-    journal = open_journal(config, [shard], disk)
-    try:
-        return Replica(
-            shard,
-            "n1",
-            config,
-            journal,
-            send=lambda *_: True,
-            wake=lambda _: None,
-            worker=MagicMock(),
-            fatal=lambda _: None,
-            disk=disk,
-            now=lambda: 0.0,
-        )
-    except BaseException:
-        journal.close()
-        raise
-
-
-def lay_out(root: Path, corruption: str) -> None:
-    """Creates a member's directory whose journal starts after entry 30, with the given kind of `corruption`."""
-    journal = Journal.open(root / "journal", [0], segment_bytes=1 << 16)
-    for index in range(2, 60):
-        journal.logs[0].add(b"\x01", index, 1)
-    journal.logs[0].setCurrentTerm(7, "n2")
-    journal.logs[0].trim(30)
-    journal.close()
-    Identity(root / "journal")
-    with Bitcask(root / "shard-0", buckets=SLOTS, bucket_of=slot_of, segment_bytes=1 << 16) as cask:
-        for index in range(2, 40):
-            cask.append_puts(index, 1, 1, [], [], [], b"")
-    if corruption == "data":
-        file = next((root / "shard-0").glob("*.data"))
-        content = bytearray(file.read_bytes())
-        content[70] ^= 1
-        file.write_bytes(content)
-    elif corruption == "shard":
-        shutil.rmtree(root / "shard-0")
-    elif corruption == "journal":
-        file = next((root / "journal").glob("*.journal"))
-        content = bytearray(file.read_bytes())
-        content[20] ^= 1
-        file.write_bytes(content)
-    else:
-        next((root / "journal").glob("*.journal")).unlink()
-
-
 @pytest.mark.parametrize("corruption", ["data", "shard", "journal", "segments"])
 def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, corruption: str) -> None:
-    def scenario(root: Path, disk: Faulty) -> None:
+    def scenario(root: Path, disk: Disk) -> None:
         lay_out(root, corruption)
-        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         replica = make_replica(root, disk)
         assert not replica.group.votes
         replica.close()
         replica._journal.close()
 
     started = 0
-    for root, disk in each_call(tmp_path, scenario):
+    for root, disk, _ in each_call(tmp_path, scenario):
         try:
             scenario(root, disk)
         except OSError:

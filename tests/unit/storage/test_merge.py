@@ -12,35 +12,17 @@ import pytest
 from respkv.storage import Bitcask, Damaged, check, encode_puts
 from respkv.storage.bitcask import maintenance, merge, slices
 from respkv.storage.columns import LARGE_BYTES
-from tests.unit.storage.test_bitcask import QuickDisk, contents
+from respkv.tunables import Tunables
+from tests.support.casks import contents, each_merge_strategy, keep_up
+from tests.support.fault_disk import Call, FaultDisk, Hook
 
 
-@pytest.fixture(params=["by reading", "by the keydir"])
-def merge_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs the test with each strategy by which a merge finds live records."""
-    monkeypatch.setattr(merge, "_KEYS_PER_RECORD", 1 << 60 if request.param == "by the keydir" else -1)
+def names(calls: list[Call]) -> list[str]:
+    return [call.path.name for call in calls]
 
 
-class Observed(QuickDisk):
-    """A disk that records created and removed files, and counts reads."""
-
-    def __init__(self) -> None:
-        self.made: list[str] = []
-        self.removed: list[str] = []
-        self.reads = self.read_bytes = 0
-
-    def create(self, path: Path, size: int = 0) -> int:
-        self.made.append(path.name)
-        return super().create(path, size)
-
-    def unlink(self, path: Path) -> None:
-        super().unlink(path)
-        self.removed.append(path.name)
-
-    def read(self, fd: int, size: int, offset: int) -> bytes:
-        self.reads += 1
-        self.read_bytes += size
-        return super().read(fd, size, offset)
+def total_bytes(calls: list[Call]) -> int:
+    return sum(call.size_bytes for call in calls)
 
 
 def fill(cask: Bitcask, keys: int, count: int) -> None:
@@ -49,41 +31,36 @@ def fill(cask: Bitcask, keys: int, count: int) -> None:
         cask.put(b"key:%d" % (number % keys), b"%d" % number * 200)
 
 
-def keep_up(cask: Bitcask) -> None:
-    for task in cask.maintain():
-        if task is not None:
-            task()
-
-
 def test_a_file_that_is_mostly_dead_is_merged_without_being_read_and_without_a_hint(tmp_path: Path) -> None:
-    disk = Observed()
+    disk = FaultDisk()
+    made = disk.record("create")
     with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk) as cask:
         fill(cask, keys=20, count=8000)
         before = contents(cask)
         assert len(cask.files) > 1
-        file_bytes, disk.read_bytes = cask.file_bytes, 0
+        file_bytes, reads = cask.file_bytes, disk.record("read")
         keep_up(cask)
         assert cask.file_bytes < file_bytes - 3 * (1 << 20)
-        assert disk.read_bytes < file_bytes / 4
+        assert total_bytes(reads) < file_bytes / 4
         assert contents(cask) == before
-    assert "000001.0.hint.tmp" not in disk.made
+    assert "000001.0.hint.tmp" not in names(made)
     with Bitcask(tmp_path, segment_bytes=4 << 20) as cask:
         assert contents(cask) == before
 
 
 def test_a_live_file_gets_a_hint(tmp_path: Path) -> None:
-    disk = Observed()
+    disk = FaultDisk()
+    made = disk.record("create")
     with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk) as cask:
         fill(cask, keys=8000, count=8000)
         keep_up(cask)
         assert [file.hinted for file in cask.files[:-1]] == [True] * (len(cask.files) - 1)
-    assert disk.made.count("000001.0.hint.tmp") == 1
+    assert names(made).count("000001.0.hint.tmp") == 1
 
 
 @pytest.mark.parametrize("keys", [20, 8000])
 def test_the_newest_sealed_file_is_skipped_under_heavy_write_load(tmp_path: Path, keys: int) -> None:
-    disk = Observed()
-    with Bitcask(tmp_path, segment_bytes=2 << 20, disk=disk) as cask:
+    with Bitcask(tmp_path, segment_bytes=2 << 20, disk=FaultDisk()) as cask:
         fill(cask, keys=keys, count=8000)
         newest = cask.files[-2]
         cask.is_busy = True
@@ -97,35 +74,32 @@ def test_the_newest_sealed_file_is_skipped_under_heavy_write_load(tmp_path: Path
 
 
 def test_merged_files_are_removed_off_the_loop(tmp_path: Path) -> None:
-    disk = Observed()
+    disk = FaultDisk()
+    removed = disk.record("unlink", when=lambda call: call.path.exists())
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
         fill(cask, keys=20, count=5000)
         for task in cask.maintain():
-            gone = len(disk.removed)
+            gone = len(removed)
             if task is not None:
                 task()
-                assert len([name for name in disk.removed[gone:] if name.endswith(".data")]) <= 1
-                del disk.removed[gone:]
-        assert disk.removed == []
+                assert len([name for name in names(removed[gone:]) if name.endswith(".data")]) <= 1
+                del removed[gone:]
+        assert removed == []
         assert not (tmp_path / "000001.0.data").exists()
         assert not (tmp_path / "000002.0.data").exists()
 
 
 @pytest.mark.parametrize("user", ["nobody", "a snapshot", "another name"])
-def test_a_merged_file_is_freed_gradually_unless_it_is_in_use(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: str
-) -> None:
-    monkeypatch.setattr(merge, "_FREED_BYTES", 1 << 18)
-    path, freed = tmp_path / "cask" / "000001.0.data", []
-
-    class Shrinking(QuickDisk):
-        def truncate(self, fd: int, size_bytes: int) -> None:
-            if "(deleted)" in str(Path(f"/proc/self/fd/{fd}").readlink()):
-                freed.append(os.fstat(fd).st_size - size_bytes)
-            super().truncate(fd, size_bytes)
-
-    with Bitcask(path.parent, segment_bytes=1 << 20, disk=Shrinking()) as cask:
-        fill(cask, keys=20, count=1500)
+def test_a_merged_file_is_freed_gradually_unless_it_is_in_use(tmp_path: Path, user: str) -> None:
+    path, freed, disk = tmp_path / "cask" / "000001.0.data", [], FaultDisk()
+    disk.before(
+        "truncate",
+        lambda call: freed.append(os.fstat(call.fd).st_size - call.size_bytes),
+        when=lambda call: "(deleted)" in call.path.name,
+    )
+    with Bitcask(path.parent, segment_bytes=4 * merge._FREED_BYTES, disk=disk) as cask:
+        while len(cask.files) < 2:
+            cask.put(b"key", b"1" * 100_000)
         before = path.read_bytes()[: cask.files[0].length]
         if user == "a snapshot":
             with cask.snapshot() as snapshot:
@@ -138,39 +112,39 @@ def test_a_merged_file_is_freed_gradually_unless_it_is_in_use(
         else:
             keep_up(cask)
             assert len(freed) == 4
-            assert max(freed) <= 1 << 18
+            assert max(freed) <= merge._FREED_BYTES
         assert not path.exists()
         assert bool(freed) == (user == "nobody")
 
 
 @pytest.mark.parametrize("every", [4, 100])
 def test_a_merge_slice_reads_little_however_sparse_the_live_records_are(tmp_path: Path, every: int) -> None:
-    disk = Observed()
+    disk = FaultDisk()
     with Bitcask(tmp_path, segment_bytes=8 << 20, disk=disk) as cask:
         for number in range(9000):
             cask.put(b"cold:%d" % number if number % every == 0 else b"hot", bytes(1000))
-        before, most, read_bytes = cask.file_bytes, 0, disk.read_bytes
+        before, most, reads = cask.file_bytes, 0, disk.record("read")
         for task in cask.maintain():
             if task is not None:
                 task()
-            most, read_bytes = max(most, disk.read_bytes - read_bytes), disk.read_bytes
+            most = max(most, total_bytes(reads))
+            reads.clear()
         assert cask.file_bytes < before * 2 / 3
         assert most <= 3 * slices.SLICE_BYTES
         assert len(cask) == 1 + 9000 // every
 
 
 def test_a_tally_slice_reads_few_headers(tmp_path: Path) -> None:
-    disk = Observed()
+    disk = FaultDisk()
     with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk) as cask:
         for number in range(3000):
             cask.put(b"%d" % number, bytes(5000))
         tally = cask._maintenance._tally()
         for file in cask.files[:-1]:
             file.sealed = True
-        reads = [disk.reads]
-        for _ in tally:
-            reads.append(disk.reads)
-        assert reads[-1] - reads[0] == 3000
+        calls = disk.record("read")
+        reads = [0, *(len(calls) for _ in tally)]
+        assert reads[-1] == 3000
         assert max(after - before for before, after in pairwise(reads)) <= maintenance.SLICE_HEADERS
         assert [file.live_bytes for file in cask.files[:-1]] == [file.put_bytes for file in cask.files[:-1]]
 
@@ -184,38 +158,23 @@ def test_a_slice_of_small_records_holds_few_of_them(tmp_path: Path) -> None:
             cask.append_puts(start + 1, 1, 0, list(map(cask.bucket_of, some)), some, sizes, records)
         for task in cask._maintenance._seal(cask.files[0]):
             task()
-        counts = [sum(len(records.keys) for records in part) for part in slices.slices(cask.files[0])]
+        parts = slices.slices(cask.files[0], cask.tunables.maintenance_slice_records)
+        counts = [sum(len(records.keys) for records in part) for part in parts]
         assert sum(counts) >= 30_000
         assert max(counts) < 2000
 
 
-class Full(QuickDisk):
-    """While `full` is set, fails with `code` for files whose name ends with `suffix`.
+def full_disk(suffix: str, room: int = 0, code: int = errno.ENOSPC) -> tuple[FaultDisk, Hook]:
+    """Returns a disk that fails with `code` for files whose name ends with `suffix`, and that fault.
 
     Writes beyond `room` bytes fail; if `room` is 0, so does creating the file.
     """
 
-    def __init__(self, suffix: str, room: int = 0, code: int = errno.ENOSPC) -> None:
-        self._suffix = suffix
-        self._room = room
-        self._code = code
-        self.full = True
-        self.refusals = 0
+    def is_refused(call: Call) -> bool:
+        return call.path.name.endswith(suffix) and (not room or call.offset + len(call.data) > room)
 
-    def _refuse(self, path: Path) -> None:
-        if self.full and path.name.endswith(self._suffix):
-            self.refusals += 1
-            raise OSError(self._code, os.strerror(self._code))
-
-    def create(self, path: Path, size_bytes: int = 0) -> int:
-        if not self._room:
-            self._refuse(path)
-        return super().create(path, size_bytes)
-
-    def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-        if offset + len(data) > self._room:
-            self._refuse(Path(f"/proc/self/fd/{fd}").readlink())
-        super().write(fd, data, offset)
+    disk = FaultDisk()
+    return disk, disk.fail("create write", code, when=is_refused)
 
 
 @pytest.mark.parametrize("large", [False, True])
@@ -224,28 +183,28 @@ class Full(QuickDisk):
     ("suffix", "room"),
     [(".1.data.tmp", 0), (".1.data.tmp", 50), (".1.data.tmp", 3000), (".1.hint.tmp", 0), (".1.hint.tmp", 50)],
 )
-@pytest.mark.usefixtures("merge_strategy")
+@each_merge_strategy
 def test_a_merge_that_runs_out_of_space_is_undone_and_retried_later(
-    tmp_path: Path, suffix: str, room: int, code: int, large: bool
+    tmp_path: Path, tunables: Tunables, suffix: str, room: int, code: int, large: bool
 ) -> None:
-    disk = Full(suffix, room, code)
-    with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk) as cask:
+    disk, full = full_disk(suffix, room, code)
+    with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk, tunables=tunables) as cask:
         for number in range(4):
             cask.put(b"kept:%d" % number, b"1" * (LARGE_BYTES if large and not number else 1000))
         for number in range(1000):
             cask.put(b"key:%d" % (number % 20), b"%010d" % number * 1000)
         before = contents(cask)
         keep_up(cask)
-        assert disk.refusals == 1
+        assert full.hits == 1
         assert contents(cask) == before
         assert not list(tmp_path.glob("*.tmp"))
         assert all(file.hinted for file in cask.files[:-1])  # other maintenance continues
         for _ in range(maintenance.NO_SPACE_RUNS - 1):
             keep_up(cask)
-        assert disk.refusals == 1
+        assert full.hits == 1
         keep_up(cask)
-        assert disk.refusals == 2
-        disk.full = False
+        assert full.hits == 2
+        full.active = False
         file_bytes = cask.file_bytes
         for _ in range(maintenance.NO_SPACE_RUNS):
             keep_up(cask)
@@ -254,31 +213,32 @@ def test_a_merge_that_runs_out_of_space_is_undone_and_retried_later(
 
 
 def test_a_hint_that_runs_out_of_space_is_retried_later(tmp_path: Path) -> None:
-    disk = Full(".hint.tmp")
+    disk, full = full_disk(".hint.tmp")
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
         fill(cask, keys=5000, count=5000)
         for _ in range(maintenance.NO_SPACE_RUNS):
             keep_up(cask)
-        assert disk.refusals == 1
-        disk.full = False
+        assert full.hits == 1
+        full.active = False
         keep_up(cask)
         assert all(file.hinted for file in cask.files[:-1])
 
 
 def test_an_explicit_merge_retries_at_once_after_a_full_disk(tmp_path: Path) -> None:
-    disk = Full(".1.data.tmp")
+    disk, full = full_disk(".1.data.tmp")
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
         fill(cask, keys=20, count=5000)
         cask.merge()
         assert len(cask.files) > 3
-        disk.full = False
+        full.active = False
         cask.merge()
         assert len(cask.files) == 2
 
 
 @pytest.mark.parametrize("suffix", [".1.data.tmp", ".1.hint.tmp"])
 def test_other_disk_errors_are_raised(tmp_path: Path, suffix: str) -> None:
-    with Bitcask(tmp_path, segment_bytes=1 << 20, disk=Full(suffix, code=errno.EIO)) as cask:
+    disk, _ = full_disk(suffix, code=errno.EIO)
+    with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
         fill(cask, keys=20, count=5000)
         with pytest.raises(OSError, match="Input/output error"):
             cask.merge()
@@ -286,15 +246,12 @@ def test_other_disk_errors_are_raised(tmp_path: Path, suffix: str) -> None:
 
 @pytest.mark.parametrize("suffix", [".data", ".data.tmp", ".hint.tmp"])
 def test_a_failed_sync_is_raised_even_with_enospc(tmp_path: Path, suffix: str) -> None:
-    class Unsynced(QuickDisk):
-        def sync(self, fd: int) -> None:
-            if Path(f"/proc/self/fd/{fd}").readlink().name.endswith(suffix):
-                raise OSError(errno.ENOSPC, "no space")
 
-    cask = Bitcask(tmp_path, segment_bytes=1 << 20, disk=QuickDisk())
+    disk = FaultDisk()
+    cask = Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk)
     fill(cask, keys=20, count=5000)
-    cask.disk = Unsynced()
-    with pytest.raises(OSError, match="no space"):
+    disk.fail("sync", errno.ENOSPC, when=lambda call: call.path.name.endswith(suffix))
+    with pytest.raises(OSError, match="No space"):
         cask.merge()
     cask.failed = True
     cask.close()
@@ -320,9 +277,11 @@ def test_a_seal_without_the_following_truncation_is_not_corruption(tmp_path: Pat
 
 
 @pytest.mark.parametrize("large", [False, True])
-@pytest.mark.usefixtures("merge_strategy")
-def test_a_corrupt_live_record_aborts_a_merge_and_changes_nothing(tmp_path: Path, large: bool) -> None:
-    with Bitcask(tmp_path, segment_bytes=4 << 20) as cask:
+@each_merge_strategy
+def test_a_corrupt_live_record_aborts_a_merge_and_changes_nothing(
+    tmp_path: Path, tunables: Tunables, large: bool
+) -> None:
+    with Bitcask(tmp_path, segment_bytes=4 << 20, tunables=tunables) as cask:
         cask.put(b"kept", b"1" * (2 << 20 if large else 100))
         fill(cask, keys=20, count=6000)
         path = tmp_path / "000001.0.data"
@@ -339,10 +298,12 @@ def test_a_corrupt_live_record_aborts_a_merge_and_changes_nothing(tmp_path: Path
 
 @pytest.mark.parametrize("what", ["a record", "a header", "a large record"])
 @pytest.mark.parametrize("merged", [False, True])
-@pytest.mark.usefixtures("merge_strategy")
-def test_a_corrupt_file_is_skipped_and_the_others_are_maintained(tmp_path: Path, what: str, merged: bool) -> None:
+@each_merge_strategy
+def test_a_corrupt_file_is_skipped_and_the_others_are_maintained(
+    tmp_path: Path, tunables: Tunables, what: str, merged: bool
+) -> None:
     """With `merged` the corrupt file is due for a merge, otherwise for a hint."""
-    with Bitcask(tmp_path, segment_bytes=1 << 20, disk=QuickDisk()) as cask:
+    with Bitcask(tmp_path, segment_bytes=1 << 20, disk=FaultDisk(), tunables=tunables) as cask:
         size = 300_000 if what == "a large record" else 5000
         cask.put(b"kept", b"1" * size)
         if not merged:
@@ -401,7 +362,7 @@ def test_counters_kept_while_writing_match_the_files(tmp_path: Path) -> None:
 def test_closing_at_any_point_of_a_merge_closes_every_data_file(tmp_path: Path) -> None:
     """A descriptor that stayed open would keep the disk space of its file after the replica is dropped."""
     for steps in range(1000):
-        cask = Bitcask(tmp_path / str(steps), segment_bytes=4096, buckets=7, disk=QuickDisk())
+        cask = Bitcask(tmp_path / str(steps), segment_bytes=4096, buckets=7, disk=FaultDisk())
         fill(cask, keys=2, count=24)
         files, done = list(cask.files), 0
         for job in islice(cask.maintain(), steps):

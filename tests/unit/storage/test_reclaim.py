@@ -3,29 +3,23 @@
 from __future__ import annotations
 
 import errno
-import os
+from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 
 from respkv.storage import Bitcask, check
 from respkv.storage.bitcask import maintenance
-from tests.unit.storage.test_bitcask import QuickDisk, contents
-from tests.unit.storage.test_merge import keep_up
+from tests.support.casks import contents, keep_up
+from tests.support.fault_disk import FaultDisk
 
 SEGMENT = 1 << 20
 VALUE = bytes(1000)
+DISK_BYTES = 8 << 20
 
 
-class Small(QuickDisk):
-    """A disk of `size_bytes`, of which other programs use `others_bytes`."""
-
-    def __init__(self, size_bytes: int) -> None:
-        self.size_bytes = size_bytes
-        self.others_bytes = 0
-
-    def free_bytes(self, directory: Path) -> int:
-        used = sum(path.stat().st_blocks * 512 for path in directory.iterdir())
-        return self.size_bytes - self.others_bytes - used
+def free_of(size_bytes: int) -> Callable[[Path], int]:
+    """Reports the free space of a disk on which a directory may use `size_bytes`."""
+    return lambda directory: size_bytes - sum(path.stat().st_blocks * 512 for path in directory.iterdir())
 
 
 def fill(cask: Bitcask, keys: range) -> None:
@@ -121,7 +115,7 @@ def test_the_active_file_is_not_ended_during_a_sliced_commit(tmp_path: Path) -> 
 
 
 def test_the_largest_gain_is_merged_first_and_then_smaller_ones(tmp_path: Path) -> None:
-    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=QuickDisk()) as cask:
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=FaultDisk()) as cask:
         fill(cask, range(4000))
         for key in (*range(0, 900, 5), *range(2100, 3000)):
             cask.delete(b"%d" % key)
@@ -136,14 +130,14 @@ def test_the_largest_gain_is_merged_first_and_then_smaller_ones(tmp_path: Path) 
 
 
 def test_a_merge_that_would_use_the_reserve_yields_to_one_that_fits(tmp_path: Path) -> None:
-    disk = Small(8 << 20)
+    disk = FaultDisk(free=free_of(DISK_BYTES))
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(4000))
         for key in (*range(0, 900, 3), *range(1900, 3100)):
             cask.delete(b"%d" % key)
         before, file_bytes = contents(cask), cask.file_bytes
         cask.reserve_bytes = 1 << 20
-        disk.others_bytes = disk.free_bytes(tmp_path) - (3 << 19)  # half a segment
+        disk.free = free_of(DISK_BYTES - disk.free_bytes(tmp_path) + (3 << 19))  # half a segment
         cask.reclaim()
         for task in cask.maintain():
             if task is not None:
@@ -157,7 +151,7 @@ def test_a_merge_that_would_use_the_reserve_yields_to_one_that_fits(tmp_path: Pa
 
 
 def test_a_merge_that_reaches_the_reserve_is_undone_and_retried_later(tmp_path: Path) -> None:
-    disk = Small(8 << 20)
+    disk = FaultDisk(free=free_of(DISK_BYTES))
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(2000))
         for key in range(0, 900, 3):
@@ -170,10 +164,10 @@ def test_a_merge_that_reaches_the_reserve_is_undone_and_retried_later(tmp_path: 
             if task is not None:
                 task()
             if list(tmp_path.glob("*.data.tmp")):
-                disk.others_bytes = disk.size_bytes  # another program fills the disk
+                disk.free = 0  # another program fills the disk
         assert not list(tmp_path.glob("*.tmp"))
         assert (contents(cask), cask.file_bytes) == (before, file_bytes)
-        disk.others_bytes = 0
+        disk.free = free_of(DISK_BYTES)
         reclaim(cask)
         assert cask.file_bytes == file_bytes
         for _ in range(maintenance.NO_SPACE_RUNS):
@@ -184,22 +178,22 @@ def test_a_merge_that_reaches_the_reserve_is_undone_and_retried_later(tmp_path: 
 
 
 def test_entirely_dead_files_are_removed_even_below_the_reserve(tmp_path: Path) -> None:
-    disk = Small(8 << 20)
+    disk = FaultDisk(free=free_of(DISK_BYTES))
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(3500))
         batch = cask.batch()
         batch.clear()
         cask.commit(batch, cask.applied + 1, 1, 1)
-        cask.reserve_bytes, disk.others_bytes = 1 << 20, disk.size_bytes
+        cask.reserve_bytes, disk.free = 1 << 20, 0
         reclaim(cask)
         assert cask.file_bytes < 1000
 
 
 def test_a_hint_does_not_use_the_reserve(tmp_path: Path) -> None:
-    disk = Small(8 << 20)
+    disk = FaultDisk(free=free_of(DISK_BYTES))
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(1500))
-        cask.reserve_bytes = disk.size_bytes
+        cask.reserve_bytes = DISK_BYTES
         keep_up(cask)
         assert [file.hinted for file in cask.files] == [False, False]
         cask.reserve_bytes = 1 << 20
@@ -209,32 +203,23 @@ def test_a_hint_does_not_use_the_reserve(tmp_path: Path) -> None:
 
 
 def test_the_active_file_is_kept_if_there_is_no_space_for_a_new_one(tmp_path: Path) -> None:
-    class Full(QuickDisk):
-        full = False
 
-        def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
-            if self.full:
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            return super().create(path, size_bytes, mode)
-
-    disk = Full()
+    disk = FaultDisk()
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(600))
         fill(cask, range(300))
-        disk.full = True
-        reclaim(cask)
-        cask.put(b"it goes", b"on")
-        disk.full = False
+        with disk.fail("create", errno.ENOSPC):
+            reclaim(cask)
+            cask.put(b"it goes", b"on")
         reclaim(cask)
         assert cask.file_bytes < 700_000
 
 
 def test_maintenance_continues_if_free_space_is_unknown(tmp_path: Path) -> None:
-    class Silent(QuickDisk):
-        def free_bytes(self, directory: Path) -> int:
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=Silent()) as cask:
+    disk = FaultDisk()
+    disk.fail("free_bytes")
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         cask.reserve_bytes = 1 << 20
         for _ in range(3):
             fill(cask, range(900))

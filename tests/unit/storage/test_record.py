@@ -72,17 +72,15 @@ def test_records_are_parsed_and_a_truncated_one_is_rejected() -> None:
             assert bad.value.offset == max(start for start in (0, 24, 47) if start < cut)
 
 
-def test_records_of_all_sizes_are_parsed_in_chunks_and_the_first_corrupt_one_is_located(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(columns, "PIECE_BYTES", 200)
-    monkeypatch.setattr(columns, "LARGE_BYTES", 1000)
+def test_records_of_all_sizes_are_parsed_in_chunks_and_the_first_corrupt_one_is_located() -> None:
     rng = random.Random(3)
     expected: list[columns.Row] = []
     data = bytearray(b"ahead")
-    for n in range(200):
+    piece, large = columns.PIECE_BYTES, columns.LARGE_BYTES
+    for n in range(60):
         kind, expire_ms = rng.choice([(1, 0), (1, 0), (1, 7), (0, 0), (2, 0)])
-        key, value = b"k%d" % n, bytes(rng.choice([0, 30, 150, 180, 500, 3000, 6000])) if kind else b""
+        size = large if n % 20 == 10 else rng.choice([0, 30, 4000, 6000, piece - 50, piece - 20, 2 * piece])
+        key, value = b"k%d" % n, bytes(size) if kind else b""
         encoded = record.encode(kind, expire_ms, key, value)
         expected.append((kind, expire_ms, key, len(data), len(encoded)))
         data += encoded
@@ -94,12 +92,12 @@ def test_records_of_all_sizes_are_parsed_in_chunks_and_the_first_corrupt_one_is_
     assert [place for records in found for place in records.extents()] == [
         offset << 12 | min(size, 4095) for _, _, _, offset, size in expected
     ]
-    for _ in range(300):
-        place = rng.randrange(5, len(whole))
+    for *_, offset, size in expected * 3:
+        place = offset + rng.choice([rng.randrange(size), rng.randrange(record.OVERHEAD_BYTES)])
         data[place] ^= 1 << rng.randrange(8)
         with pytest.raises(record.BadRecord) as bad:
             rows(bytes(data), 5, len(whole))
-        assert bad.value.offset == max(offset for _, _, _, offset, _ in expected if offset <= place)
+        assert bad.value.offset == offset
         data[place] = whole[place]
 
 

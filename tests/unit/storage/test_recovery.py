@@ -7,38 +7,19 @@ from __future__ import annotations
 import os
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from respkv.fileio.disk import Disk
 from respkv.storage import Bitcask, Damaged, Record, check
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, frames
+from tests.support.casks import abandon, contents
+from tests.support.fault_disk import Call, FaultDisk
 
 State = dict[bytes, Record | None]
 
 
-class QuickDisk(Disk):
-    """A disk that skips syncs."""
-
-    def sync(self, fd: int) -> None: ...
-
-    def sync_dir(self, path: Path) -> None: ...
-
-
-def contents(cask: Bitcask) -> State:
-    return {key: cask.get(key) for key in cask}
-
-
-def abandon(cask: Bitcask) -> None:
-    """Closes the files without syncing, as a process crash would."""
-    for file in cask.files:
-        file.close()
-    os.close(cask._lock_fd)
-
-
 def opened(path: Path, segment_bytes: int = 8192) -> Bitcask:
-    return Bitcask(path, segment_bytes=segment_bytes, disk=QuickDisk(), buckets=8, merge_dead_ratio=1.0)
+    return Bitcask(path, segment_bytes=segment_bytes, disk=FaultDisk(), buckets=8, merge_dead_ratio=1.0)
 
 
 def write_log(path: Path, batches: int = 6) -> tuple[dict[int, State], dict[int, int]]:
@@ -302,27 +283,21 @@ def test_values_that_look_like_frames_are_not_replayed(tmp_path: Path) -> None:
     cask.close()
 
 
+def steps(calls: list[Call]) -> list[tuple[str, int, int]]:
+    return [(call.method, call.offset, call.size_bytes) for call in calls]
+
+
 def test_data_not_known_to_be_synced_is_rewritten(tmp_path: Path) -> None:
     write_log(tmp_path)
-    written: list[tuple[int, int]] = []
-    synced: list[int] = []
-
-    class Recorder(QuickDisk):
-        def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-            written.append((offset, len(data)))
-            super().write(fd, data, offset)
-
-        def sync(self, fd: int) -> None:
-            synced.append(len(written))
-
-    cask = Bitcask(tmp_path, disk=Recorder())
-    assert written == [(0, cask.files[-1].length)]
-    assert synced == [1]
+    disk = FaultDisk()
+    calls = disk.record("write sync")
+    cask = Bitcask(tmp_path, disk=disk)
+    assert steps(calls) == [("write", 0, cask.files[-1].length), ("sync", 0, 0)]
     assert cask.synced == 60
     cask.close()
-    written.clear()
-    Bitcask(tmp_path, disk=Recorder()).close()
-    assert written == []
+    writes = disk.record("write")
+    Bitcask(tmp_path, disk=disk).close()
+    assert writes == []
 
 
 def test_a_seal_is_rewritten_unless_a_hint_proves_it_durable(tmp_path: Path) -> None:
@@ -337,19 +312,9 @@ def test_a_seal_is_rewritten_unless_a_hint_proves_it_durable(tmp_path: Path) -> 
     expected, path, hint, length = contents(cask), sealed.path, sealed.hint_path, sealed.length
     abandon(cask)
     hint.unlink()
-    done: list[str] = []
-
-    class Watching(QuickDisk):
-        def write(self, fd: int, data: Any, offset: int) -> None:
-            if os.path.samestat(os.fstat(fd), path.stat()):
-                done.append(f"write {len(data)} at {offset}")
-            super().write(fd, data, offset)
-
-        def sync(self, fd: int) -> None:
-            if os.path.samestat(os.fstat(fd), path.stat()):
-                done.append("sync")
-
-    cask = Bitcask(tmp_path, segment_bytes=1024, disk=Watching(), buckets=8, merge_dead_ratio=1.0)
-    assert done == [f"write {FRAME_HEAD_BYTES} at {length - FRAME_HEAD_BYTES}", "sync"]
+    disk = FaultDisk()
+    calls = disk.record("write sync", when=lambda call: call.path == path)
+    cask = Bitcask(tmp_path, segment_bytes=1024, disk=disk, buckets=8, merge_dead_ratio=1.0)
+    assert steps(calls) == [("write", length - FRAME_HEAD_BYTES, FRAME_HEAD_BYTES), ("sync", 0, 0)]
     assert contents(cask) == expected
     abandon(cask)

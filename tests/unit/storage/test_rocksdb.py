@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from respkv.storage.opening import check_directory, open_engine, refuse_newer, u
 from respkv.storage.rocksdb import metadata, rows
 from respkv.storage.rocksdb.rocksdb import CLEARS_PER_MEMTABLE
 from respkv.storage.rocksdb.throttle import DELAY_MAX_S, STEP_BYTES, STEP_DELAY_S, Throttle
-from tests.contract.test_engine import ALL, FIRST, LARGE, LAYOUT, entry, fill_large_bucket, put, put_every_kind, run
+from tests.support.engine_data import ALL, FIRST, LARGE, LAYOUT, entry, fill_large_bucket, put, put_every_kind, run
 
 
 def open_rocksdb(path: Path) -> Any:
@@ -236,14 +237,13 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
             use(tmp_path)
 
 
-def test_counts_are_restored_from_any_position_among_the_summaries(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(metadata, "SUMMARIES_MAX", 3)
-    for index in range(7):
+def test_counts_are_restored_from_any_position_among_the_summaries(tmp_path: Path) -> None:
+    cycle = metadata.SUMMARIES_MAX
+    for index, end in pairwise([0, 1, 2, cycle - 1, cycle, cycle + 1, cycle + 2, 2 * cycle, 2 * cycle + 1]):
         with open_rocksdb(tmp_path) as engine:
             assert (engine.applied, engine.key_count(ALL), engine.expiring_count) == (index, index, index // 2)
-            put(engine, b"%d" % index, expire_ms=index % 2)
+            for number in range(index, end):
+                put(engine, b"%d:%d" % (number % 8, number), expire_ms=number % 2)
     assert check_directory(tmp_path, **LAYOUT) == []
 
 

@@ -8,33 +8,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.fileio.disk import Disk
 from respkv.storage import Bitcask
 from respkv.storage.bitcask.keydir import locate
 from respkv.storage.bitcask.tail import Tail
 from respkv.storage.record import encode_puts
+from tests.support.fault_disk import FaultDisk
 
 SIZE = 4096
 
 
-class CountingDisk(Disk):
-    """A disk that counts its reads."""
-
-    def __init__(self) -> None:
-        self.reads = 0
-
-    def read(self, fd: int, size_bytes: int, offset: int) -> bytes:  # type: ignore[override]
-        self.reads += 1
-        return Disk.read(fd, size_bytes, offset)
+@pytest.fixture
+def disk() -> FaultDisk:
+    return FaultDisk()
 
 
 @pytest.fixture
-def disk() -> CountingDisk:
-    return CountingDisk()
-
-
-@pytest.fixture
-def cask(tmp_path: Path, disk: CountingDisk) -> Iterator[Bitcask]:
+def cask(tmp_path: Path, disk: FaultDisk) -> Iterator[Bitcask]:
     """A Bitcask with a one-page tail cache and a small read cache."""
     with Bitcask(tmp_path, buckets=1, segment_bytes=20_000, disk=disk, cache_bytes=3 * SIZE) as cask:
         yield cask
@@ -46,15 +35,15 @@ def put(cask: Bitcask, *pairs: tuple[bytes, bytes]) -> None:
     cask.append_puts(cask.applied + 1, 1, 1, [0] * len(keys), keys, sizes, records)
 
 
-def reads_of(cask: Bitcask, disk: CountingDisk, key: bytes, value: bytes) -> int:
+def reads_of(cask: Bitcask, disk: FaultDisk, key: bytes, value: bytes) -> int:
     """Returns the number of disk reads needed to get `key` with an empty read cache."""
     cask.cache.clear()
-    before = disk.reads
+    reads = disk.record("read")
     assert cask.get_plain(0, key) == value
-    return disk.reads - before
+    return len(reads)
 
 
-def test_recent_writes_are_read_from_memory(cask: Bitcask, disk: CountingDisk) -> None:
+def test_recent_writes_are_read_from_memory(cask: Bitcask, disk: FaultDisk) -> None:
     put(cask, (b"a", b"1"), (b"b", b"2"))
     batch = cask.batch()
     batch.put(b"c", b"3")
@@ -62,7 +51,7 @@ def test_recent_writes_are_read_from_memory(cask: Bitcask, disk: CountingDisk) -
     assert [reads_of(cask, disk, *pair) for pair in [(b"a", b"1"), (b"b", b"2"), (b"c", b"3")]] == [0, 0, 0]
 
 
-def test_old_writes_are_read_from_the_file(cask: Bitcask, disk: CountingDisk) -> None:
+def test_old_writes_are_read_from_the_file(cask: Bitcask, disk: FaultDisk) -> None:
     put(cask, (b"old", b"1"))
     for number in range(10):
         put(cask, (b"%d" % number, b"x" * 500))
@@ -71,7 +60,7 @@ def test_old_writes_are_read_from_the_file(cask: Bitcask, disk: CountingDisk) ->
     assert [reads_of(cask, disk, b"%d" % number, b"x" * 500) for number in (7, 8, 9)] == [0, 0, 0]
 
 
-def test_a_new_file_begins_a_new_tail(cask: Bitcask, disk: CountingDisk) -> None:
+def test_a_new_file_begins_a_new_tail(cask: Bitcask, disk: FaultDisk) -> None:
     put(cask, (b"old", b"1"))
     files = len(cask.files)
     while len(cask.files) == files:
@@ -80,7 +69,7 @@ def test_a_new_file_begins_a_new_tail(cask: Bitcask, disk: CountingDisk) -> None
     assert reads_of(cask, disk, b"new", b"x" * 1000) == 0
 
 
-def test_large_batches_bypass_the_tail_cache(cask: Bitcask, disk: CountingDisk) -> None:
+def test_large_batches_bypass_the_tail_cache(cask: Bitcask, disk: FaultDisk) -> None:
     put(cask, (b"before", b"1"))
     put(cask, *((b"%d" % number, b"x" * 1000) for number in range(5)))
     assert [reads_of(cask, disk, *pair) for pair in [(b"before", b"1"), (b"4", b"x" * 1000)]] == [1, 1]
@@ -95,7 +84,7 @@ def test_large_batches_bypass_the_tail_cache(cask: Bitcask, disk: CountingDisk) 
     assert reads_of(cask, disk, b"after", b"3") == 0
 
 
-def test_nothing_is_in_memory_without_a_cache_or_after_opening(tmp_path: Path, disk: CountingDisk) -> None:
+def test_nothing_is_in_memory_without_a_cache_or_after_opening(tmp_path: Path, disk: FaultDisk) -> None:
     with Bitcask(tmp_path, buckets=1, disk=disk) as cask:
         put(cask, (b"a", b"1"))
         assert reads_of(cask, disk, b"a", b"1") == 1

@@ -1,0 +1,35 @@
+"""Helpers for tests of Bitcask itself."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from respkv.storage import Bitcask, Record
+from respkv.tunables import Tunables
+
+each_merge_strategy = pytest.mark.parametrize(
+    "tunables",
+    [Tunables(merge_keys_per_record=-1), Tunables(merge_keys_per_record=1 << 60)],
+    ids=["by reading", "by the keydir"],
+)
+"""Runs a test with each strategy by which a merge finds live records."""
+
+
+def contents(cask: Bitcask) -> dict[bytes, Record | None]:
+    return {key: cask.get(key) for key in cask}
+
+
+def keep_up(cask: Bitcask) -> None:
+    for task in cask.maintain():
+        if task is not None:
+            task()
+
+
+def abandon(cask: Bitcask | None) -> None:
+    """Drops the store without closing it, as a process exit would."""
+    if cask is not None and not cask.closed:
+        for file in filter(None, cask.numbered):
+            file.close()
+        os.close(cask._lock_fd)

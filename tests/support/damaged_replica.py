@@ -1,0 +1,69 @@
+"""A replica whose directory is damaged before it starts."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from unittest.mock import MagicMock
+
+from respkv.cluster.slots import SLOTS, slot_of
+from respkv.cluster.topology import Shard
+from respkv.config import load
+from respkv.fileio.disk import Disk
+from respkv.raft.identity import Identity
+from respkv.raft.journal import Journal
+from respkv.shard.replica.repair import open_journal
+from respkv.shard.replica.replica import Replica
+from respkv.storage import Bitcask
+from tests.support.clock import stopped_clock
+
+
+def make_replica(root: Path, disk: Disk, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> Replica:
+    small = {"journal-segment-bytes": "64kb", "segment-bytes": "64kb"}
+    config = load(environ={}, flags={"dir": str(root), "read-cache-bytes": "0", **small})
+    shard = Shard(0, (0,), replicas)
+    journal = open_journal(config, [shard], disk)
+    try:
+        return Replica(
+            shard,
+            "n1",
+            config,
+            journal,
+            send=lambda *_: True,
+            wake=lambda _: None,
+            worker=MagicMock(),
+            fatal=lambda _: None,
+            disk=disk,
+            clock=stopped_clock(),
+        )
+    except BaseException:
+        journal.close()
+        raise
+
+
+def lay_out(root: Path, corruption: str) -> None:
+    """Creates a member's directory whose journal starts after entry 30, with the given kind of `corruption`."""
+    journal = Journal.open(root / "journal", [0], segment_bytes=1 << 16)
+    for index in range(2, 60):
+        journal.logs[0].add(b"\x01", index, 1)
+    journal.logs[0].setCurrentTerm(7, "n2")
+    journal.logs[0].trim(30)
+    journal.close()
+    Identity(root / "journal")
+    with Bitcask(root / "shard-0", buckets=SLOTS, bucket_of=slot_of, segment_bytes=1 << 16) as cask:
+        for index in range(2, 40):
+            cask.append_puts(index, 1, 1, [], [], [], b"")
+    if corruption == "data":
+        file = next((root / "shard-0").glob("*.data"))
+        content = bytearray(file.read_bytes())
+        content[70] ^= 1
+        file.write_bytes(content)
+    elif corruption == "shard":
+        shutil.rmtree(root / "shard-0")
+    elif corruption == "journal":
+        file = next((root / "journal").glob("*.journal"))
+        content = bytearray(file.read_bytes())
+        content[20] ^= 1
+        file.write_bytes(content)
+    else:
+        next((root / "journal").glob("*.journal")).unlink()
