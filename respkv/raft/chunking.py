@@ -1,11 +1,11 @@
 """Splits a command that is too large for one Raft entry into a sequence of entries.
 
 Appending, sending, acknowledging and storing half a gigabyte at once would block all other work. A command larger than
-`PIECE_BYTES` therefore becomes consecutive entries of one term, and only the last of them has an effect:
+`log_chunk_bytes` therefore becomes consecutive entries of one term, and only the last of them has an effect:
 
 | entry | first byte | content                                                            |
 | ----- | ---------- | ------------------------------------------------------------------ |
-| chunk | 16         | at most `PIECE_BYTES` of the body                                  |
+| chunk | 16         | at most `log_chunk_bytes` of the body                              |
 | last  | 17         | the number of preceding chunks (u32, little endian), then the head |
 
 The *body* is the command's data, and the *head* is optional metadata from the proposer. If the head is empty, the body
@@ -23,8 +23,9 @@ from struct import Struct
 from respkv.raft.log import Entry, ShardLog
 
 PIECE_BYTES = 1 << 20
-UNCOMMITTED_MAX = 16 << 20  # the limit on uncommitted chunk bytes in the leader's log
-APPEND_BYTES = 4 << 20  # the limit per call of `ChunkedAppend.advance`
+# Limits on bytes, as multiples of the size of a full chunk:
+UNCOMMITTED_CHUNKS = 16  # uncommitted in the leader's log
+APPEND_CHUNKS = 4  # appended per call of `ChunkedAppend.advance`
 
 PIECE = 16  # PySyncObj reserves the lowest values
 LAST = 17
@@ -45,21 +46,22 @@ class Body:
         return iter(self._parts)
 
 
-def cut(parts: Iterable[bytes | memoryview]) -> Iterator[memoryview]:
-    """Yields the bytes of `parts` in slices of at most `PIECE_BYTES`, without copying."""
+def _cut(parts: Iterable[bytes | memoryview], chunk_bytes: int) -> Iterator[memoryview]:
+    """Yields the bytes of `parts` in slices of at most `chunk_bytes`, without copying."""
     for part in parts:
         view = memoryview(part)
-        for start in range(0, len(view), PIECE_BYTES):
-            yield view[start : start + PIECE_BYTES]
+        for start in range(0, len(view), chunk_bytes):
+            yield view[start : start + chunk_bytes]
 
 
 class ChunkedAppend:
     """Appends a large command to the leader's log, a few chunks at a time."""
 
-    def __init__(self, body: Body, head: bytes) -> None:
-        self._slices = cut(body)
+    def __init__(self, body: Body, head: bytes, chunk_bytes: int = PIECE_BYTES) -> None:
+        self._slices = _cut(body, chunk_bytes)
+        self._chunk_bytes = chunk_bytes
         self._head = head
-        self._count = self._left = sum(-(-size // PIECE_BYTES) for size in body.sizes)
+        self._count = self._left = sum(-(-size // chunk_bytes) for size in body.sizes)
         self._waiting: deque[tuple[int, int]] = deque()
         self._waiting_bytes = 0
 
@@ -68,22 +70,23 @@ class ChunkedAppend:
         return index + self._count + 1
 
     def advance(self, log: ShardLog, term: int, commit: int) -> tuple[bool, bool]:
-        """Appends chunks up to `APPEND_BYTES` and `UNCOMMITTED_MAX`.
+        """Appends chunks up to `APPEND_CHUNKS` and `UNCOMMITTED_CHUNKS`.
 
         Returns (the command is complete, more can be appended now).
         """
-        waiting, budget = self._waiting, APPEND_BYTES
+        waiting = self._waiting
+        budget, uncommitted_max = APPEND_CHUNKS * self._chunk_bytes, UNCOMMITTED_CHUNKS * self._chunk_bytes
         while waiting and waiting[0][0] <= commit:
             self._waiting_bytes -= waiting.popleft()[1]
-        while self._left and budget > 0 and self._waiting_bytes < UNCOMMITTED_MAX:
+        while self._left and budget > 0 and self._waiting_bytes < uncommitted_max:
             budget -= self._add_chunk(log, term)
         if self._left:
-            return False, self._waiting_bytes < UNCOMMITTED_MAX
+            return False, self._waiting_bytes < uncommitted_max
         self._add_last(log, term)
         return True, False
 
     def finish(self, log: ShardLog, term: int) -> None:
-        """Appends all remaining chunks and the last entry, ignoring `APPEND_BYTES` and `UNCOMMITTED_MAX`."""
+        """Appends all remaining chunks and the last entry, ignoring `APPEND_CHUNKS` and `UNCOMMITTED_CHUNKS`."""
         while self._left:
             self._add_chunk(log, term)
         self._add_last(log, term)

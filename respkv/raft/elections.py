@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from respkv.raft.clock import NEVER, Clock
+from respkv.raft.clock import NEVER
 from respkv.raft.messages import (
     EXTEND_TIMEOUT,
     PREVOTE,
@@ -53,7 +53,7 @@ class Elections:
     def __init__(
         self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None], *, is_only_voter: bool
     ) -> None:
-        self.last_leader_contact = NEVER if is_only_voter else Clock.now()
+        self.last_leader_contact = NEVER if is_only_voter else core.now()
         self.prevotes: tuple[int, set[str]] | None = None
         self.accepts_leadership = True
         self.campaigns_last = False
@@ -74,7 +74,7 @@ class Elections:
         return self._transferred_by if self._forced_term == self._core.term else None
 
     def on_leader_contact(self) -> None:
-        self.last_leader_contact = Clock.now()
+        self.last_leader_contact = self._core.now()
         self.prevotes = None  # pre-votes granted earlier must not depose this leader
 
     def extend_election_timeout(self, seconds: int) -> None:
@@ -83,7 +83,7 @@ class Elections:
             self._send(name, ExtendTimeout(EXTEND_TIMEOUT, self._shard, self._core.term, seconds))
 
     def on_extend_timeout(self, name: str, message: ExtendTimeout) -> None:
-        self._extension = name, message.term, Clock.now() + message.seconds
+        self._extension = name, message.term, self._core.now() + message.seconds
 
     def link_down(self, name: str) -> None:
         self.stopping_peers.discard(name)
@@ -93,19 +93,19 @@ class Elections:
     @property
     def _is_timeout_extended(self) -> bool:
         _, term, until = self._extension
-        return term == self._core.term and Clock.now() < until
+        return term == self._core.term and self._core.now() < until
 
     @property
     def is_deferred(self) -> bool:
         """Whether the election timeout has passed, but the extension that the leader asked for has not."""
-        return self._is_timeout_extended and self._core.election_deadline <= Clock.now()
+        return self._is_timeout_extended and self._core.election_deadline <= self._core.now()
 
     @property
     def _sticky(self) -> bool:
         return (
             self._core.leader
             or self._is_timeout_extended
-            or Clock.now() - self.last_leader_contact < self._core.timing.election_min
+            or self._core.now() - self.last_leader_contact < self._core.timing.election_min
         )
 
     # -- campaigning
@@ -233,7 +233,7 @@ class Transfer:
             return False
         self.target = target
         self._timeout_now_sent = False
-        self._until = Clock.now() + core.timing.election_min
+        self._until = core.now() + core.timing.election_min
         return True
 
     @property

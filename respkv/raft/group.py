@@ -16,8 +16,7 @@ rules (module names in parentheses):
 5. The *lease*, during which the leader serves reads locally, starts at the send time of the newest `APPEND` that a
    majority acknowledged (thesis, 6.4.1). It runs on `CLOCK_BOOTTIME` and is shortened to allow for clock drift. No read
    is served before the leader's own first entry is applied (`lease`).
-6. Replication is flow controlled: each follower has at most `WINDOW_BYTES` in flight, in messages of about
-   `MESSAGE_BYTES` (`replication`).
+6. Replication is flow controlled: each follower has a limited window of bytes in flight (`replication`).
 7. Committed entries are applied one at a time and in order (`apply`). An exception from that is fatal to the node.
 8. A *large command* (over 1 MiB) is appended, sent and applied in chunks, one per entry (`chunking`), so that it does
    not block other work. Its *body* is the list of chunks, and its *head* is the proposer's metadata.
@@ -35,8 +34,8 @@ from operator import attrgetter
 from typing import Any
 
 from respkv.raft.apply import Apply, ApplyChunked, ApplyLoop
-from respkv.raft.chunking import PIECE_BYTES, Body, ChunkedAppend
-from respkv.raft.clock import DEFAULT_TIMING, DRIFT, GLOBAL_CLOCK, NEVER, Clock, Timing
+from respkv.raft.chunking import Body, ChunkedAppend
+from respkv.raft.clock import DEFAULT_TIMING, GLOBAL_CLOCK, NEVER, Clock, Timing
 from respkv.raft.configuration import Configuration, ConfigurationHistory, Indexed
 from respkv.raft.elections import Elections, Transfer
 from respkv.raft.follower import Follower, LogDivergence
@@ -58,11 +57,11 @@ from respkv.raft.messages import (
     Message,
 )
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
-from respkv.raft.replication import MESSAGE_BYTES, WINDOW_BYTES, Replicator
+from respkv.raft.replication import Replicator
 from respkv.system.clock import Clock as NodeClock
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
-__all__ = ["DRIFT", "MESSAGE_BYTES", "WINDOW_BYTES", "Clock", "Group", "LogDivergence", "Timing"]
+__all__ = ["Clock", "Group", "LogDivergence", "Timing"]
 
 
 def _from_core(name: str) -> Any:
@@ -140,6 +139,7 @@ class Group:
         self.log = shard_log
         self.clock = clock
         self.tunables = tunables
+        self._chunk_bytes = tunables.log_chunk_bytes
         self.timing = timing
         self.leader = False
         self._configurations = ConfigurationHistory(committed)
@@ -152,7 +152,7 @@ class Group:
         self._wake = wake
         self._role_changed = role_changed
         self._members_changed = members_changed
-        self._ticked_at = Clock.now()
+        self._ticked_at = clock.now()
         first_election_s = timing.election_min * (1.05 if eager else 2.0) if self.is_replicated else 0.0
         self.core = core = PySyncObjAdapter(
             node,
@@ -160,16 +160,17 @@ class Group:
             applied,
             timing,
             first_election_s,
+            clock=clock,
             outgoing=self._outgoing,
             heartbeat=self._heartbeat,
             role_changed=self._on_role_change,
         )
         self.learners = core.learners
         self.degraded: frozenset[str] = frozenset()
-        self.replicator = Replicator(shard, core, send)
+        self.replicator = Replicator(shard, core, send, tunables)
         self.follower = Follower(shard, core, send, self.on_entries)
         self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)
-        self.lease = Lease((), timing.election_min, used=lease)
+        self.lease = Lease((), timing.election_min, clock=clock, used=lease)
         self._transfer = Transfer(shard, core, send)
         self._apply_loop = ApplyLoop(
             core,
@@ -276,7 +277,7 @@ class Group:
 
         `apply` is later called with this entry, or with another term's entry at the same index, or not at all.
         """
-        if len(command) > PIECE_BYTES:
+        if len(command) > self._chunk_bytes:
             return self.propose_large(Body([len(command)], [command]), b"")
         if self._appending is not None:
             self._finish_appending()
@@ -294,7 +295,7 @@ class Group:
         """
         if self._appending is not None:
             self._finish_appending()
-        self._appending = ChunkedAppend(body, head)
+        self._appending = ChunkedAppend(body, head, self._chunk_bytes)
         self._wake()
         return self._appending.last_index_after(self.log[-1][1])
 
@@ -422,7 +423,7 @@ class Group:
 
     def tick(self) -> None:
         """Drives elections, heartbeats and timeouts. Call it every few tens of milliseconds."""
-        now = Clock.now()
+        now = self.core.now()
         stalled_s, self._ticked_at = now - self._ticked_at, now
         if stalled_s > self.timing.election_min / 2:
             self._recover_from_stall(stalled_s)
@@ -441,7 +442,7 @@ class Group:
 
         Messages that arrived during the stall have not been read yet. The lease is not extended.
         """
-        self.core.election_deadline = max(self.core.election_deadline, Clock.now() + self.timing.election_min / 2)
+        self.core.election_deadline = max(self.core.election_deadline, self.core.now() + self.timing.election_min / 2)
         self.core.discount_stall(stalled_s)
 
     # -- the pump, which runs once in every loop iteration in which the replica has work
@@ -581,7 +582,7 @@ class Group:
         if term != self.core.term or not self.leader or next_index > self.log[-1][1] + 1 or not (success or reset):
             return
         self.replicator.acknowledged(name, next_index, sent, success=success, reset=reset)
-        has_lease = self.lease_until > Clock.now()
+        has_lease = self.lease_until > self.core.now()
         if self.lease.record_ack(name, sent):
             self._refresh_lease()
         if self._has_work() or self.core.next[self.core.nodes[name]] <= self.log[-1][1] or not has_lease:

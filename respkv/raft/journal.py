@@ -75,13 +75,15 @@ class Journal:
         self.is_idle = False
         self.sync_request: SyncRequest | None = None
         self.on_failure: Callable[[BaseException], None] = _raise
-        self._files = SegmentFiles(directory, segment_bytes, disk)
+        self._files = SegmentFiles(directory, segment_bytes, tunables.journal_page_bytes, disk)
         self._records: list[bytes] = []
         self._dirty: list[ShardLog] = []
         self.logs: dict[int, ShardLog] = {}
         self.tombstones: dict[int, Tombstone] = {}
         self._failed = False
-        self.resizer = Resizer(self._files, self._roll_to_spare, lambda: self._failed)
+        self.resizer = Resizer(
+            self._files, tunables.journal_idle_segment_bytes, self._roll_to_spare, lambda: self._failed
+        )
 
     @classmethod
     def open(

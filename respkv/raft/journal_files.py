@@ -16,7 +16,6 @@ import fcntl
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from mmap import PAGESIZE
 from pathlib import Path
 from typing import Final
 
@@ -95,7 +94,7 @@ class SegmentFiles:
         spare, spare_bytes: the path and size of the unused file that the next rollover reuses, if there is one.
     """
 
-    def __init__(self, directory: Path, segment_bytes: int, disk: Disk) -> None:
+    def __init__(self, directory: Path, segment_bytes: int, page_bytes: int, disk: Disk) -> None:
         self.directory = directory
         self.segment_bytes = segment_bytes
         self.disk = disk
@@ -104,6 +103,7 @@ class SegmentFiles:
         self.offset = 0
         self.spare: Path | None = None
         self.spare_bytes = 0
+        self._page_bytes = page_bytes
         self._salt = b""
         self._lock = -1
 
@@ -216,7 +216,7 @@ class SegmentFiles:
         In a recycled segment the kernel would otherwise have to read the page first, which blocks the event loop.
         """
         segment, end = self.segments[-1], self.offset + len(frame)
-        self.disk.write(segment.fd, frame + bytes(min(-end % PAGESIZE, segment.size - end)), self.offset)
+        self.disk.write(segment.fd, frame + bytes(min(-end % self._page_bytes, segment.size - end)), self.offset)
         segment.last = sequence
         self.offset = end
         return len(frame)

@@ -17,8 +17,6 @@ from typing import Final
 
 from respkv.raft.journal_files import Segment, SegmentFiles
 
-IDLE_SEGMENT_BYTES = 4 << 20
-"""The size of an idle journal's only segment."""
 _GROWTH_FACTOR: Final = 4
 _ZERO_FILL_STEP_BYTES: Final = 1 << 20  # a sync of the journal may have to wait for this much
 
@@ -30,13 +28,17 @@ class Resizer:
     """Resizes the segments of one journal, with at most one job in flight.
 
     Args:
+        idle_bytes: the size of an idle journal's only segment.
         roll: makes the journal roll over to the spare segment, unless it has buffered writes.
         has_failed: whether the journal has had a disk error or is closed.
     """
 
-    def __init__(self, files: SegmentFiles, roll: Callable[[], None], has_failed: Callable[[], bool]) -> None:
+    def __init__(
+        self, files: SegmentFiles, idle_bytes: int, roll: Callable[[], None], has_failed: Callable[[], bool]
+    ) -> None:
         self._files = files
         self._disk = files.disk
+        self._idle_bytes = idle_bytes
         self._roll = roll
         self._has_failed = has_failed
         self._is_resizing = False
@@ -57,7 +59,7 @@ class Resizer:
                 self._extend(segment, size, submit)
 
     def shrink(self, submit: Submit) -> None:
-        """Shrinks the journal towards one segment of `IDLE_SEGMENT_BYTES` and no spare, by one step per call.
+        """Shrinks the journal towards one segment of `idle_bytes` and no spare, by one step per call.
 
         An active segment with few frames is truncated. Otherwise the journal rolls over to a small segment, and the
         old one is freed once its Raft log entries are trimmed. Slow file operations run in a thread.
@@ -65,7 +67,7 @@ class Resizer:
         if self._is_resizing or self._has_failed():
             return
         files = self._files
-        segment, size = files.segments[-1], IDLE_SEGMENT_BYTES
+        segment, size = files.segments[-1], self._idle_bytes
         if files.spare is not None and files.spare_bytes == files.segment_bytes:
             spare, files.spare = files.spare, None
             self._resize(submit, partial(self._disk.unlink, spare))

@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from respkv.raft.clock import DRIFT, NEVER, Clock
+from respkv.raft.clock import DRIFT, NEVER
+from respkv.system.clock import Clock
 
 
 class Lease:
@@ -25,7 +26,8 @@ class Lease:
         used: whether reads trust the lease. If false, `until` always returns None.
     """
 
-    def __init__(self, others: Iterable[str], election_min_s: float, *, used: bool) -> None:
+    def __init__(self, others: Iterable[str], election_min_s: float, *, clock: Clock, used: bool) -> None:
+        self._now = clock.now
         self._acknowledged = dict.fromkeys(others, NEVER)
         self._duration_s = election_min_s * DRIFT
         self._used = used
@@ -54,7 +56,7 @@ class Lease:
         """Returns the latest send time that a majority, counting this replica, has acknowledged."""
         others = sorted(self._acknowledged.values(), reverse=True)
         needed = (len(others) + 1) // 2
-        return others[needed - 1] if needed else Clock.now()
+        return others[needed - 1] if needed else self._now()
 
     def give_up(self, term: int) -> None:
         """Ends the lease for `term`. During a leadership transfer, followers vote without waiting for it to expire."""

@@ -20,8 +20,9 @@ from pysyncobj.journal import Journal as PySyncObjJournal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from respkv.raft.clock import NEVER, Clock, Timing
+from respkv.raft.clock import NEVER, Timing
 from respkv.raft.log import ShardLog, VoterStatus
+from respkv.system.clock import Clock
 
 RELEASE = "0.3.17"
 MODULE_NAMES = ("VERSION", "createJournal", "monotonicTime", "_RAFT_STATE")
@@ -72,10 +73,9 @@ def check_library() -> None:
 
 
 def _patch_library() -> None:
-    """Makes the library use respkv's clock and accept a `Journal` object where it expects a file name."""
+    """Makes the library accept a `Journal` object where it expects a file name."""
     create_journal = library.createJournal
     library.createJournal = lambda name: name if isinstance(name, PySyncObjJournal) else create_journal(name)
-    library.monotonicTime = lambda: Clock.now()  # noqa: PLW0108 - looked up on each call, as tests replace it
 
 
 check_library()
@@ -130,6 +130,9 @@ class _Outbox(Transport):  # type: ignore[misc]
 class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
     """The PySyncObj instance of one shard, with its private state exposed under public names.
 
+    The library reads the time through a global, `monotonicTime`, but the nodes of a simulation have different clocks.
+    Its constructor, its tick and its message handler read it, so each call of those first sets it to `now`.
+
     Args:
         node: this node's id.
         shard_log: the shard's Raft log.
@@ -141,6 +144,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         role_changed: called after leadership was gained or lost; `leader` says which.
 
     Attributes:
+        now: reads the node's monotonic clock.
         nodes: the other members, by node id.
         other_voters: the voters among them. The rest are the library's read-only nodes.
         is_voter: whether the configuration in effect lists this replica as a voter.
@@ -165,12 +169,14 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         timing: Timing,
         first_election_s: float,
         *,
+        clock: Clock,
         outgoing: Outgoing,
         heartbeat: Callable[[], None],
         role_changed: Callable[[], None],
     ) -> None:
         self.id = node
         self.log = shard_log
+        self.now = clock.now
         self.timing = timing
         self.leader: bool = False
         self.nodes: dict[str, Node] = {}
@@ -180,6 +186,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         self._heartbeat = heartbeat
         self._role_changed = role_changed
         self._outbox = _Outbox(outgoing)
+        library.monotonicTime = self.now
         super().__init__(_Named(node), [], self._options(), transport=self._outbox, nodeClass=_Named)
         _check(self, FIELDS)
         self._poller = _NoPoller()
@@ -187,7 +194,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftMatchIndex = match
         self._match: dict[Node, int] = match
         self.jump_to(max(1, applied))
-        self.election_deadline = Clock.now() + first_election_s
+        self.election_deadline = self.now() + first_election_s
 
     def _options(self) -> SyncObjConf:
         timing = self.timing
@@ -284,7 +291,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     def is_responsive(self, name: str) -> bool:
         """On a leader, returns whether the follower on node `name` has responded within the last election timeout."""
-        return self._SyncObj__lastResponseTime.get(name, NEVER) > Clock.now() - self.timing.election_min
+        return self._SyncObj__lastResponseTime.get(name, NEVER) > self.now() - self.timing.election_min
 
     @property
     def election_deadline(self) -> float:
@@ -322,6 +329,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     def take(self, name: str, message: dict[str, Any]) -> None:
         """Delivers a message to the library as if the replica on node `name` had sent it."""
+        library.monotonicTime = self.now
         self._outbox._onMessageReceived(self.nodes.get(name) or _Named(name), message)
 
     def link_up(self, name: str) -> None:
@@ -334,6 +342,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         """Runs the library's tick on a leader, which sends heartbeats when they are due and steps down when no majority
         has responded for one election timeout."""
         commit = self._SyncObj__raftCommitIndex
+        library.monotonicTime = self.now
         self._onTick(0.0)
         if not self.other_voters:  # the library has committed the whole log, durable or not
             self._SyncObj__raftCommitIndex = commit
@@ -341,6 +350,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
     def begin_term(self) -> None:
         """Campaigns in the next term immediately."""
         self.election_deadline = NEVER
+        library.monotonicTime = self.now
         self._onTick(0.0)
         # A single replica wins immediately, and the library then commits entries that are not durable yet.
         self._SyncObj__raftCommitIndex = min(self._SyncObj__raftCommitIndex, self.log.durable)
@@ -370,7 +380,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     def discount_stall(self, stalled_s: float) -> None:
         """Excludes a local stall of `stalled_s` from the time for which the followers count as unresponsive."""
-        now = Clock.now()
+        now = self.now()
         for node, at in self._SyncObj__lastResponseTime.items():
             self._SyncObj__lastResponseTime[node] = min(now, at + stalled_s)
 

@@ -59,7 +59,7 @@ from typing import NamedTuple
 
 import structlog
 
-from respkv.raft.group import Clock, Group
+from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, Invitation, Message
@@ -118,7 +118,7 @@ class VoterRecovery:
     def _begin(self) -> None:
         """Discards all responses so far; only responses to later requests count."""
         self._since = self._question + 1
-        self._warned_at = Clock.now()
+        self._warned_at = self._group.clock.now()
         self._known_by: set[str] = set()
         self._terms: dict[str, int] = {}
         self._target: tuple[int, int] | None = None
@@ -160,7 +160,7 @@ class VoterRecovery:
                     self.introduce(peer)
             return
         self._check_target()
-        now = Clock.now()
+        now = self._group.clock.now()
         if now - self._asked_at >= ASK_EVERY_S and not self._group.votes:
             self._asked_at = now
             for peer in self._others:

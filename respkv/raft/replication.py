@@ -1,9 +1,9 @@
 """Log replication on the leader: heartbeats and entries, with a flow control window for each follower.
 
-At most `WINDOW_BYTES` are in flight to a follower, in messages of about `MESSAGE_BYTES` (at least one entry each), so a
-slow or unresponsive follower costs its leader no more than one window. A follower that needs trimmed entries is listed
-in `needs_snapshot` and receives only heartbeats. A non-voter's backlog of entries is paced: it is sent over a few
-seconds, not all at once (`respkv.raft.catch_up`).
+At most `replication_window_bytes` are in flight to a follower, in messages of about `replication_message_bytes` (at
+least one entry each), so a slow or unresponsive follower costs its leader no more than one window. A follower that
+needs trimmed entries is listed in `needs_snapshot` and receives only heartbeats. A non-voter's backlog of entries is
+paced: it is sent over a few seconds, not all at once (`respkv.raft.catch_up`).
 
 A lost message is detected by the next heartbeat, which names the last entry sent, so the follower asks for what it
 lacks. While the window is full, a heartbeat names the last acknowledged entry instead, because it may overtake a large
@@ -22,13 +22,12 @@ from collections.abc import Callable, Iterable
 from pysyncobj.node import Node
 
 from respkv.raft.catch_up import CatchUp
-from respkv.raft.clock import NEVER, Clock
+from respkv.raft.clock import NEVER
 from respkv.raft.log import Entry, ShardLog
 from respkv.raft.messages import APPEND, Append, Message
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from respkv.tunables import Tunables
 
-WINDOW_BYTES = 8 << 20
-MESSAGE_BYTES = 1 << 20
 # When entries follow each other faster than this, the next message or tick announces the commit index.
 BACK_TO_BACK_S = 0.01
 LOST_AFTER_S = 5.0
@@ -62,9 +61,9 @@ class _Window:
         self.sent.append((last_index, size))
         self.bytes += size
 
-    def acknowledged(self, index: int) -> None:
+    def acknowledged(self, index: int, now: float) -> None:
         if self.sent and self.sent[0][0] <= index:
-            self.progress_at = Clock.now()
+            self.progress_at = now
             self.timeout_s = LOST_AFTER_S
             while self.sent and self.sent[0][0] <= index:
                 self.bytes -= self.sent.popleft()[1]
@@ -87,11 +86,15 @@ class _Window:
 class Replicator:
     """Sends a leader's log to its followers and processes their acknowledgements."""
 
-    def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None]) -> None:
+    def __init__(
+        self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None], tunables: Tunables
+    ) -> None:
         self.needs_snapshot: set[str] = set()
         self._shard = shard
         self._core = core
         self._send = send
+        self._window_bytes = tunables.replication_window_bytes
+        self._message_bytes = tunables.replication_message_bytes
         self._windows: dict[str, _Window] = {}
         self.held_until = 0  # no entries are sent until the log is durable up to here
         self.promised = 0  # entries up to here are applied, or will be before the lease resumes
@@ -131,7 +134,7 @@ class Replicator:
         """
         core = self._core
         core.next[core.nodes[name]] = max(core.next[core.nodes[name]], index + 1)
-        self._windows[name].rewound_at = Clock.now()
+        self._windows[name].rewound_at = core.now()
         self.needs_snapshot.discard(name)
 
     # -- requests
@@ -144,7 +147,7 @@ class Replicator:
         last, following, connected = core.log[-1][1], core.next, core.connected_nodes
         lagging = [(name, node) for name, node in core.nodes.items() if following[node] <= last and node in connected]
         if lagging:
-            now = Clock.now()
+            now = core.now()
             self._back_to_back, self._sent_at = now - self._sent_at < BACK_TO_BACK_S, now
             for name, node in lagging:
                 self._feed(name, node, now, heartbeat=False)
@@ -156,7 +159,7 @@ class Replicator:
         core = self._core
         for name, node in core.nodes.items():
             if name not in core.other_voters and node in core.connected_nodes:
-                self._feed(name, node, Clock.now(), heartbeat=False)
+                self._feed(name, node, core.now(), heartbeat=False)
         self.announce_commit()
 
     def announce_commit(self) -> None:
@@ -172,7 +175,7 @@ class Replicator:
 
     def heartbeat(self) -> None:
         """Sends a heartbeat to every connected follower, with any entries that it lacks."""
-        core, now = self._core, Clock.now()
+        core, now = self._core, self._core.now()
         core.schedule_heartbeat(now + core.timing.heartbeat)
         for name, node in core.nodes.items():
             if node in core.connected_nodes:
@@ -194,15 +197,15 @@ class Replicator:
             last = window.catch_up.limit(last, now)
         if shard_log.durable < self.held_until:
             last = 0
-        while next_index <= last and window.bytes < WINDOW_BYTES:
-            entries, size = _take(shard_log, next_index - base, last + 1 - base)
+        while next_index <= last and window.bytes < self._window_bytes:
+            entries, size = _take(shard_log, next_index - base, last + 1 - base, self._message_bytes)
             self._append(name, next_index - 1, shard_log[next_index - 1 - base][2], now, entries)
             next_index += len(entries)
             window.add(next_index - 1, size, now)
             core.next[node] = next_index
             heartbeat = False
         if heartbeat:
-            if window.bytes >= WINDOW_BYTES and not window.has_timed_out(now):
+            if window.bytes >= self._window_bytes and not window.has_timed_out(now):
                 # The heartbeat may overtake a large message, so it names only what the follower has.
                 next_index = max(core.matched(name), base) + 1
             self._append(name, next_index - 1, shard_log[next_index - 1 - base][2], now, [])
@@ -229,23 +232,23 @@ class Replicator:
         core.take(name, {"type": "next_node_idx", "next_node_idx": next_index, "success": success, "reset": reset})
         window = self._windows[name]
         if success:
-            window.acknowledged(next_index - 1)
+            window.acknowledged(next_index - 1, core.now())
             core.next[node] = max(core.next[node], next_before)  # a stale response must not rewind
             core.raise_match(name, match_before)
         elif sent < window.rewound_at:
             core.next[node] = next_before
         elif reset:
             window.clear()
-            window.rewound_at = Clock.now()
+            window.rewound_at = core.now()
             if name in core.learners:  # it has lost entries that it acknowledged
                 core.forget_match(name)
             core.next[node] = max(next_index, core.matched(name) + 1)
 
 
-def _take(shard_log: ShardLog, position: int, stop: int) -> tuple[list[Entry], int]:
+def _take(shard_log: ShardLog, position: int, stop: int, message_bytes: int) -> tuple[list[Entry], int]:
     """Returns the entries for one message, from `position` to at most `stop` (exclusive), and their size in bytes."""
     end, size = position, 0
-    while end < stop and (size < MESSAGE_BYTES or end == position):
+    while end < stop and (size < message_bytes or end == position):
         size += len(shard_log[end][0]) + 32
         end += 1
     return shard_log[position:end], size

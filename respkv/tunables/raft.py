@@ -15,6 +15,6 @@ class RaftTunables(DataTunables, frozen=True, kw_only=True):
     replication_message_bytes: int = 1 << 20
     """The size at which a message to a follower takes no further entry."""
     journal_page_bytes: int = PAGESIZE
-    """Each write to the journal is padded with zeros to a multiple of this offset."""
+    """Each write to the journal is padded with zeros to the end of a page of this size."""
     journal_idle_segment_bytes: int = 4 << 20
     """The size of an idle journal's only segment."""
