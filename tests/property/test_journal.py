@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -16,7 +15,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import check
 from respkv.raft.log import NO_OP, ShardLog, VoterStatus
-from tests.support.raft_world import VolatileDisk
+from tests.support.volatile_disk import VolatileDisk
+from tests.unit.raft.journals import opened
 
 SHARDS = (0, 1)
 Model = tuple[int, str | None, tuple[tuple[bytes, int, int], ...]]
@@ -24,18 +24,6 @@ Model = tuple[int, str | None, tuple[tuple[bytes, int, int], ...]]
 
 def seen(shard_log: ShardLog) -> Model:
     return shard_log.term, shard_log.voted_for, tuple(shard_log)
-
-
-class FullDisk(VolatileDisk):
-    """A disk on which creating a file fails `full` times for lack of space."""
-
-    full = 0
-
-    def allocate(self, fd: int, size_bytes: int) -> None:
-        if self.full:
-            self.full -= 1
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        super().allocate(fd, size_bytes)
 
 
 class JournalMachine(RuleBasedStateMachine):
@@ -48,7 +36,7 @@ class JournalMachine(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
         self.path = Path(tempfile.mkdtemp(dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
-        self.disk = FullDisk()
+        self.disk = VolatileDisk()
         self.journal = self._open()
         self.model = {shard: [0, None, [(NO_OP, 1, 0)]] for shard in SHARDS}
         self.turns = [(self.journal.sequence, self._model())]
@@ -56,7 +44,7 @@ class JournalMachine(RuleBasedStateMachine):
         self.in_flight: list[tuple[tuple[int, ...], int]] = []
 
     def _open(self) -> Journal:
-        return Journal.open(self.path, SHARDS, segment_bytes=1500, disk=self.disk)
+        return opened(self.path, SHARDS, self.disk, segment_bytes=1500)
 
     def _model(self) -> dict[int, Model]:
         return {shard: (term, vote, tuple(log)) for shard, (term, vote, log) in self.model.items()}
@@ -156,13 +144,13 @@ class JournalMachine(RuleBasedStateMachine):
         self.journal._failed = True
         self.journal.close()
         assert {finding.kind for finding in check(self.path)[0]} <= {"torn"}
-        self.disk.full = full
+        self.disk.fail("allocate", errno.ENOSPC, times=int(full))
         self._recover([model for _, model in self.turns + self.rolls])
 
     @rule(full=st.booleans())
     def reopen(self, full: bool) -> None:
         self.journal.close()
-        self.disk.full = full
+        self.disk.fail("allocate", errno.ENOSPC, times=int(full))
         self._recover([self._model()])
 
     def _recover(self, possible: list[dict[int, Model]]) -> None:

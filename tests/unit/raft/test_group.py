@@ -1,28 +1,22 @@
-"""A Raft group on a virtual clock, network and disk, including the cases that PySyncObj alone gets wrong.
+"""A Raft group on a virtual clock, network and disk.
 
-"Defect N" refers to the table in `tests/unit/raft/test_pysyncobj_workarounds.py`.
+`test_pysyncobj_workarounds.py` has the cases that PySyncObj alone gets wrong.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from respkv.raft import replication as replicator
-from respkv.raft.group import LogDivergence, Timing
+from respkv.raft.apply import APPLY_BYTES
+from respkv.raft.clock import Timing
+from respkv.raft.follower import LogDivergence
 from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, VOTE, VOTED, Ack, Append, Vote, Voted
-from tests.support.raft_world import World
-from tests.support.worlds import append, applied, last_ack, worlds
+from tests.unit.raft.world import World, append, applied, last_ack
 
 MIN = Timing().election_min
-
-
-@pytest.fixture
-def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch)
 
 
 # --- normal operation ---
@@ -45,17 +39,6 @@ def test_the_preferred_replica_leads_first_and_its_first_entry_makes_it_readable
     assert leader.name == "a"
     assert world.now < 1000 + 1.5 * MIN
     assert leader.group.term == 1
-
-
-# defect 1: sizes around multiples of 64 KiB
-@pytest.mark.parametrize("around", [1 << 16, 2 << 16, 3 << 16, 16 << 16])
-def test_entries_of_all_sizes_around_multiples_of_64_kib_replicate(make: Callable[..., World], around: int) -> None:
-    world = make()
-    sizes = [around + extra for extra in (-200, -60, -17, -2, -1, 0, 1, 2, 17, 60)]
-    for size in sizes:
-        world.write(b"x" * (size - 1))
-    world.settle()
-    assert all([len(command) + 1 for command in applied(node)] == sizes for node in world.nodes.values())
 
 
 def test_an_entry_of_three_megabytes_replicates_between_small_ones(make: Callable[..., World]) -> None:
@@ -193,37 +176,6 @@ def test_no_vote_is_sent_before_term_and_vote_are_durable(make: Callable[..., Wo
     assert checked.count(VOTED) >= 8
 
 
-# defect 13: a vote survives a restart
-@pytest.mark.parametrize("power_cut", [False, True])
-def test_a_restarted_replica_votes_for_no_second_candidate_of_the_term(
-    make: Callable[..., World], power_cut: bool
-) -> None:
-    world = make(3)
-    world.leader()
-    world.settle(0.5)
-    world.record = True
-    world.intercept = lambda source, target, message: target == "c" and source == "test"
-    voter = world.nodes["c"]
-    world.run(2 * MIN)
-    last = voter.group.log[-1]
-    term = voter.group.term + 5
-    voter.group.receive("a", Vote(VOTE, 0, term, last[1], last[2], False))
-    if power_cut:
-        voter.disk.pending.clear()  # nothing was flushed, so nothing may have been sent
-    else:
-        world.run(0.1)
-    said = [message for source, _, message in world.sent if source == "c" and message[0] == VOTED]
-    assert bool(said) is not power_cut
-    voter.crash()
-    voter.start()
-    world.run(1.1 * MIN)
-    world.sent.clear()
-    voter.group.receive("b", Vote(VOTE, 0, term, last[1] + 9, last[2], False))
-    world.run(0.1)
-    said = [message for source, _, message in world.sent if source == "c" and message[0] == VOTED]
-    assert bool(said) is power_cut
-
-
 def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make: Callable[..., World]) -> None:
     world = make(3)
     world.leader()
@@ -243,22 +195,6 @@ def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make:
 
 
 # --- acks, commits ---
-
-
-# defect 5
-def test_an_acknowledgement_of_another_term_is_ignored(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
-    world.settle(0.2)
-    world.intercept = lambda source, target, message: False
-    index = world.write(b"x")
-    world.run(0.05)
-    for term in range(leader.group.term):
-        leader.group.receive("b", Ack(ACK, 0, term, index + 1, True, False, world.now))
-        leader.group.receive("c", Ack(ACK, 0, term, index + 1, True, False, world.now))
-    world.run(0.05)
-    assert leader.group.commit < index
-    assert leader.group.confirmed < world.now - 0.05
 
 
 def test_an_acknowledgement_beyond_the_log_is_dropped(make: Callable[..., World]) -> None:
@@ -304,23 +240,6 @@ def test_entries_of_an_earlier_term_are_not_committed_by_counting_their_copies(m
     assert new.group.commit == index + 1
 
 
-def test_an_acknowledgement_of_the_first_of_two_messages_does_not_send_the_second_again(
-    make: Callable[..., World],
-) -> None:
-    world = make(3)
-    leader = world.leader()
-    world.settle(0.2)
-    world.intercept = lambda source, target, message: message[0] != ACK
-    first = world.write(b"1")
-    world.run(0.005)
-    world.write(b"2")
-    world.run(0.005)
-    world.record = True
-    leader.group.receive("b", Ack(ACK, 0, leader.group.term, first + 1, True, False, world.now))
-    world.run(0.005)
-    assert list(world.appends()) == []
-
-
 def test_a_follower_acknowledges_only_entries_verified_against_the_new_leader(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
@@ -336,19 +255,6 @@ def test_a_follower_acknowledges_only_entries_verified_against_the_new_leader(ma
     assert last_ack(world, follower.name)[3] == early[1] + 1
 
 
-# defect 6
-def test_a_vote_that_arrives_twice_counts_once(make: Callable[..., World]) -> None:
-    world = make(5)
-    world.intercept = lambda source, target, message: message[0] in {PREVOTE, PREVOTED, VOTE}
-    candidate = world.nodes["a"]
-    world.run_until(lambda: candidate.group.term == 1)
-    for _ in range(10):
-        candidate.group.receive("b", Voted(VOTED, 0, 1))
-    assert not candidate.group.leader
-    candidate.group.receive("c", Voted(VOTED, 0, 1))
-    assert candidate.group.leader
-
-
 def test_a_vote_of_an_earlier_term_does_not_count(make: Callable[..., World]) -> None:
     world = make(3)
     world.intercept = lambda source, target, message: message[0] in {PREVOTE, PREVOTED, VOTE}
@@ -358,7 +264,6 @@ def test_a_vote_of_an_earlier_term_does_not_count(make: Callable[..., World]) ->
     assert not candidate.group.leader
 
 
-# defect 7
 def test_a_late_or_duplicate_acknowledgement_does_not_rewind_replication(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
@@ -374,21 +279,6 @@ def test_a_late_or_duplicate_acknowledgement_does_not_rewind_replication(make: C
     assert leader.group.lag() == {"b": 0, "c": 0}
 
 
-def test_an_append_that_is_old_or_repeated_truncates_nothing(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
-    index = world.write(*[b"%d" % n for n in range(20)])
-    world.settle(0.2)
-    follower = world.followers()[0]
-    before = list(follower.group.log)
-    durable = follower.group.log.durable
-    for first in (2, 5, index - 1):
-        entries = [list(entry) for entry in before[first - 1 : first + 3]]
-        follower.group.receive(leader.name, append(world, leader, (first - 1, before[first - 2][2]), entries))
-    assert list(follower.group.log) == before
-    assert follower.group.log.durable == durable
-
-
 def test_overlapping_appends_add_only_what_is_missing(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
@@ -399,31 +289,6 @@ def test_overlapping_appends_add_only_what_is_missing(make: Callable[..., World]
     more = [*known[-2:], (b"\0new", known[-1][1] + 1, leader.group.term)]
     follower.group.receive(leader.name, append(world, leader, known[-3][1:], [list(entry) for entry in more]))
     assert list(follower.group.log) == [*known[:-2], *[tuple(entry) for entry in more]]
-
-
-# defects 2 and 11
-def test_the_commit_index_never_passes_what_was_verified_against_the_leader(make: Callable[..., World]) -> None:
-    world = make(3)
-    old = world.leader()
-    world.write(b"shared")
-    world.settle(0.3)
-    world.isolate(old.name)
-    world.write(*[b"never %d" % n for n in range(5)], on=old)
-    world.run(0.05)
-    world.run_until(lambda: any(node.group.readable for node in world.nodes.values() if node is not old))
-    new = world.leader()
-    index = world.write(*[b"kept %d" % n for n in range(8)], on=new)
-    world.settle(0.3)
-    # The heartbeat names an early entry and a late commit index, and the tail after that entry is not the leader's.
-    before = old.group.commit
-    old.group.receive(new.name, append(world, new, (before, 1), [], commit=index))
-    assert old.group.commit <= before
-    old.group.receive(new.name, append(world, new, new.group.log[-1][1:], [], commit=index))
-    assert old.group.commit <= before
-    world.heal()
-    world.settle()
-    assert all(applied(node) == applied(new) for node in world.nodes.values())
-    assert b"never 0" not in applied(new)
 
 
 def test_an_append_that_starts_before_the_base_is_accepted_from_the_base_on(make: Callable[..., World]) -> None:
@@ -442,25 +307,6 @@ def test_an_append_that_starts_before_the_base_is_accepted_from_the_base_on(make
     assert follower.group.log.base_index == 15
     follower.group.receive(leader.name, append(world, leader, before[4][1:], [list(e) for e in before[5:8]]))
     assert follower.group.log[-1] == new
-
-
-# defect 8
-def test_an_exception_in_apply_escapes_the_pump_and_the_entry_is_not_counted_as_applied(
-    make: Callable[..., World],
-) -> None:
-    world = make(3)
-    leader = world.leader()
-    world.settle(0.2)
-    before = leader.group.applied
-
-    def fail(index: int, term: int, command: bytes) -> None:
-        raise ZeroDivisionError
-
-    leader.group._apply_loop._apply = fail
-    world.write(b"x")
-    with pytest.raises(ZeroDivisionError):
-        world.settle(0.5)
-    assert leader.group.applied == before
 
 
 def test_a_leader_announces_its_commit_index_regardless_of_earlier_terms(make: Callable[..., World]) -> None:
@@ -501,11 +347,10 @@ def test_back_to_back_commits_are_announced_by_the_next_entry_and_the_last_one_s
     assert all(applied(node)[-1] == b"19" for node in world.nodes.values())
 
 
-def test_followers_learn_of_a_commit_only_when_the_leader_has_applied_it(
-    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("respkv.raft.apply.APPLY_BYTES", 1000)
-    world = make(3, seed=5)
+def test_followers_learn_of_a_commit_only_when_the_leader_has_applied_it(make: Callable[..., World]) -> None:
+    entry_bytes = APPLY_BYTES // 6
+    world = make(3, seed=5, log_chunk_bytes=APPLY_BYTES, replication_window_bytes=2 * APPLY_BYTES)
+    world.latency = (0.001, 0.001)  # all entries arrive together, and so are committed together
     leader = world.leader()
     world.settle(0.3)
     said = []
@@ -517,8 +362,9 @@ def test_followers_learn_of_a_commit_only_when_the_leader_has_applied_it(
         return True
 
     world.intercept = check
-    world.write(*[b"z" * 600 for _ in range(8)])  # more than one pump applies
-    world.run_until(lambda: leader.group.applied < leader.group.commit)
+    before = leader.group.applied
+    world.write(*[b"z" * entry_bytes] * 8)  # more than one pump applies
+    world.run_until(lambda: before < leader.group.applied < leader.group.commit)
     leader.group.confirm()
     world.settle()  # World.check_lease runs after every event
     assert all(len(applied(node)) == 8 for node in world.nodes.values())
@@ -602,11 +448,8 @@ def test_messages_from_outside_the_group_are_dropped(make: Callable[..., World])
     assert leader.group.leader
 
 
-def test_several_rejections_cause_only_one_retransmission(
-    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(replicator, "MESSAGE_BYTES", 1)
-    world = make()
+def test_several_rejections_cause_only_one_retransmission(make: Callable[..., World]) -> None:
+    world = make(replication_message_bytes=1)
     world.latency = (0.001, 0.001)
     deposed = world.leader()
     world.settle(0.5)

@@ -13,17 +13,14 @@ from __future__ import annotations
 import os
 import random
 import shutil
-import time
 from pathlib import Path
 
 import pytest
 
-from respkv.raft.group import Clock
-from tests.support.raft_world import Broken, World, WorldNode
+from tests.unit.raft.world import Broken, World, WorldNode
 
 SEEDS = int(os.environ.get("RESPKV_SEEDS", "400"))  # read at import, because RESPKV_ variables are hidden from tests
-SECONDS_MAX = 12.0 if SEEDS == 400 else float("inf")
-SEEDS_MIN = 20
+QUICK_SEEDS = 20
 STEPS = 30
 FAULTS = ("cut", "silent", "heal", "flap", "crash", "start", "lead", "trim", "pause")
 
@@ -112,13 +109,13 @@ def one_seed(seed: int, root: Path) -> None:
         shutil.rmtree(root, ignore_errors=True)
 
 
-def test_no_seed_violates_raft_safety(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Clock, "now", Clock.now)
-    root, end = memory_directory(tmp_path), time.monotonic() + SECONDS_MAX
-    for seed in range(SEEDS):
+@pytest.mark.parametrize(
+    "seeds", [range(QUICK_SEEDS), pytest.param(range(QUICK_SEEDS, SEEDS), marks=pytest.mark.slow)], ids=["few", "many"]
+)
+def test_no_seed_violates_raft_safety(tmp_path: Path, seeds: range) -> None:
+    root = memory_directory(tmp_path)
+    for seed in seeds:
         try:
             one_seed(seed, root)
         except (Exception, Broken) as error:
             raise AssertionError(f"seed {seed}") from error
-        if seed >= SEEDS_MIN and time.monotonic() > end:
-            break

@@ -2,59 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
-
-import pytest
+from collections.abc import Callable
 
 from respkv.raft import replication
 from respkv.raft.configuration import UNKNOWN
-from respkv.raft.group import WINDOW_BYTES
-from respkv.raft.messages import ACK, APPEND
-from tests.support.raft_world import World, WorldNode
-from tests.support.worlds import applied, worlds
-
-
-@pytest.fixture
-def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch)
-
-
-# defect 19
-def test_the_bytes_in_flight_to_a_follower_are_bounded(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
-    world.isolate("c")
-    for _ in range(60):
-        world.write(b"x" * 500_000, on=leader)
-        world.run(0.01)
-    world.run(0.3)
-    under_way = most = 0
-
-    def count(source: str, target: str, message: Any) -> bool:
-        nonlocal under_way, most
-        if target == "c" and message[0] == APPEND:
-            under_way += sum(len(entry[0]) for entry in message[7])
-            assert sum(len(entry[0]) for entry in message[7]) < (2 << 20)
-            most = max(most, under_way)
-        if source == "c" and message[0] == ACK and message[4]:
-            under_way = sum(
-                len(entry[0])
-                for entry in leader.group.log
-                if message[3] <= entry[1] < leader.group.core.next[_node(leader)]
-            )
-        return True
-
-    world.intercept = count
-    world.heal()
-    world.settle()
-    assert len(applied(world.nodes["c"])) == 60
-    assert most <= WINDOW_BYTES + (2 << 20)
-
-
-def _node(leader: WorldNode) -> Any:
-    return leader.group.nodes["c"]
+from respkv.raft.messages import APPEND
+from tests.unit.raft.world import World, applied
 
 
 def test_lost_appends_are_sent_again_without_a_new_link(make: Callable[..., World]) -> None:
@@ -71,11 +24,8 @@ def test_lost_appends_are_sent_again_without_a_new_link(make: Callable[..., Worl
     assert all(applied(node) == [b"%d" % n for n in range(10)] for node in world.nodes.values())
 
 
-def test_lost_appends_are_sent_again_even_if_they_fill_the_window(
-    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(replication, "WINDOW_BYTES", 1000)
-    world = make(3)
+def test_lost_appends_are_sent_again_even_if_they_fill_the_window(make: Callable[..., World]) -> None:
+    world = make(3, replication_window_bytes=1000)
     leader = world.leader()
     world.settle(0.2)
     world.intercept = lambda source, target, message: not (message[0] == APPEND and message[7])
@@ -131,20 +81,6 @@ def test_a_delivered_snapshot_is_not_wanted_again_before_the_follower_responds(m
     world.write(b"more", on=leader)
     world.settle(0.5)
     assert applied(world.nodes["c"]) == applied(leader)
-
-
-def test_installing_a_snapshot_keeps_the_matching_entries_after_it(make: Callable[..., World]) -> None:
-    world = make(3)
-    world.leader()
-    world.write(*[b"%d" % n for n in range(9)])
-    world.settle(0.3)
-    follower = world.followers()[0]
-    log = follower.group.log
-    index = log.last_index - 4
-    follower.group.core.jump_to(2)
-    durable, last = log.durable, log.last_index
-    follower.group.installed(index, log.term_at(index) or 0, UNKNOWN)
-    assert (log.base_index, log.last_index, log.durable) == (index, last, durable)
 
 
 def test_a_snapshot_that_contradicts_the_log_replaces_it(make: Callable[..., World]) -> None:

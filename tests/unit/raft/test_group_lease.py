@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
 
-from respkv.raft.group import DRIFT, Timing
+from respkv.raft.clock import DRIFT, Timing
 from respkv.raft.messages import ACK, APPEND, Ack
-from tests.support.raft_world import World
-from tests.support.worlds import worlds
+from tests.unit.raft.world import World
 
 MIN = Timing().election_min
-
-
-@pytest.fixture
-def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 import struct
 from collections.abc import Callable
@@ -11,51 +12,15 @@ from typing import Any
 import pytest
 
 from respkv.fileio.checksum import crc32
-from respkv.fileio.disk import Disk
-from respkv.raft import journal_files
 from respkv.raft.journal import Journal
-from respkv.raft.journal_files import JournalInUse
+from respkv.raft.journal_files import CLEARED_BYTES, JournalInUse
 from respkv.raft.journal_reader import check
-from respkv.raft.log import NO_OP, ShardLog
+from respkv.raft.log import NO_OP
 from respkv.raft.segment import MAGIC, JournalCorrupt, head_of, list_segments, scan
-
-SEGMENT_BYTES = 4096
-State = tuple[int, str | None, list[tuple[bytes, int, int]]]
-
-
-class Quick(Disk):
-    """A disk for tests that never simulate a power loss."""
-
-    def sync(self, fd: int) -> None: ...
-
-    def sync_dir(self, path: Path) -> None: ...
-
-
-def opened(path: Path, shards: tuple[int, ...] = (0,), disk: Disk | None = None) -> Journal:
-    return Journal.open(path, shards, segment_bytes=SEGMENT_BYTES, disk=disk or Quick())
-
-
-def sync(journal: Journal) -> None:
-    journal.flush()
-    for descriptor in journal.start_sync():
-        journal._files.disk.sync(descriptor)
-    journal.sync_done(journal.sequence)
-
-
-def state(shard_log: ShardLog) -> State:
-    return shard_log.term, shard_log.voted_for, list(shard_log)
-
-
-def states(journal: Journal) -> dict[int, State]:
-    return {shard: state(shard_log) for shard, shard_log in journal.logs.items()}
-
-
-def fill(journal: Journal, shard: int = 0, segments: int = 2, size: int = 300) -> None:
-    shard_log = journal.logs[shard]
-    while len(journal._files.segments) < segments:
-        index = shard_log.last_index + 1
-        shard_log.add(b"\0" + b"%d" % index * (size // 4), index, max(1, shard_log.term))
-        sync(journal)
+from tests.support.clock import ManualTime
+from tests.support.fault_disk import CHANGES, FaultDisk
+from tests.support.volatile_disk import VolatileDisk
+from tests.unit.raft.journals import PAGE_BYTES, SEGMENT_BYTES, State, fill, opened, states, sync
 
 
 def reopened(journal: Journal, path: Path) -> Journal:
@@ -117,12 +82,9 @@ def test_one_frame_and_one_sync_request_cover_all_shards(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("outcome", [None, OSError(), "pending"])
-def test_frames_use_only_the_zero_filled_part_of_the_first_segment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: Any
-) -> None:
-    monkeypatch.setattr("respkv.raft.journal_files.CLEARED_BYTES", 1024)
+def test_frames_use_only_the_zero_filled_part_of_the_first_segment(tmp_path: Path, outcome: Any) -> None:
     submitted: list[tuple[Callable[[], None], Callable[[BaseException | None], None]]] = []
-    journal = opened(tmp_path)
+    journal = opened(tmp_path, segment_bytes=CLEARED_BYTES + (2 << 20))
     journal.resizer.zero_fill_tail(lambda *job: submitted.append(job))
     [(clear, done)] = submitted
     journal.logs[0].add(b"\0" * 800, 2, 1)
@@ -130,10 +92,10 @@ def test_frames_use_only_the_zero_filled_part_of_the_first_segment(
     clear()
     if outcome != "pending":
         done(outcome)
-    fill(journal)
+    fill(journal, size=1 << 20)
     first = list_segments(tmp_path)[0][1]
     ends = [frame.offset + len(frame.body) for frame in scan(tmp_path)[0] if frame.file == first]
-    assert (max(ends) > SEGMENT_BYTES // 2) == (outcome is None)
+    assert (max(ends) > CLEARED_BYTES + (1 << 20)) == (outcome is None)
     before = states(journal)
     journal = reopened(journal, tmp_path)
     assert states(journal) == before
@@ -331,18 +293,12 @@ def test_forged_frames_in_values_are_never_read_as_frames(tmp_path: Path) -> Non
 
 
 def test_a_write_ends_at_a_page_boundary_so_that_no_page_is_read(tmp_path: Path) -> None:
-    ends: list[int] = []
-
-    class Observed(Quick):
-        def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-            ends.append(offset + len(data))
-            super().write(fd, data, offset)
-
-    journal = opened(tmp_path, disk=Observed())
-    ends.clear()
+    disk = FaultDisk()
+    journal = opened(tmp_path, disk=disk)
+    writes = disk.record("write")
     fill(journal, segments=3)
-    assert len(ends) > 20
-    assert {end % journal_files.PAGESIZE for end in ends} == {0}
+    assert len(writes) > 20
+    assert {(write.offset + write.size_bytes) % PAGE_BYTES for write in writes} == {0}
     assert [path.stat().st_size for _, path in list_segments(tmp_path)][1:] == [SEGMENT_BYTES] * 2
     journal.close()
 
@@ -393,6 +349,19 @@ def test_nothing_is_durable_before_its_sync(tmp_path: Path) -> None:
     assert (shard_log.durable, shard_log.state_durable) == (1, False)
     assert journal.sync_done(journal.sequence) == [shard_log]
     assert (shard_log.durable, shard_log.state_durable) == (2, True)
+    journal.close()
+
+
+def test_the_save_time_is_that_of_the_last_sync_while_a_frame_is_unsynced(tmp_path: Path) -> None:
+    time = ManualTime(unix_s=100.0)
+    journal = Journal.open(tmp_path, [0], segment_bytes=SEGMENT_BYTES, disk=FaultDisk(), clock=time.clock)
+    journal.logs[0].add(b"\0x", 2, 1)
+    journal.flush()
+    time.advance(5)
+    assert journal.saved_at() == 100
+    sync(journal)
+    time.advance(5)
+    assert (journal.synced_at, journal.saved_at()) == (105, 110)
     journal.close()
 
 
@@ -520,17 +489,9 @@ def test_a_failed_sync_is_reported_once_and_nothing_is_written_or_durable_afterw
 
 
 def test_a_failed_write_is_reported(tmp_path: Path) -> None:
-    class Filling(Quick):
-        full = False
-
-        def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-            if self.full:
-                raise OSError(28, "No space left on device")
-            super().write(fd, data, offset)
-
-    disk = Filling()
+    disk = FaultDisk()
     journal = opened(tmp_path, disk=disk)
-    disk.full = True
+    disk.fail("write", errno.ENOSPC)
     told: list[BaseException] = []
     journal.on_failure = told.append
     journal.logs[0].add(b"\0x", 2, 1)
@@ -678,62 +639,16 @@ class Crash(BaseException):
     """Ends the simulated process. It is not an `Exception`, so that the code under test cannot catch it."""
 
 
-class CrashingDisk(Disk):
-    """A disk that crashes before its n-th change. Writes stay in memory until they are synced."""
-
-    def __init__(self, calls: int) -> None:
-        self.left = calls
-        self.pending: dict[int, list[tuple[int, bytes]]] = {}
-        self.descriptors: set[int] = set()
-
-    def _count(self) -> None:
-        if self.left == 0:
-            raise Crash
-        self.left -= 1
-
-    def create(self, path: Path, size_bytes: int = 0) -> int:
-        self._count()
-        fd = super().create(path, size_bytes)
-        self.descriptors.add(fd)
-        return fd
-
-    def open(self, path: Path) -> int:
-        fd = super().open(path)
-        self.descriptors.add(fd)
-        return fd
-
-    def allocate(self, fd: int, size_bytes: int) -> None:
-        self._count()
-        super().allocate(fd, size_bytes)
-
-    def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-        self._count()
-        self.pending.setdefault(fd, []).append((offset, bytes(data)))
-
-    def sync(self, fd: int) -> None:
-        self._count()
-        for offset, data in self.pending.pop(fd, ()):
-            super().write(fd, data, offset)
-
-    def sync_dir(self, path: Path) -> None:
-        self._count()
-
-    def rename(self, old: Path, new: Path) -> None:
-        self._count()
-        super().rename(old, new)
-
-    def unlink(self, path: Path) -> None:
-        self._count()
-        super().unlink(path)
-
-    def close(self, fd: int) -> None:
-        self.descriptors.discard(fd)
-        super().close(fd)
+def crashing_disk(calls: int) -> VolatileDisk:
+    """Returns a disk that crashes after this many changes."""
+    disk = VolatileDisk()
+    disk.fail(CHANGES, Crash(), skip=calls)
+    return disk
 
 
-def _live_on(path: Path, disk: CrashingDisk, synced: list[dict[int, State]]) -> None:
+def _live_on(path: Path, disk: VolatileDisk, synced: list[dict[int, State]]) -> None:
     """Opens, rolls over, trims and releases a journal, appending each state that may be durable to `synced`."""
-    journal = Journal.open(path, (0,), segment_bytes=1024, disk=disk)
+    journal = opened(path, disk=disk, segment_bytes=1024)
     try:
         shard_log = journal.logs[0]
         synced.append(states(journal))
@@ -753,8 +668,6 @@ def _live_on(path: Path, disk: CrashingDisk, synced: list[dict[int, State]]) -> 
                 journal.release()
     finally:
         journal._failed = True
-        for segment in journal._files.segments:
-            disk.pending.pop(segment.fd, None)
         journal.close()
 
 
@@ -762,7 +675,7 @@ def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Pa
     calls, ended = 0, False
     while not ended:
         path = tmp_path / f"at-{calls}"
-        disk, synced = CrashingDisk(calls), []
+        disk, synced = crashing_disk(calls), []
         for _ in range(2):  # the second incarnation starts by recovering from the first
             try:
                 _live_on(path, disk, synced)
@@ -771,8 +684,8 @@ def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Pa
                 ended = False
                 for fd in list(disk.descriptors):
                     disk.close(fd)
-                disk = CrashingDisk(calls)
-                journal = Journal.open(path, (0,), segment_bytes=1024, disk=Quick())
+                disk = crashing_disk(calls)
+                journal = opened(path, segment_bytes=1024)
                 if synced:
                     assert states(journal) in (synced[0], synced[-1]), f"crash at call {calls}"
                 journal.close()
@@ -782,7 +695,7 @@ def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Pa
 
 
 def test_check_sees_that_a_whole_segment_is_missing(tmp_path: Path) -> None:
-    journal = Journal.open(tmp_path, [0], segment_bytes=1 << 16)
+    journal = opened(tmp_path, segment_bytes=1 << 16)
     for index in range(2, 100):
         journal.logs[0].add(b"x" * 1000, index, 1)
         journal.flush()

@@ -18,14 +18,15 @@ from respkv.raft.journal_reader import ForeignJournal, read_logs
 from respkv.raft.log import Tombstone, VoterStatus
 from respkv.raft.segment import list_segments
 from respkv.shard.replica.repair import open_journal
-from tests.unit.raft.test_journal import SEGMENT_BYTES, Quick, fill, opened, states, sync
+from tests.support.fault_disk import FaultDisk
+from tests.unit.raft.journals import fill, opened, states, sync
 
 MEMBER = Shard(0, (), ("n1", "n2", "n3"))
 
 
-def adopted(path: Path, disk: Quick | None = None) -> Journal:
+def adopted(path: Path, disk: FaultDisk | None = None) -> Journal:
     """Opens the journal with whichever shards it contains."""
-    return Journal.open(path, None, segment_bytes=SEGMENT_BYTES, disk=disk or Quick())
+    return opened(path, None, disk)
 
 
 def test_a_first_replica_starts_as_new_and_survives_a_restart(tmp_path: Path) -> None:
@@ -112,16 +113,14 @@ def test_dropping_and_adding_is_replayed_correctly_wherever_a_rollover_falls(tmp
 
 
 def test_a_dropped_shard_pins_no_segment_after_a_start_on_a_full_disk(tmp_path: Path) -> None:
-    class Full(Quick):
-        def allocate(self, fd: int, size_bytes: int) -> None:
-            raise OSError(errno.ENOSPC, "full")
-
+    full = FaultDisk()
+    full.fail("allocate", errno.ENOSPC)
     journal = opened(tmp_path, (0, 1))
     fill(journal, shard=1, segments=3)
     journal.drop(1, removed_at=9)
     before = states(journal)
     journal.close()
-    journal = adopted(tmp_path, Full())
+    journal = adopted(tmp_path, full)
     journal.release()
     assert (states(journal), len(list_segments(tmp_path))) == (before, 1)
     journal.close()
@@ -141,8 +140,8 @@ def test_check_accepts_a_crash_while_replicas_are_created_and_deleted(tmp_path: 
 def config(tmp_path: Path) -> Config:
     """Returns the configuration of a node that has a journal with shard 0, an incarnation and a stored map."""
     config = load(environ={}, flags={"dir": str(tmp_path), "journal-segment-bytes": "1mb"})
-    open_journal(config, [MEMBER], Quick()).close()
-    map_store.write(tmp_path, map_store.StoredMap(map=ClusterMap.initial(Topology.from_config(config))), Quick())
+    open_journal(config, [MEMBER], FaultDisk()).close()
+    map_store.write(tmp_path, map_store.StoredMap(map=ClusterMap.initial(Topology.from_config(config))), FaultDisk())
     Identity(tmp_path / "journal")
     return config
 
@@ -153,7 +152,7 @@ def test_a_lost_journal_holds_no_replica_and_gets_a_new_incarnation_after_a_chan
     incarnation = Identity(directory).incarnation
     for _, segment in list_segments(directory):
         segment.unlink() if loss == "missing" else segment.write_bytes(bytes(100))
-    journal = open_journal(config, [MEMBER], Quick(), has_changed=True)
+    journal = open_journal(config, [MEMBER], FaultDisk(), has_changed=True)
     assert not journal.logs
     journal.close()
     assert Identity(directory).incarnation != incarnation
@@ -161,6 +160,6 @@ def test_a_lost_journal_holds_no_replica_and_gets_a_new_incarnation_after_a_chan
 
 
 def test_the_journal_and_not_the_topology_decides_after_a_change(config: Config) -> None:
-    journal = open_journal(config, [Shard(1, (), MEMBER.replicas)], Quick(), has_changed=True)
+    journal = open_journal(config, [Shard(1, (), MEMBER.replicas)], FaultDisk(), has_changed=True)
     assert list(journal.logs) == [0]
     journal.close()

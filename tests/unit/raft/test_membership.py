@@ -2,43 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from respkv.net.schema import BadMessage
-from respkv.raft.chunking import PIECE_BYTES
-from respkv.raft.clock import Clock
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.forcing import force_configuration
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import APPEND, DISMISSAL, INVITATION, VOTED, Dismissal, Invitation
 from respkv.raft.validation import check
-from tests.support.raft_changes import ChangeScenario, ChangingWorld
-from tests.support.worlds import applied
+from tests.unit.raft.member_world import ChangeScenario, ChangingWorld
+from tests.unit.raft.world import applied, seeds
 
 Make = Callable[..., ChangingWorld]
 
 
 @pytest.fixture
-def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
+def make(make: Make) -> Make:
     """Creates a world whose founders have elected node a."""
-    monkeypatch.setattr(Clock, "now", Clock.now)
-    made: list[ChangingWorld] = []
 
     def build(founders: str = "abc", **options: Any) -> ChangingWorld:
-        made.append(world := ChangingWorld(tmp_path, founders, **options))
+        world = make(founders, world_class=ChangingWorld, **options)
         world.complete()
         if not world.nodes["a"].group.leader:
             world.leader().group.transfer("a")
             world.run_until(lambda: world.nodes["a"].group.readable)
         return world
 
-    yield build
-    for world in made:
-        world.close()
+    return build
 
 
 def change(world: ChangingWorld, target: str) -> None:
@@ -46,9 +39,15 @@ def change(world: ChangingWorld, target: str) -> None:
     world.complete()
 
 
-def add_without_promoting(world: ChangingWorld, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("respkv.raft.reconfiguration.PROMOTION_LAG_MAX", 0)
+def add_without_promoting(world: ChangingWorld, target: str) -> None:
+    """Adds and admits non-voters, and then suspends the leader so that it takes no further step."""
+    leader = world.leader()
+    admitted = {name: world.nodes[name].identity for name in target if name not in world.founders}
     world.retarget(target)
+    world.run_until(
+        lambda: leader.group.configuration.non_voters == {name: each.incarnation for name, each in admitted.items()}
+    )
+    leader.is_suspended = True
     world.run_until(lambda: all(world.nodes[name].group.votes for name in target))
     world.settle()
 
@@ -87,10 +86,12 @@ def test_a_dead_voter_is_replaced_and_is_dismissed_by_nodes_that_it_never_knew(m
     assert world.holders() == "de"
 
 
-def test_a_cancelled_addition_drops_the_non_voter(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cancelled_addition_drops_the_non_voter(make: Make) -> None:
     world = make()
-    add_without_promoting(world, "abcd", monkeypatch)
-    change(world, "abc")
+    add_without_promoting(world, "abcd")
+    world.retarget("abc")
+    world.leader().is_suspended = False
+    world.complete()
     assert (world.configurations(), world.holders()) == (["abc+d", "abc"], "abc")
 
 
@@ -157,9 +158,9 @@ def test_the_founders_survive_a_restart_with_a_map_that_names_others(make: Make)
 # -- non-voters
 
 
-def test_non_voters_neither_commit_nor_keep_a_leader_or_its_lease(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_voters_neither_commit_nor_keep_a_leader_or_its_lease(make: Make) -> None:
     world = make()
-    add_without_promoting(world, "abcde", monkeypatch)
+    add_without_promoting(world, "abcde")
     group = world.nodes["a"].group
     assert set(group.lag()) == {"b", "c"}
     assert not group.may_lead("d")
@@ -172,9 +173,9 @@ def test_non_voters_neither_commit_nor_keep_a_leader_or_its_lease(make: Make, mo
     assert world.leaders_now() == []
 
 
-def test_the_vote_of_a_non_voter_does_not_count(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_vote_of_a_non_voter_does_not_count(make: Make) -> None:
     world = make()
-    add_without_promoting(world, "abcd", monkeypatch)
+    add_without_promoting(world, "abcd")
     world.partition("bd")
     candidate = world.nodes["b"].group
     candidate.core.begin_term()
@@ -182,11 +183,9 @@ def test_the_vote_of_a_non_voter_does_not_count(make: Make, monkeypatch: pytest.
     assert not candidate.leader
 
 
-def test_an_only_voter_with_non_voters_commits_nothing_before_it_is_durable(
-    make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_only_voter_with_non_voters_commits_nothing_before_it_is_durable(make: Make) -> None:
     world = make("a")
-    add_without_promoting(world, "ab", monkeypatch)
+    add_without_promoting(world, "ab")
     world.sync_s = (1.0, 1.0)
     index = world.write(b"not synced")
     world.run(0.5)
@@ -255,7 +254,7 @@ def test_no_configuration_is_appended_during_a_suspended_run_or_a_chunked_append
     world.settle()
     assert node.group.configuration_index == 0
     node.is_suspended = False
-    last = node.group.propose(b"\0" * (PIECE_BYTES + 1))
+    last = node.group.propose(b"\0" * (world.tunables.log_chunk_bytes + 1))
     node.membership.tick()
     world.run_until(lambda: node.group.configuration_index > 0)
     assert node.group.configuration_index > last
@@ -338,7 +337,7 @@ def test_a_forced_configuration_lets_a_survivor_lead_and_grow_again(make: Make) 
 # -- random schedules
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", seeds(quick=3, total=24))
 def test_random_changes_under_faults_are_safe_and_complete(make: Make, seed: int) -> None:
     scenario = ChangeScenario(make(("abc", "a", "abcde")[seed % 3], seed=seed))
     scenario.run(80)

@@ -9,11 +9,12 @@ from pysyncobj import SyncObj
 from pysyncobj.transport import Transport
 
 import respkv
-from respkv.fileio.disk import Disk
 from respkv.raft import pysyncobj_adapter
-from respkv.raft.clock import Timing
-from respkv.raft.journal import Journal
+from respkv.raft.clock import NEVER, Timing
+from respkv.raft.log import ShardLog
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from respkv.system.clock import Clock
+from tests.support.clock import ManualTime, stopped_clock
 
 PRIVATE = re.compile(r"\b_SyncObj__\w+|\b_poller\b|\b_onTick\b|\b_onMessageReceived\b|\b_onNode\w+|\b_RAFT_STATE\b")
 
@@ -39,14 +40,31 @@ def test_a_library_that_lacks_a_name_we_use_is_refused_at_the_start(
         pysyncobj_adapter.check_library()
 
 
-def test_an_object_of_the_library_that_lacks_a_field_we_use_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    journal = Journal.open(tmp_path, [0], segment_bytes=1 << 16, disk=Disk())
-    monkeypatch.setattr(pysyncobj_adapter, "FIELDS", (*pysyncobj_adapter.FIELDS, "_SyncObj__renamed"))
-    with pytest.raises(RuntimeError, match="lacks _SyncObj__renamed"):
-        PySyncObjAdapter("a", journal.logs[0], 0, Timing(), 0.0, outgoing=print, heartbeat=print, role_changed=print)
-    journal.close()
+def adapter(name: str, clock: Clock) -> PySyncObjAdapter:
+    shard_log = ShardLog(0, [], lambda _: None)
+    callbacks = dict.fromkeys(("outgoing", "heartbeat", "role_changed"), lambda *_: None)
+    return PySyncObjAdapter(name, shard_log, 0, Timing(), 0.0, clock=clock, **callbacks)
+
+
+def test_an_object_of_the_library_that_lacks_a_field_we_use_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    def init(self: SyncObj, *args: object, **options: object) -> None:
+        original(self, *args, **options)
+        del self._SyncObj__noopIDx
+
+    original = SyncObj.__init__
+    monkeypatch.setattr(SyncObj, "__init__", init)
+    with pytest.raises(RuntimeError, match="lacks _SyncObj__noopIDx"):
+        adapter("a", stopped_clock())
+
+
+def test_the_library_reads_the_clock_of_the_replica_that_calls_it() -> None:
+    cores = [adapter("a", ManualTime(100.0).clock), adapter("b", ManualTime(9000.0).clock)]
+    request = {"type": "request_vote", "term": 5, "last_log_index": 9, "last_log_term": 4}
+    for action in (PySyncObjAdapter.begin_term, lambda core: core.take("c", request)):
+        for core in cores:
+            core.election_deadline = NEVER
+            action(core)
+            assert 0 < core.election_deadline - core.now() <= 2 * core.timing.election_min
 
 
 def test_only_the_adapter_uses_private_names_of_the_library_and_it_lists_all_of_them() -> None:

@@ -2,37 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
-from respkv.raft.group import Clock
 from respkv.raft.identity import Identity
 from respkv.raft.log import VoterStatus
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.rejoin import VoterRecovery
-from tests.support import raft_world
-from tests.support.raft_state_loss import LOSSES, LossScenario, StateLossNode
-from tests.support.raft_world import Broken, World
+from tests.unit.raft.member_world import LOSSES, LossScenario, StateLossNode
+from tests.unit.raft.world import Broken, World, seeds
 
 
 @pytest.fixture
-def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    monkeypatch.setattr(Clock, "now", Clock.now)
-    monkeypatch.setattr(raft_world, "WorldNode", StateLossNode)
-    made: list[World] = []
-
-    def build(size: int = 3, **options: Any) -> World:
-        root = tmp_path / str(len(made))
-        root.mkdir()
-        made.append(World(root, size, **options))
-        return made[-1]
-
-    yield build
-    for world in made:
-        world.close()
+def make(make: Callable[..., World]) -> Callable[..., World]:
+    return partial(make, node_class=StateLossNode)
 
 
 def voter_statuses(world: World) -> dict[str, VoterStatus]:
@@ -76,12 +62,8 @@ def test_after_any_loss_a_replica_recovers_its_entries_and_votes_again(
         node.group.log.trim(50)
     world.settle()
     node = world.followers()[0]
-    assert isinstance(node, StateLossNode)
-    if what == "running":
-        node.lose(what)
-    else:
-        node.crash()
-        node.lose(what)
+    node.lose(what)
+    if what != "running":
         world.run(1)
         node.start()
     assert not node.group.votes
@@ -102,7 +84,6 @@ def test_a_replica_that_lost_everything_does_not_vote_before_it_has_recovered(ma
     world.settle()
     leader = world.leader()
     other = next(node for node in world.nodes.values() if node not in (leader, behind))
-    other.crash()
     other.lose("both")
     leader.crash()
     world.heal()
@@ -120,7 +101,6 @@ def test_the_term_of_every_other_replica_is_needed_to_bound_a_lost_vote(make: Ca
     world.settle()
     lost, silent = world.followers()[:2]
     silent.crash()
-    lost.crash()
     lost.lose("journal")
     lost.start()
     world.run(5)
@@ -148,14 +128,12 @@ def test_a_majority_that_lost_its_state_elects_no_leader(make: Callable[..., Wor
     assert sorted(voter_statuses(world).values()) == [VoterStatus.VOTER, VoterStatus.LEARNER, VoterStatus.LEARNER]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds(quick=3, total=30))
 def test_no_loss_of_a_minority_loses_a_committed_entry(make: Callable[..., World], seed: int) -> None:
     world = make(3 if seed % 3 else 5, seed=seed)
     scenario = LossScenario(world)
-    scenario.tell(60)
-    scenario.restart()
-    world.drop = world.duplicate = world.reorder = 0.0
-    world.heal()
+    scenario.run(60)
+    scenario.end_faults()
     for _ in range(60):
         world.run(0.5)
         world.supply_snapshots()
@@ -189,7 +167,7 @@ def test_the_scenarios_above_detect_each_omitted_rule(
     for seed in range(200):
         try:
             world = make(3, seed=seed)
-            LossScenario(world).tell(60)
+            LossScenario(world).run(60)
         except Broken:
             return
     raise AssertionError("not found")

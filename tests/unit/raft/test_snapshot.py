@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from respkv.fileio.disk import Disk
 from respkv.raft.messages import (
     SNAPSHOT_ACK,
     SNAPSHOT_BEGIN,
@@ -27,13 +26,18 @@ from respkv.raft.messages import (
 from respkv.raft.snapshot import (
     CHUNK_BYTES,
     STALLED_S,
+    SYNC_BYTES,
     WINDOW,
     SnapshotReceiver,
     SnapshotSender,
     remove_leftovers,
 )
-from respkv.shard.replica.snapshots import CATCH_UP_S, RETRY_MAX_S, RETRY_S, Snapshots
+from respkv.shard.replica.snapshots import RETRY_MAX_S, RETRY_S, Snapshots
 from respkv.system import platform
+from respkv.system.clock import Clock
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import ManualTime
+from tests.support.fault_disk import FaultDisk
 
 
 @dataclass
@@ -72,7 +76,8 @@ class Transfer:
         self.to_follower: deque[Any] = deque()
         self.to_leader: deque[Any] = deque()
         self.room = 1 << 40
-        self.receiver = SnapshotReceiver(3, self.incoming, Disk(), self._answer, self._install, lambda: self.room)
+        self.disk = FaultDisk()
+        self.receiver = SnapshotReceiver(3, self.incoming, self.disk, self._answer, self._install, lambda: self.room)
         self.sender = SnapshotSender(3, 11, 8, self.source, self._send, 0.0)
 
     def _send(self, message: Any) -> bool:
@@ -126,28 +131,17 @@ def test_all_files_arrive_intact_and_are_installed_once(transfer: Transfer) -> N
     assert not transfer.receiver.busy
 
 
-def test_a_large_snapshot_is_synced_incrementally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("respkv.raft.snapshot.SYNC_BYTES", 3 * CHUNK_BYTES)
-    transfer = Transfer(tmp_path / "t", {"a": bytes(10 * CHUNK_BYTES), "b": bytes(CHUNK_BYTES)})
-    written: dict[int, int] = {}
-    most = 0
-
-    class Counting(Disk):
-        def write(self, fd: int, data: Any, offset: int) -> None:
-            nonlocal most
-            super().write(fd, data, offset)
-            written[fd] = written.get(fd, 0) + len(data)
-            most = max(most, sum(written.values()))
-
-        def sync(self, fd: int) -> None:
-            super().sync(fd)
-            written.pop(fd, None)
-
-    transfer.receiver._disk = Counting()
+def test_a_large_snapshot_is_synced_incrementally(tmp_path: Path) -> None:
+    transfer = Transfer(tmp_path / "t", {"a": bytes(3 * SYNC_BYTES + CHUNK_BYTES), "b": bytes(CHUNK_BYTES)})
+    calls = transfer.disk.record("write sync")
     transfer.run()
     assert transfer.installed
-    assert 0 < most <= 3 * CHUNK_BYTES
-    assert not written
+    unsynced, most = {}, 0
+    for call in calls:
+        unsynced[call.fd] = unsynced.get(call.fd, 0) + call.size_bytes if call.method == "write" else 0
+        most = max(most, sum(unsynced.values()))
+    assert 0 < most <= SYNC_BYTES
+    assert not any(unsynced.values())
 
 
 def test_each_chunk_is_written_back_when_it_arrives(transfer: Transfer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -316,38 +310,6 @@ def test_file_names_outside_the_directory_are_refused(tmp_path: Path, name: str)
 # -- full disks
 
 
-class Failing(Disk):
-    """A disk whose calls of one `kind` fail, starting with call number `after`."""
-
-    def __init__(self, kind: str, code: int, after: int = 0) -> None:
-        self.opened: set[int] = set()
-        self._kind, self._code, self._left = kind, code, after
-
-    def _step(self, kind: str) -> None:
-        if kind == self._kind:
-            self._left -= 1
-            if self._left < 0:
-                raise OSError(self._code, os.strerror(self._code))
-
-    def create(self, path: Path, size_bytes: int = 0) -> int:
-        self._step("create")
-        fd = super().create(path, size_bytes)
-        self.opened.add(fd)
-        return fd
-
-    def write(self, fd: int, data: Any, offset: int) -> None:
-        self._step("write")
-        super().write(fd, data, offset)
-
-    def sync(self, fd: int) -> None:
-        self._step("sync")
-        super().sync(fd)
-
-    def close(self, fd: int) -> None:
-        super().close(fd)
-        self.opened.remove(fd)
-
-
 def assert_refused(transfer: Transfer) -> None:
     assert transfer.installed == []
     assert not transfer.receiver.busy
@@ -361,10 +323,10 @@ def assert_refused(transfer: Transfer) -> None:
 def test_a_follower_with_a_full_disk_refuses_the_snapshot_and_keeps_running(
     transfer: Transfer, kind: str, after: int, code: int
 ) -> None:
-    transfer.receiver._disk = disk = Failing(kind, code, after)
+    transfer.disk.fail(kind, code, skip=after)
     transfer.run()
     assert_refused(transfer)
-    assert not disk.opened
+    assert not transfer.disk.descriptors
 
 
 def test_the_disk_has_room_again_and_the_next_snapshot_arrives(tmp_path: Path) -> None:
@@ -385,7 +347,7 @@ def test_the_disk_has_room_again_and_the_next_snapshot_arrives(tmp_path: Path) -
 @pytest.mark.parametrize(("kind", "code"), [("create", errno.EIO), ("write", errno.EIO), ("sync", errno.ENOSPC)])
 def test_a_failing_disk_is_not_mistaken_for_a_full_one(transfer: Transfer, kind: str, code: int) -> None:
     """After a failed sync the content of the disk is unknown, whatever the error code."""
-    transfer.receiver._disk = Failing(kind, code)
+    transfer.disk.fail(kind, code)
     with pytest.raises(OSError, match=os.strerror(code)):
         transfer.run()
 
@@ -402,16 +364,19 @@ def test_a_snapshot_begins_only_if_there_is_room_for_all_of_it(transfer: Transfe
         assert transfer.contents == CONTENTS
 
 
-def test_a_snapshot_preserves_the_disk_headroom_despite_concurrent_writers(
-    transfer: Transfer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("respkv.raft.snapshot.SYNC_BYTES", CHUNK_BYTES)
+def test_a_snapshot_preserves_the_disk_headroom_despite_concurrent_writers(tmp_path: Path) -> None:
+    transfer = Transfer(tmp_path, {"a": bytes(3 * SYNC_BYTES)})
+
+    def receive_until_the_next_sync() -> None:
+        for _ in range(SYNC_BYTES // CHUNK_BYTES):
+            transfer.acknowledge()
+            transfer.receive()
+
     transfer.receive()
-    transfer.acknowledge()
-    transfer.receive()
+    receive_until_the_next_sync()
     assert transfer.receiver.busy
     transfer.room = -1
-    transfer.receive()
+    receive_until_the_next_sync()
     assert not transfer.incoming.exists()
     transfer.run()
     assert_refused(transfer)
@@ -430,8 +395,10 @@ def test_only_the_leftovers_of_transfers_are_removed(tmp_path: Path) -> None:
 
 class FakeGroup:
     shard, term, leader = 3, 8, True
+    tunables = DEFAULT_TUNABLES
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
         self.needs_snapshot = {"n2"}
         self.connected = {"n2", "n3"}
         self.acknowledged = {"n2": 0, "n3": 0}
@@ -450,10 +417,10 @@ class Leader:
     """A leader's transfers at `time`. `answer` sends a follower's response to the newest message of a transfer."""
 
     def __init__(self) -> None:
-        self.time = 1000.0
-        self.group: Any = FakeGroup()
+        self.time = ManualTime()
+        self.group: Any = FakeGroup(self.time.clock)
         self.transfers: dict[str, int] = {}
-        self.snapshots = Snapshots(self.group, send=self._send, now=lambda: self.time)
+        self.snapshots = Snapshots(self.group, send=self._send)
 
     def _send(self, peer: str, message: Any) -> bool:
         self.transfers[peer] = message[2]
@@ -474,10 +441,10 @@ class Leader:
 
     def waits(self) -> float:
         """Returns the delay until the next transfer may start."""
-        begun = self.time
+        begun = self.time.now
         while not self.snapshots.supervise():
-            self.time += 0.5
-        return self.time - begun
+            self.time.advance(0.5)
+        return self.time.now - begun
 
 
 @pytest.fixture
@@ -533,7 +500,7 @@ def test_the_backoff_is_reset_by_success_a_new_link_or_new_leadership(leader: Le
 
 def test_a_stalled_transfer_is_followed_by_a_backoff(leader: Leader) -> None:
     leader.begin()
-    leader.time += STALLED_S + 1
+    leader.time.advance(STALLED_S + 1)
     assert leader.snapshots.supervise() == set()
     assert leader.waits() == RETRY_S
 
@@ -571,5 +538,5 @@ def test_the_log_is_kept_until_a_follower_with_a_new_snapshot_has_caught_up_but_
     leader.group.acknowledged["n2"] = 600
     assert leader.snapshots.trimmable(500) == 500
     leader.group.acknowledged["n2"] = 450
-    leader.time += CATCH_UP_S
+    leader.time.advance(DEFAULT_TUNABLES.snapshot_catch_up_s)
     assert leader.snapshots.trimmable(500) == 500

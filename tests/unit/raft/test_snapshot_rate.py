@@ -13,6 +13,8 @@ import pytest
 from respkv.raft.messages import SNAPSHOT_ACK, SNAPSHOT_CHUNK, SnapshotAck
 from respkv.raft.snapshot import CHUNK_BYTES, STALLED_S
 from respkv.shard.replica.snapshots import RETENTION_DEADLINE, RETENTION_IDLE, RateLimit, Snapshots
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import ManualTime
 
 SIZE = 64 * CHUNK_BYTES
 TICK_S = 0.025
@@ -22,9 +24,11 @@ class Leader:
     """Sends a file of `SIZE` bytes to the non-voters n4 and n5, which respond within the same tick."""
 
     def __init__(self, fd: int) -> None:
-        self.time, self.rate, self.retention_used = 0.0, SIZE // 4, RETENTION_IDLE
+        self.time, self.rate, self.retention_used = ManualTime(), SIZE // 4, RETENTION_IDLE
         self.responsive = {"n2", "n3"}
         self.group: Any = SimpleNamespace(
+            clock=self.time.clock,
+            tunables=DEFAULT_TUNABLES,
             shard=0,
             term=1,
             leader=True,
@@ -35,8 +39,7 @@ class Leader:
         self.snapshots = Snapshots(
             self.group,
             send=self._send,
-            now=lambda: self.time,
-            rate_limit=RateLimit(lambda: self.rate, lambda: self.time),
+            rate_limit=RateLimit(lambda: self.rate, self.time.clock.now),
             retention_used=lambda: self.retention_used,
         )
         self._source = SimpleNamespace(
@@ -56,14 +59,14 @@ class Leader:
     def run(self, seconds: float) -> float:
         """Returns the number of snapshots' worth of bytes that have been sent after `seconds` more."""
         for _ in range(round(seconds / TICK_S)):
-            self.time += TICK_S
+            self.time.advance(TICK_S)
             self.snapshots.resume()
             while self._sent:
                 peer, message = self._sent.pop(0)
                 chunks = message.number + 1 if message.kind == SNAPSHOT_CHUNK else getattr(message, "chunks", -1) + 1
                 self.snapshots.acknowledged(peer, SnapshotAck(SNAPSHOT_ACK, 0, message.transfer, chunks))
             for sender in self.snapshots.senders.values():
-                sender.tick(self.time)
+                sender.tick(self.time.now)
         return sum(sender.sent_bytes for sender in self.snapshots.senders.values()) / SIZE
 
     @property

@@ -1,7 +1,4 @@
-"""Extends `raft_world` with membership changes: nodes that gain and lose a replica and follow a map, as real ones do.
-
-A node without a replica keeps a Raft group, because the world expects one, but it is a stranger that gets no messages.
-"""
+"""Extends `world` with nodes that lose their stored state and rejoin, and with membership changes."""
 
 from __future__ import annotations
 
@@ -11,17 +8,93 @@ from typing import Any
 
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
 from respkv.raft.identity import Identity
-from respkv.raft.journal import Journal
+from respkv.raft.journal_reader import read_logs
 from respkv.raft.log import VoterStatus
-from respkv.raft.messages import INTRODUCE, Dismissal, Introduce, Introduced, Invitation
+from respkv.raft.messages import DISMISSAL, INTRODUCE, INTRODUCED, INVITATION, Invitation
 from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.validation import check
 from respkv.shard.replica.membership import Membership, prepare_start
-from tests.support.raft_world import SEGMENT_BYTES, World, WorldNode
+from tests.unit.raft.world import World, WorldNode
+
+LOSSES = ("journal", "data", "both", "running")
 
 
-class MemberNode(WorldNode):
-    """A simulated node with its own copy of the map (`target`, `epoch`), which survives a crash."""
+class StateLossNode(WorldNode):
+    """A simulated node that can lose its journal, its data or both while down, or its data while running."""
+
+    repairs = 0
+
+    @property
+    def status_if_new(self) -> VoterStatus:
+        return VoterStatus.STRANGER if self.saved else VoterStatus.NEW
+
+    def open_journal(self) -> None:
+        """Handles missing data like a real node: gives up the vote if the journal cannot rebuild the data."""
+        super().open_journal(self.status_if_new)
+        self.identity = Identity(self.path, self.disk)
+        shard_log = self.journal.logs[0]
+        if not self.saved and shard_log.base_index > 1:
+            shard_log.lose()
+            shard_log.set_voter_status(max(shard_log.voter_status, VoterStatus.LEARNER))
+            self.journal.flush_and_wait()
+
+    def open_replica(self) -> None:
+        super().open_replica()
+        self.recovery = VoterRecovery(self.group, self.identity, send=self.send, repaired=self._repaired)
+
+    def _repaired(self) -> None:
+        self.repairs += 1
+
+    def receive(self, peer: str, fields: Any) -> None:
+        if fields[0] in {INTRODUCE, INTRODUCED}:
+            self.recovery.receive(peer, check(fields))
+            self.wake()
+        else:
+            super().receive(peer, fields)
+
+    def link_up(self, peer: str) -> None:
+        super().link_up(peer)
+        if peer in self.group.nodes:
+            self.recovery.introduce(peer)
+
+    def link_down(self, peer: str) -> None:
+        super().link_down(peer)
+        self.recovery.link_down(peer)
+
+    def tick(self) -> None:
+        self.recovery.tick()
+        super().tick()
+
+    def lose(self, what: str) -> None:
+        """Destroys the state named by `what` (see `LOSSES`). Crashes the node first, unless `what` is "running"."""
+        if what == "running":
+            self.history.clear()
+            self.group.start_over()
+            self.recovery.lost()
+        elif self.up:
+            self.crash()
+        if what != "journal":
+            self.saved, self.synced = [], 0
+        if what in {"journal", "both"}:
+            shutil.rmtree(self.path, ignore_errors=True)
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether the replica may not vote, or could not after a restart."""
+        if self.up:
+            return not (self.group.votes and self.group.log.state_durable)
+        if not self.path.exists():
+            return True
+        shard_log = read_logs(self.path)[0][0]
+        return shard_log.voter_status is not VoterStatus.VOTER or (not self.saved and shard_log.base_index > 1)
+
+
+class MemberNode(StateLossNode):
+    """A simulated node that gains and loses its replica as its copy of the map (`target`, `epoch`) demands.
+
+    That copy survives a crash. A node without a replica keeps a Raft group, because the world expects one, but it is a
+    stranger that gets no messages.
+    """
 
     world: ChangingWorld
 
@@ -33,14 +106,14 @@ class MemberNode(WorldNode):
         self._invitation: Invitation | None = None
         super().__init__(world, name)
 
-    def start(self) -> None:
-        if not self.path.exists():
-            is_alone = self.has_replica and self.target == self.name
-            status = VoterStatus.NEW if self.has_replica else VoterStatus.STRANGER
-            self._open_journal(VoterStatus.VOTER if is_alone else status).close()
-        self.identity = Identity(self.path, self.disk)
-        super().start()
-        self.recovery = VoterRecovery(self.group, self.identity, send=self.send)
+    @property
+    def status_if_new(self) -> VoterStatus:
+        if not self.has_replica:
+            return VoterStatus.STRANGER
+        return VoterStatus.VOTER if self.target == self.name else VoterStatus.NEW
+
+    def open_replica(self) -> None:
+        super().open_replica()
         self.membership = Membership(
             self.group,
             self.recovery,
@@ -53,9 +126,6 @@ class MemberNode(WorldNode):
         if self._invitation is not None:
             self.recovery.on_invitation(self._invitation)
         self._invitation = None
-
-    def _open_journal(self, status: VoterStatus = VoterStatus.STRANGER) -> Journal:
-        return Journal.open(self.path, [0], segment_bytes=SEGMENT_BYTES, disk=self.disk, status_if_new=status)
 
     def known_configuration(self) -> Indexed:
         if not self.has_replica:
@@ -85,37 +155,32 @@ class MemberNode(WorldNode):
         self.start()
 
     def send(self, peer: str, message: Any) -> None:
-        if self.has_replica and peer in self.world.nodes:
+        if self.has_replica:
             super().send(peer, message)
 
     def receive(self, peer: str, fields: Any) -> None:
         message = check(fields)
         if not self.has_replica:
-            if isinstance(message, Invitation) and self.epoch > 1 and message.index > self.removed_at:
+            if message.kind == INVITATION and self.epoch > 1 and message.index > self.removed_at:
                 self._replace_replica(message)
-        elif isinstance(message, Introduce | Introduced):
-            self.recovery.receive(peer, message)
-            if message.kind == INTRODUCE:
-                self.membership.dismiss_if_removed(peer)
-        elif isinstance(message, Invitation):
+        elif message.kind == INVITATION:
             self.membership.on_invitation(peer, message)
-        elif isinstance(message, Dismissal):
+        elif message.kind == DISMISSAL:
             self.membership.on_dismissal(message)
         else:
             super().receive(peer, fields)
+            if message.kind == INTRODUCE:
+                self.membership.dismiss_if_removed(peer)
         self.wake()
 
-    def _tick(self, start_count: int) -> None:
-        if start_count == self.start_count and not self.is_paused and self.has_replica:
-            for peer in [peer for peer in self.recovery.reports if not self.group.is_connected(peer)]:
-                self.recovery.link_down(peer)
-            self.recovery.tick()
+    def tick(self) -> None:
+        if self.has_replica:
+            super().tick()
             self.membership.tick()
             self.wake()
             if self.membership.is_removed:
                 self.removed_at = self.group.committed_configuration_index
                 self._replace_replica(None)
-        super()._tick(start_count)
 
     def install_from(self, other: WorldNode) -> None:
         if self.group.log.voter_status <= VoterStatus.LEARNER:
@@ -124,20 +189,15 @@ class MemberNode(WorldNode):
     def wipe(self, *, has_map: bool = True) -> None:
         """Crashes the node and empties its disk. Without `has_map`, it next starts from the founding configuration."""
         world = self.world
-        if self.up:
-            self.crash()
-        shutil.rmtree(self.path, ignore_errors=True)
-        self.saved, self.removed_at = [], 0
+        self.lose("both")
+        self.removed_at = 0
         self.target, self.epoch = (world.target, world.epoch) if has_map else (world.founders, 1)
         self.has_replica = self.epoch == 1 and self.name in world.founders
         world.impaired.add(self.name)
 
     def corrupt(self) -> None:
         """Makes the running replica lose its data and entries, but not its term."""
-        self.history.clear()
-        self.saved, self.synced = [], 0
-        self.group.start_over()
-        self.recovery.lost()
+        self.lose("running")
         self.journal.flush()
         for descriptor in self.journal.start_sync():
             self.disk.sync(descriptor)
@@ -151,16 +211,13 @@ class ChangingWorld(World):
         impaired: the nodes that have lost state and are not known to have recovered.
     """
 
-    nodes: dict[str, MemberNode]  # type: ignore[assignment]
+    nodes: dict[str, MemberNode]
 
-    def __init__(self, root: Path, founders: str, size: int = 5, **options: Any) -> None:
+    def __init__(self, root: Path, founders: str = "abc", size: int = 5, **options: Any) -> None:
         self.founders = self.target = founders
         self.epoch = 1
         self.impaired: set[str] = set()
-        super().__init__(root, size, **options)
-
-    def make_node(self, name: str) -> WorldNode:
-        return MemberNode(self, name)
+        super().__init__(root, size, node_class=MemberNode, **options)
 
     def retarget(self, target: str, *, informed: str | None = None) -> None:
         """Starts a new epoch with these replicas, and gives the map to the `informed` nodes, by default all."""
@@ -200,39 +257,26 @@ class ChangingWorld(World):
         return found
 
 
-class ChangeScenario:
-    """A random schedule of changes, writes, crashes, partitions and disk losses that a majority survives."""
+class Scenario:
+    """The random actions that `LossScenario` and `ChangeScenario` share."""
 
-    def __init__(self, world: ChangingWorld) -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self.rng = world.rng
         self.written = 0
 
-    def run(self, steps: int) -> None:
+    def play(self, actions: list[Any], steps: int) -> None:
         world, rng = self.world, self.rng
-        world.complete()
         world.drop, world.duplicate, world.reorder = rng.choice([(0, 0, 0), (0.05, 0.05, 0.1)])
-        world.sync_s = rng.choice([world.sync_s, (0.005, 0.08)])
-        faults = [self.crash, self.partition, self.trim, self.lose, self.lose, self.pause]
-        progress = [self.write, self.write, self.retarget, self.gossip, self.gossip, self.restart, world.heal]
         for _ in range(steps):
-            rng.choice(faults + progress)()
+            rng.choice(actions)()
             world.supply_snapshots()
-            world.run(rng.choice([0.01, 0.05, 0.3, 1.0]))
+            world.run(rng.choice([0.01, 0.05, 0.3, 1.5]))
 
-    def finish(self) -> None:
-        """Ends all faults and waits until the last change is complete and the replicas agree."""
-        world = self.world
-        world.drop = world.duplicate = world.reorder = 0.0
-        world.heal()
+    def end_faults(self) -> None:
+        self.world.drop = self.world.duplicate = self.world.reorder = 0.0
+        self.world.heal()
         self.restart()
-        for node in world.nodes.values():
-            node.follow()
-        world.run(3)  # the slowest message arrives
-        world.complete()
-        world.supply_snapshots()  # a voter may need one although the change is complete
-        index = world.write(b"last")
-        world.run_until(lambda: all(world.nodes[name].group.applied >= index for name in world.target))
 
     def _running(self) -> list[MemberNode]:
         return [node for node in self.world.nodes.values() if node.up]
@@ -244,23 +288,9 @@ class ChangeScenario:
                     self.written += 1
                     self.world.write(b"%d" % self.written, on=leader)
 
-    def retarget(self) -> None:
-        target = self.rng.sample(self.world.names, self.rng.choice([1, 2, 3, 3, 3, 4, 5]))
-        self.world.retarget("".join(target), informed="")
-        self.gossip()
-
-    def gossip(self) -> None:
-        for node in self._running():
-            if self.rng.random() < 0.8:
-                node.follow()
-
     def crash(self) -> None:
         if running := self._running():
             self.rng.choice(running).crash()
-
-    def pause(self) -> None:
-        for leader in self.world.leaders_now():
-            leader.pause(self.rng.uniform(0.1, 3))
 
     def restart(self) -> None:
         for node in self.world.nodes.values():
@@ -276,6 +306,61 @@ class ChangeScenario:
         for node in self._running():
             if self.rng.random() < 0.5:
                 node.trim()
+
+
+class LossScenario(Scenario):
+    """A random schedule of writes, crashes, partitions and disk losses. Losses never impair more than a minority."""
+
+    def run(self, steps: int) -> None:
+        faults = [self.crash, self.partition, self.trim, self.lose]
+        self.play([*faults, self.write, self.write, self.restart, self.world.heal], steps)
+
+    def lose(self) -> None:
+        nodes = list(self.world.nodes.values())
+        node = self.rng.choice(nodes)
+        if sum(other.is_impaired for other in nodes if other is not node) >= (len(nodes) - 1) // 2:
+            return
+        what = self.rng.choice(LOSSES)
+        if what != "running" or (node.up and node.group.log.voter_status <= VoterStatus.LEARNER):
+            node.lose(what)
+
+
+class ChangeScenario(Scenario):
+    """A random schedule of changes, writes, crashes, partitions and disk losses that a majority survives."""
+
+    def run(self, steps: int) -> None:
+        world, rng = self.world, self.rng
+        world.complete()
+        world.sync_s = rng.choice([world.sync_s, (0.005, 0.08)])
+        faults = [self.crash, self.partition, self.trim, self.lose, self.lose, self.pause]
+        progress = [self.write, self.write, self.retarget, self.gossip, self.gossip, self.restart, world.heal]
+        self.play(faults + progress, steps)
+
+    def finish(self) -> None:
+        """Ends all faults and waits until the last change is complete and the replicas agree."""
+        world = self.world
+        self.end_faults()
+        for node in world.nodes.values():
+            node.follow()
+        world.run(3)  # the slowest message arrives
+        world.complete()
+        world.supply_snapshots()  # a voter may need one although the change is complete
+        index = world.write(b"last")
+        world.run_until(lambda: all(world.nodes[name].group.applied >= index for name in world.target))
+
+    def retarget(self) -> None:
+        target = self.rng.sample(self.world.names, self.rng.choice([1, 2, 3, 3, 3, 4, 5]))
+        self.world.retarget("".join(target), informed="")
+        self.gossip()
+
+    def gossip(self) -> None:
+        for node in self._running():
+            if self.rng.random() < 0.8:
+                node.follow()
+
+    def pause(self) -> None:
+        for leader in self.world.leaders_now():
+            leader.pause(self.rng.uniform(0.1, 3))
 
     def lose(self) -> None:
         node = self.rng.choice(list(self.world.nodes.values()))
