@@ -67,11 +67,21 @@ class Elections:
         self._extension = "", -1, NEVER  # the leader that asked, its term, and the end of the extension
         self._forced_term = -1
         self._transferred_by = ""
+        self._first_interval_s: float | None = None
 
     @property
     def transferred_by(self) -> str | None:
         """The node that transferred leadership to this replica for the current term, if any."""
         return self._transferred_by if self._forced_term == self._core.term else None
+
+    def hasten_first_election(self, interval_s: float, *, eager: bool) -> None:
+        """Lets a replica in term 0 vote at once, which is safe because no lease relies on it yet.
+
+        If it is `eager`, it also campaigns at once, and then every `interval_s` until the first term begins.
+        """
+        self.last_leader_contact = NEVER
+        if eager:
+            self._core.election_deadline, self._first_interval_s = NEVER, interval_s
 
     def on_leader_contact(self) -> None:
         self.last_leader_contact = self._core.now()
@@ -126,7 +136,8 @@ class Elections:
         if not core.other_voters:
             self._campaign()
             return
-        core.election_deadline = now + core.election_timeout_s()
+        interval_s = self._first_interval_s if core.term == 0 else None
+        core.election_deadline = now + (interval_s or core.election_timeout_s())
         term = core.term + 1
         self.prevotes = (term, set())
         last = core.log[-1]

@@ -170,6 +170,8 @@ class Group:
         self.replicator = Replicator(shard, core, send, tunables)
         self.follower = Follower(shard, core, send, self.on_entries)
         self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)
+        if tunables.first_election_s is not None and core.term == 0:
+            self.elections.hasten_first_election(tunables.first_election_s, eager=eager)
         self.lease = Lease((), timing.election_min, clock=clock, used=lease)
         self._transfer = Transfer(shard, core, send)
         self._apply_loop = ApplyLoop(

@@ -18,3 +18,5 @@ class RaftTunables(DataTunables, frozen=True, kw_only=True):
     """Each write to the journal is padded with zeros to the end of a page of this size."""
     journal_idle_segment_bytes: int = 4 << 20
     """The size of an idle journal's only segment."""
+    first_election_s: float | None = None
+    """If set, a new shard's preferred leader campaigns at once and at this interval, not after an election timeout."""

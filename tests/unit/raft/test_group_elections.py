@@ -77,6 +77,20 @@ def test_no_vote_is_given_for_the_minimum_election_timeout_after_a_start(make: C
     assert node.group.term == term + 1
 
 
+def test_only_the_first_election_can_be_hastened(make: Callable[..., World]) -> None:
+    world = make(3, first_election_s=0.05)
+    world.isolate("a")
+    world.run(0.1)
+    world.heal()
+    world.run_until(lambda: world.nodes["a"].group.readable, 0.15)
+    world.settle(0.3)
+    node = world.nodes["c"]
+    node.crash()
+    node.start()
+    node.group.receive("b", Vote(VOTE, 0, 2, 99, 99, False))
+    assert node.group.term == 1, "the leader's lease may rely on it"
+
+
 def test_a_leader_grants_neither_votes_nor_prevotes(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
