@@ -282,7 +282,7 @@ class NodeCore:
             self.maps,
             self.vetting,
             self.peers,
-            now=environment.clock.now,
+            clock=environment.clock,
             stop=environment.stop,
             restart=environment.restart,
             fatal=environment.fatal,
@@ -314,7 +314,7 @@ class NodeCore:
             environment.disk,
         )
         self._degradation = Degradation(
-            self.config.node, self.replicas, self._headroom, server.evictor, environment.clock.now
+            self.config.node, self.replicas, self._headroom, server.evictor, environment.clock
         )
         changes = Changes(
             self.config,
@@ -328,7 +328,7 @@ class NodeCore:
             incarnation=identity.incarnation,
             add_shortages=self._degradation.extend_report,
             sync_journal=self.journal_sync.request,
-            now=environment.clock.now,
+            clock=environment.clock,
             unix_ms=self.time_of_day.now_ms,
         )
         verifier = Verifier(
@@ -337,7 +337,7 @@ class NodeCore:
             self.replicas,
             self.peers,
             worker=environment.worker,
-            now=environment.clock.now,
+            clock=environment.clock,
             unix_ms=self.time_of_day.now_ms,
         )
         server.attach(shared_users, changes, verifier)

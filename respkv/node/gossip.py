@@ -47,6 +47,7 @@ from respkv.node import cluster_id
 from respkv.node.claims import Claim
 from respkv.node.manifest import WrongDirectory
 from respkv.node.vetting import Vetting
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -99,7 +100,7 @@ class MapGossip:
         vetting: Vetting,
         links: Links,
         *,
-        now: Callable[[], float],
+        clock: Clock,
         stop: Callable[[], None],
         restart: Callable[[], None],
         fatal: Callable[[BaseException], None],
@@ -109,7 +110,7 @@ class MapGossip:
         self._maps = maps
         self._vetting = vetting
         self._links = links
-        self._now = now
+        self._now = clock.now
         self._stop = stop
         self._restart = restart
         self._fatal = fatal

@@ -18,7 +18,7 @@ first `CONFIRM_S`, in which the reports of the other nodes arrive.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -33,6 +33,7 @@ from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
 from respkv.shard.pipeline.admission import Resource, Restriction
 from respkv.shard.replica.replica import Replica
+from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -64,13 +65,13 @@ class Degradation:
         replicas: Mapping[int, Replica],
         disk: DiskSpaceMonitor,
         evictor: Evictor,
-        now: Callable[[], float],
+        clock: Clock,
     ) -> None:
         self._node = node
         self._replicas = replicas
         self._disk = disk
         self._evictor = evictor
-        self._now = now
+        self._now = clock.now
         self._episodes: dict[str, _Episode] = {}
 
     def extend_report(self, report: Report) -> Report:

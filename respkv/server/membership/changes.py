@@ -40,6 +40,7 @@ from respkv.reply import RespError
 from respkv.server.membership.record import Conflict, MapRecord, WriteOutcome
 from respkv.server.membership.reports import Reports
 from respkv.shard.handle import ShardHandle
+from respkv.system.clock import Clock
 
 if TYPE_CHECKING:
     from respkv.cluster.peers import Peers
@@ -112,7 +113,7 @@ class Changes:
         incarnation: str,
         add_shortages: Callable[[Report], Report],
         sync_journal: Callable[[], None],
-        now: Callable[[], float],
+        clock: Clock,
         unix_ms: Callable[[], int],
     ) -> None:
         self.extend_report: Callable[[Report], Report] = lambda report: report
@@ -124,7 +125,7 @@ class Changes:
         self._new_id = new_id
         self._incarnation = incarnation
         self._add_shortages = add_shortages
-        self._now = now
+        self._now = clock.now
         self._record = MapRecord(maps, handles, journal, cluster_id, sync_journal)
         self._reports = Reports(config.node, peers, unix_ms, maps.mark)
         self._shard_reports: tuple[ShardReport, ...] = ()
@@ -133,7 +134,7 @@ class Changes:
         self._durable: ClusterMap | None = None  # a committed map that the next tick adopts
         self._is_coordinating = False  # one of `_jobs` is the coordinator's
         self._retry_at = float("-inf")
-        self._waiting_log_at = now() + WAITING_LOG_INTERVAL_S
+        self._waiting_log_at = clock.now() + WAITING_LOG_INTERVAL_S
         self._logged = maps.current
         maps.watch(self._log_map)
 

@@ -23,6 +23,7 @@ from respkv.server.verification.messages import RESEND_S, SHAPES, ChecksumReques
 from respkv.server.verification.responder import Responder
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
+from respkv.system.clock import Clock
 from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ class Verifier:
         peers: Peers,
         *,
         worker: Worker,
-        now: Callable[[], float],
+        clock: Clock,
         unix_ms: Callable[[], int],
     ) -> None:
         self.reports = {handle.shard: ComparisonReport() for handle in handles}
@@ -70,12 +71,12 @@ class Verifier:
         self._handles = handles
         self._replicas = replicas
         self._peers = peers
-        self._now = now
-        self._started_at = now()
+        self._now = clock.now
+        self._started_at = clock.now()
         self._services = Services(
-            send=self._send, unreachable=self._unreachable, publish=self._publish, now=now, unix_ms=unix_ms
+            send=self._send, unreachable=self._unreachable, publish=self._publish, now=clock.now, unix_ms=unix_ms
         )
-        self._responder = Responder(replicas, worker, self._send, now)
+        self._responder = Responder(replicas, worker, self._send, clock.now)
         self._coordinators: dict[int, Coordinator] = {}
         self._pending: dict[int, _Pending] = {}
         self._problems: dict[int, str] = {}

@@ -15,21 +15,22 @@ from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION, Change, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.messages import DUPLICATE, MAP, PING, STATUS
-from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Node, Topology
-from respkv.fileio.disk import Disk
 from respkv.net.schema import BadMessage
 from respkv.node import cluster_id, manifest, refounding
 from respkv.node.gossip import DUPLICATE_S, GRACE_S, MapGossip
 from respkv.node.manifest import WrongDirectory
 from respkv.node.vetting import Vetting
 from respkv.raft.identity import Identity
+from tests.support.clock import ManualTime, stopped_clock
+from tests.support.fault_disk import FaultDisk
 
 
 def topology(names: str, shards: int = 1) -> Topology:
     return Topology.build([Node(name, "host", 1, 2, 3) for name in names], shards, min(3, len(names)))
 
 
+NOW_MS = stopped_clock().unix_ms()
 FOUNDED = ClusterMap.initial(topology("abc"))
 
 
@@ -39,21 +40,12 @@ def changed(names: str, revision: int, shards: int = 1, **fields: Any) -> Cluste
     return replace(FOUNDED, revision=revision, topology=nodes, **fields)
 
 
-class FillingDisk(Disk):
-    is_full = False
-
-    def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
-        if self.is_full:
-            raise OSError(errno.ENOSPC, "No space left on device")
-        return super().create(path, size_bytes, mode)
-
-
 class Member:
     """One node's map, vetting and gossip. It also stands in for their links."""
 
     def __init__(self, root: Path, name: str, cluster_map: ClusterMap, *, is_new: bool = False) -> None:
-        self.name, self.directory, self.disk = name, root / name, FillingDisk()
-        self.now = 0.0
+        self.name, self.directory, self.disk = name, root / name, FaultDisk()
+        self.time = ManualTime()
         self.peers: dict[str, Member] = {}
         self.inbox: deque[tuple[str, Any]] = deque()
         self.unblocked: set[str] = set()
@@ -74,13 +66,14 @@ class Member:
             groups={},
             links=self,
             disk=self.disk,
+            clock=self.time.clock,
         )
         self.gossip = MapGossip(
             name,
             self.maps,
             self.vetting,
             self,
-            now=lambda: self.now,
+            clock=self.time.clock,
             stop=lambda: self.events.append("stop"),
             restart=lambda: self.events.append("restart"),
             fatal=lambda error: self.events.append(f"fatal: {error}"),
@@ -134,7 +127,7 @@ def test_a_removed_node_stops_and_its_link_is_closed_after_a_grace_period(tmp_pa
     stays.gossip.tick()
     assert (leaves.events, stays.unblocked, stays.closed) == (["stop"], {"c"}, {})
     assert "c" not in stays.vetting.manifest.seen
-    stays.now += GRACE_S
+    stays.time.advance(GRACE_S)
     stays.gossip.tick()
     assert "was removed" in stays.closed["c"]
 
@@ -149,11 +142,11 @@ def test_a_node_that_was_removed_while_it_was_down_finds_out_and_gets_no_traffic
 def test_a_map_is_adopted_once_the_disk_has_room(tmp_path: Path) -> None:
     full, other = Member(tmp_path, "a", changed("abc", 2)), Member(tmp_path, "b", changed("abc", 2))
     connect(full, other)
-    full.disk.is_full = True
+    fault = full.disk.fail("create", errno.ENOSPC)
     other.maps.offer(changed("abcd", 3))
     deliver(full, other)
     assert (full.maps.current.revision, full.unblocked) == (2, {"b"})
-    full.disk.is_full = False
+    fault.active = False
     full.gossip.tick()
     assert full.maps.current.revision == 3
 
@@ -192,7 +185,7 @@ def test_an_empty_node_restarts_with_a_map_that_was_founded_with_other_shards(tm
 def test_an_empty_node_that_the_map_does_not_name_is_told_to_join(tmp_path: Path) -> None:
     empty, member = Member(tmp_path, "c", FOUNDED), Member(tmp_path, "d", changed("de", 9))
     connect(empty, member)
-    member.now += GRACE_S
+    member.time.advance(GRACE_S)
     member.gossip.tick()
     assert (empty.maps.current.revision, empty.vetting.manifest.cluster) == (0, "")
     assert "--join" in member.closed["c"]
@@ -240,7 +233,7 @@ def test_a_recovered_backup_does_not_fence_off_the_node_that_it_was_taken_from(t
 
 def dated(age_ms: int) -> str:
     """Returns the id of a cluster that was founded `age_ms` ago."""
-    return f"{manifest.new_id()}{wall_ms() - age_ms:012x}"
+    return f"{manifest.new_id()}{NOW_MS - age_ms:012x}"
 
 
 def with_data(member: Member) -> Member:
@@ -321,9 +314,9 @@ def test_a_founder_without_a_cluster_id_stops_for_a_later_member_unless_it_is_em
 
 def test_only_a_cluster_that_begins_empty_has_a_founding_time(tmp_path: Path) -> None:
     blank = manifest.inspect(tmp_path, FOUNDED, "a")
-    assert cluster_id.is_newer(cluster_id.generate(blank), dated(60_000))
+    assert cluster_id.is_newer(cluster_id.generate(blank, NOW_MS), dated(60_000))
     for older in (replace(blank, replaces=False), replace(blank, restored_from="backup")):
-        assert cluster_id.founded_ms(cluster_id.generate(older)) == 0
+        assert cluster_id.founded_ms(cluster_id.generate(older, NOW_MS)) == 0
 
 
 def test_meeting_an_older_directory_or_build_prevents_the_automatic_upgrade(tmp_path: Path) -> None:
@@ -349,7 +342,7 @@ def test_only_a_process_that_never_had_a_link_stops_as_a_duplicate(tmp_path: Pat
     member = Member(tmp_path, "a", changed("abc", 2))
     if has_had_a_link:
         connect(member, Member(tmp_path, "c", changed("abc", 2)))
-    for member.now in (0.0, DUPLICATE_S - 1, DUPLICATE_S):
+    for member.time.now in (0.0, DUPLICATE_S - 1, DUPLICATE_S):
         assert member.events == []
         member.gossip.link_up("b", NEWEST_VERSION)
         member.gossip.receive("b", [DUPLICATE])

@@ -13,6 +13,7 @@ import pytest
 
 from respkv.node import heap
 from tests.support.one_shard import OneShard
+from tests.support.virtual_time import on_virtual_time
 
 
 class InlineWorker:
@@ -32,30 +33,25 @@ def replica_with_hashes(directory: Path) -> Any:
     return SimpleNamespace(engine=shard.engine, machine=shard)
 
 
-def test_the_full_collection_waits_until_few_pages_are_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@on_virtual_time
+async def test_the_full_collection_waits_until_few_pages_are_cached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     collections: list[None] = []
     monkeypatch.setattr(gc, "collect", lambda: collections.append(None))
-    monkeypatch.setattr(heap, "POLL_S", 0)
-    monkeypatch.setattr(heap, "COLLECT_PAGES_BYTES_MAX", 100)
     dropped, kept = replica_with_hashes(tmp_path / "dropped"), replica_with_hashes(tmp_path / "kept")
-
-    async def iterate() -> None:
-        for _ in range(100):
-            await asyncio.sleep(0)
-
-    async def scenario() -> None:
-        worker: Any = InlineWorker()
+    cached = SimpleNamespace(used_bytes=heap.COLLECT_PAGES_BYTES_MAX + 1)
+    kept.machine = SimpleNamespace(db=SimpleNamespace(engine=kept.engine, pages=cached))
+    worker: Any = InlineWorker()
+    with kept.engine:
         task = asyncio.create_task(heap.free_closed_engines([dropped, kept], worker))
-        await iterate()
+        await asyncio.sleep(10 * heap.POLL_S)
         dropped.engine.close()
-        await iterate()
+        await asyncio.sleep(10 * heap.POLL_S)
         engine = dropped.engine
         assert (list(engine), engine.expires, len(engine.cache), dropped.machine.db.pages.used_bytes) == ([], {}, 0, 0)
         assert (len(kept.engine), collections) == (40, [])
-        kept.machine.db.pages.clear()
-        await iterate()
+        cached.used_bytes -= 1
+        await asyncio.sleep(10 * heap.POLL_S)
         assert len(collections) == 1
         task.cancel()
-
-    with kept.engine:
-        asyncio.run(scenario())

@@ -8,35 +8,33 @@ from pathlib import Path
 
 import pytest
 
-from respkv.fileio.disk import Disk
-from respkv.node import idle_journal
-from respkv.node.idle_journal import IDLE_S, IdleJournal
-from respkv.raft import journal_resizer
+from respkv.node.idle_journal import IdleJournal
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import read_logs
+from respkv.tunables import Tunables
+from tests.support.clock import ManualTime
+from tests.support.fault_disk import FaultDisk
 
 SEGMENT_BYTES = 256 << 10
 SMALL_BYTES = 16 << 10
 ENTRY_BYTES = 1000
-
-
-class UnsyncedDisk(Disk):
-    def sync(self, fd: int) -> None: ...
-
-    def sync_dir(self, path: Path) -> None: ...
+TUNABLES = Tunables(journal_idle_segment_bytes=SMALL_BYTES, journal_idle_bytes=2 * ENTRY_BYTES + 500)
+IDLE_S = TUNABLES.journal_idle_after_s
 
 
 class Node:
     """A journal with one shard, a fake clock, and a worker whose jobs run at the start of the next poll."""
 
     def __init__(self, directory: Path) -> None:
-        self.disk = UnsyncedDisk()
-        self.journal = Journal.open(directory, [0], segment_bytes=SEGMENT_BYTES, disk=self.disk)
+        self.disk = FaultDisk()
+        self.time = ManualTime()
+        self.journal = Journal.open(
+            directory, [0], segment_bytes=SEGMENT_BYTES, disk=self.disk, clock=self.time.clock, tunables=TUNABLES
+        )
         self.log = self.journal.logs[0]
-        self.now = 0.0
         self._jobs: list[tuple[Callable[[], None], Callable[[BaseException | None], None]]] = []
         self._idle = IdleJournal(
-            self.journal, lambda *job: self._jobs.append(job), self.journal.flush_and_wait, lambda: self.now
+            self.journal, lambda *job: self._jobs.append(job), self.journal.flush_and_wait, self.time.clock, TUNABLES
         )
 
     def write(self, entries: int) -> None:
@@ -47,7 +45,7 @@ class Node:
     def run(self, seconds: float, *, trims: bool = True) -> None:
         """Polls twice per second. With `trims`, the log is trimmed as an idle replica does."""
         for _ in range(int(2 * seconds)):
-            self.now += 0.5
+            self.time.advance(0.5)
             while self._jobs:
                 job, done = self._jobs.pop(0)
                 try:
@@ -68,9 +66,7 @@ class Node:
 
 
 @pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
-    monkeypatch.setattr(journal_resizer, "IDLE_SEGMENT_BYTES", SMALL_BYTES)
-    monkeypatch.setattr(idle_journal, "IDLE_BYTES", 2 * ENTRY_BYTES + 500)
+def node(tmp_path: Path) -> Iterator[Node]:
     node = Node(tmp_path)
     yield node
     node.journal.close()
@@ -129,13 +125,9 @@ def test_writes_that_outrun_the_growth_continue_in_a_full_segment(node: Node) ->
     assert node.file_sizes() == [4 * SMALL_BYTES, SEGMENT_BYTES]
 
 
-def test_a_full_disk_only_postpones_shrinking(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    def clear(fd: int, start: int, end: int) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
+def test_a_full_disk_only_postpones_shrinking(node: Node) -> None:
     node.write(100)
-    with monkeypatch.context() as patch:
-        patch.setattr(node.disk, "clear", clear)
+    with node.disk.fail("write", errno.ENOSPC, when=lambda call: not any(call.data)):  # clearing a segment
         node.run(IDLE_S + 10)
         assert node.file_sizes() == [SEGMENT_BYTES]
     node.run(10)

@@ -10,13 +10,15 @@ from structlog.testing import capture_logs
 from respkv.cluster.link_failures import Failure, connect_failure, tls_failure
 from respkv.cluster.topology import Node, Topology
 from respkv.net.resolver import LookupFailed
-from respkv.node.majority_log import FIRST_S, REPEAT_S, MajorityLog
+from respkv.node.majority_log import REPEAT_S, MajorityLog
+from respkv.tunables import DEFAULT_TUNABLES
 
+FIRST_S = DEFAULT_TUNABLES.no_majority_log_after_s
 TOPOLOGY = Topology.build([Node(f"n{i}", f"10.0.0.{i}", 1, 2, 3) for i in (1, 2, 3)], shards=1, replicas=3)
 
 
 def test_only_a_lasting_loss_is_logged_and_it_is_repeated_rarely() -> None:
-    watcher = MajorityLog("n1")
+    watcher = MajorityLog("n1", DEFAULT_TUNABLES)
 
     def events(now: float, *peers: str) -> list[object]:
         with capture_logs() as logs:
@@ -45,7 +47,7 @@ NO_TLS = tls_failure(ConnectionResetError())
     ],
 )
 def test_the_remedy_follows_the_cause(n2: Failure, n3: Failure, first: str, suggests_recovery: bool) -> None:
-    watcher = MajorityLog("n1")
+    watcher = MajorityLog("n1", DEFAULT_TUNABLES)
     with capture_logs() as logs:
         for now in (0, FIRST_S):
             watcher.poll(TOPOLOGY, {}, (), {"n2": n2, "n3": n3}, now)

@@ -20,6 +20,7 @@ from respkv.node.manifest import Run, WrongDirectory
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import NO_OP, ShardLog, VoterStatus
+from tests.unit.node.support import files
 
 
 def topology(nodes: int = 3, replicas: int = 3, *, first: int = 1, port: int = 1) -> Topology:
@@ -46,10 +47,6 @@ def used(
     if stored:
         manifest.write(directory, replace(found, location=manifest.location_of(directory)), Disk())
     return directory
-
-
-def files(directory: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 @pytest.mark.parametrize("stored", [True, False])

@@ -10,28 +10,20 @@ import pytest
 from respkv.cli import check
 from respkv.config import ConfigError, load
 from respkv.fileio import checkedfile
-from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
 from respkv.node import manifest, node
 from respkv.raft.journal import Journal
 from respkv.storage import Bitcask, Damaged, NewerFormat
-from tests.unit.node.test_manifest import files
+from tests.support.clock import stopped_clock
+from tests.unit.node.support import files, set_version
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    Journal.open(tmp_path / "journal", [0], segment_bytes=4096).close()
+    Journal.open(tmp_path / "journal", [0], segment_bytes=4096, clock=stopped_clock()).close()
     with Bitcask(tmp_path / "shard-0") as cask:
         cask.put(b"key", b"value")
     return tmp_path
-
-
-def set_version(file: Path, digit: bytes, checksum_at: int | None) -> None:
-    content = bytearray(file.read_bytes())
-    content[7:8] = digit
-    if checksum_at is not None:
-        content[checksum_at : checksum_at + 4] = crc32(content[:checksum_at]).to_bytes(4, "little")
-    file.write_bytes(content)
 
 
 def newer_journal(directory: Path) -> None:

@@ -18,12 +18,15 @@ from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt
 from respkv.storage.errors import Damaged, Locked
+from tests.support import virtual_time
+from tests.support.clock import stopped_clock
 
 
 def test_a_stopping_node_transfers_leadership_that_returns_to_it() -> None:
     node: Any = MagicMock()
+    node._clock = stopped_clock()
     conditions = [True, True, False]
-    asyncio.run(Node._wait_while(node, lambda: conditions.pop(0), math.inf))
+    virtual_time.run(Node._wait_while(node, lambda: conditions.pop(0), math.inf))
     assert node._give_up_leadership.call_count == 3
 
 

@@ -3,25 +3,15 @@
 from __future__ import annotations
 
 from itertools import permutations
-from typing import Any
 
 import pytest
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.planner import Refused
-from respkv.cluster.topology import Node, Topology
 from respkv.node.recovery.plan import make_plan
 from respkv.node.recovery.report import actions, warnings
-from respkv.node.recovery.survey import Contents, ReplicaSummary, Survivor
-
-NODES = [Node(f"n{i}", f"10.0.0.{i}", 6379, 7379, 16379) for i in range(1, 6)]
-MAP = ClusterMap.initial(Topology.build(NODES, shards=1, replicas=5))
-
-
-def survivor(node: str, term: int = 1, index: int = 10, *, is_intact: bool = True, **fields: Any) -> Survivor:
-    replica = ReplicaSummary(term=term, index=index, clock_ms=0, voters=(), is_intact=is_intact)
-    defaults = {"cluster": "old", "nonce": node, "map": MAP, "contents": Contents(replicas={0: replica}, term=term + 3)}
-    return Survivor(node=node, **defaults | fields)
+from respkv.node.recovery.survey import Contents, Survivor
+from tests.unit.node.support import MAP, survivor
 
 
 def warned(*survivors: Survivor) -> str:

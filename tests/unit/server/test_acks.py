@@ -8,18 +8,15 @@ from typing import Any
 
 import pytest
 
+from respkv.cluster.topology import Shard
 from respkv.net.schema import BadMessage
-from respkv.server.host import acks as acks_module
 from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
-from tests.support.stalls import LONG_S
-from tests.unit.shard.test_handle_without_replica import NonReplica
+from respkv.shard.handle import ShardHandle
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support import virtual_time
+from tests.support.clock import stopped_clock
 
 REQUIRED = 2
-
-
-@pytest.fixture(autouse=True)
-def _long_request_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acks_module, "REQUEST_TIMEOUT_S", LONG_S)
 
 
 class Requester:
@@ -30,11 +27,14 @@ class Requester:
         self.hint = hint
         self.silent = silent
         self.asked: list[str] = []
-        self.non_replica = NonReplica()
-        self.acks = Acks("x", [self.non_replica.handle], self._send)
+        self.links = {"a", "b", "c"}
+        handle = ShardHandle(
+            Shard(0, (), ("a", "b", "c")), "x", send=self._send, wake=lambda: None, clock=stopped_clock()
+        )
+        self.acks = Acks("x", [handle], self._send, DEFAULT_TUNABLES)
 
     def _send(self, peer: str, message: Any) -> bool:
-        if peer not in self.non_replica.links:
+        if peer not in self.links:
             return False
         self.asked.append(peer)
         kind, shard, request, index = message
@@ -51,7 +51,7 @@ class Requester:
             async with asyncio.timeout(20):
                 return await self.acks.followers([0], REQUIRED, lambda: False)
 
-        return asyncio.run(scenario())
+        return virtual_time.run(scenario())
 
 
 def test_a_followers_hint_leads_to_the_leader() -> None:
@@ -74,18 +74,13 @@ def test_concurrent_requests_skip_no_replica() -> None:
             requests = [requester.acks.followers([0], REQUIRED, lambda: False) for _ in range(3)]
             return await asyncio.gather(*requests)
 
-    assert asyncio.run(scenario()) == [REQUIRED] * 3
+    assert virtual_time.run(scenario()) == [REQUIRED] * 3
     assert requester.asked == ["a"] * 3 + ["b"] * 3 + ["c"] * 3
 
 
-def test_a_silent_or_disconnected_replica_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    class ShortTimeoutIfSilent(Requester):
-        def _send(self, peer: str, message: Any) -> bool:
-            monkeypatch.setattr(acks_module, "REQUEST_TIMEOUT_S", 0.01 if peer == self.silent else LONG_S)
-            return super()._send(peer, message)
-
-    requester = ShortTimeoutIfSilent("c", None, silent="a")
-    requester.non_replica.links.discard("b")
+def test_a_silent_or_disconnected_replica_is_skipped() -> None:
+    requester = Requester("c", None, silent="a")
+    requester.links.discard("b")
     assert requester.followers() == REQUIRED
     assert requester.asked == ["a", "c"]
 
@@ -93,7 +88,7 @@ def test_a_silent_or_disconnected_replica_is_skipped(monkeypatch: pytest.MonkeyP
 def test_a_follower_responds_with_its_leader() -> None:
     sent: list[Any] = []
     follower: Any = SimpleNamespace(group=SimpleNamespace(readable=False), leader=lambda: ("b", 3))
-    acks = Acks("a", [follower], lambda peer, message: bool(sent.append((peer, message))))
+    acks = Acks("a", [follower], lambda peer, message: bool(sent.append((peer, message))), DEFAULT_TUNABLES)
     acks.receive("x", [ACKS_REQUEST, 0, 5, 0])
     assert sent == [("x", (ACKS_NOT_LEADER, 0, 5, ("b", 3)))]
 
@@ -101,4 +96,4 @@ def test_a_follower_responds_with_its_leader() -> None:
 @pytest.mark.parametrize("hint", [["b"], ["b", 1, 2], [1, 2], "b"])
 def test_a_malformed_hint_breaks_the_link(hint: Any) -> None:
     with pytest.raises(BadMessage):
-        Acks("x", [NonReplica().handle], lambda *_: True).receive("a", [ACKS_NOT_LEADER, 0, 1, hint])
+        Requester("a", None).acks.receive("a", [ACKS_NOT_LEADER, 0, 1, hint])

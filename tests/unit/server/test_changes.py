@@ -11,28 +11,22 @@ import pytest
 from respkv.acl.user import User
 from respkv.cluster.slots import slot_of
 from respkv.net.schema import BadMessage
-from respkv.raft.group import Clock
 from respkv.resp.encoder import encode
-from respkv.server.events.changes import LINGER_S, READY_S, SILENT_S, Feed
+from respkv.server.events.changes import LINGER_S, Feed
 from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION, PEER_BYTES_MAX, PeerMessages
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.session import Session
 from respkv.server.session.subscriptions import Subscriptions
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import ManualTime
 
 SHARDS = 2
-
-
-class Now:
-    """A fake clock that advances only when a test changes `at`."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.at = 1000.0
-        monkeypatch.setattr(Clock, "now", lambda: self.at)
+READY_S, SILENT_S = DEFAULT_TUNABLES.tracking_ready_timeout_s, DEFAULT_TUNABLES.tracking_silence_s
 
 
 @pytest.fixture
-def now(monkeypatch: pytest.MonkeyPatch) -> Now:
-    return Now(monkeypatch)
+def time() -> ManualTime:
+    return ManualTime()
 
 
 class Peers:
@@ -52,20 +46,20 @@ class Peers:
 class Node:
     """The node `me` in a cluster of three nodes and two shards. It leads the shards in `led`."""
 
-    def __init__(self, now: Now, led: tuple[int, ...] = ()) -> None:
+    def __init__(self, time: ManualTime, led: tuple[int, ...] = ()) -> None:
         self.peers = Peers("a", "b")
         self.clients: dict[int, Any] = {}
         self.pushed: list[tuple[Any, bytes]] = []
         outbox = SimpleNamespace(push=lambda connection, data: self.pushed.append((connection, data)))
         self.groups = [
-            SimpleNamespace(leader=shard in led, readable=shard in led, is_replicated=True, confirmed=now.at, term=3)
+            SimpleNamespace(leader=shard in led, readable=shard in led, is_replicated=True, confirmed=time.now, term=3)
             for shard in range(SHARDS)
         ]
         handles = [SimpleNamespace(shard=shard, group=self.groups[shard]) for shard in range(SHARDS)]
-        self.messages = PeerMessages(self.peers)  # type: ignore[arg-type]
+        self.messages = PeerMessages(self.peers, time.clock, DEFAULT_TUNABLES)  # type: ignore[arg-type]
         slots = [slot % SHARDS for slot in range(16384)]
         self.tracking = Tracking(self.clients, outbox, slots, SHARDS, "life")  # type: ignore[arg-type]
-        self.feed = Feed("me", handles, self.messages, self.tracking)  # type: ignore[arg-type]
+        self.feed = Feed("me", handles, self.messages, self.tracking, time.clock, DEFAULT_TUNABLES)  # type: ignore[arg-type]
         keys = [b"%d" % number for number in range(100)]
         self.key = [next(key for key in keys if slot_of(key) % SHARDS == shard) for shard in range(SHARDS)]
 
@@ -110,8 +104,8 @@ EVERYTHING = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 # --- the change feed
 
 
-def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard(now: Now) -> None:
-    node = Node(now)
+def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard(time: ManualTime) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     moved, unmoved = node.client(), node.client()
     node.tracking.remember(moved, [node.key[1]])
@@ -123,8 +117,8 @@ def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard
     assert node.invalidations() == [(moved.connection, invalidation(node.key[1]))]
 
 
-def test_a_key_is_invalidated_once_until_it_is_read_again(now: Now) -> None:
-    node = Node(now)
+def test_a_key_is_invalidated_once_until_it_is_read_again(time: ManualTime) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     client = node.client()
     key = node.key[0]
@@ -138,47 +132,49 @@ def test_a_key_is_invalidated_once_until_it_is_read_again(now: Now) -> None:
     assert node.invalidations() == [(client.connection, invalidation(key))]
 
 
-def _link_breaks(node: Node, now: Now) -> None:
+def _link_breaks(node: Node, time: ManualTime) -> None:
     node.feed.link_down("a")
 
 
-def _another_leader(node: Node, now: Now) -> None:
+def _another_leader(node: Node, time: ManualTime) -> None:
     node.receive_changes("b", 0, 2)
 
 
-def _another_term(node: Node, now: Now) -> None:
+def _another_term(node: Node, time: ManualTime) -> None:
     node.receive_changes("a", 0, 2)
 
 
-def _message_dropped(node: Node, now: Now) -> None:
+def _message_dropped(node: Node, time: ManualTime) -> None:
     node.receive_changes("a", 0, 1, generation=1)
 
 
-def _silence(node: Node, now: Now) -> None:
-    now.at += SILENT_S * 0.9
+def _silence(node: Node, time: ManualTime) -> None:
+    time.advance(SILENT_S * 0.9)
     node.receive_changes("b", 1, 1)
-    now.at += SILENT_S * 0.2
+    time.advance(SILENT_S * 0.2)
     node.feed.tick()
 
 
 @pytest.mark.parametrize(
     "event", [_link_breaks, _another_leader, _another_term, _message_dropped, _silence], ids=lambda f: f.__name__
 )
-def test_a_possible_gap_in_the_feed_invalidates_the_whole_shard(now: Now, event: Callable[[Node, Now], None]) -> None:
-    node = Node(now)
+def test_a_possible_gap_in_the_feed_invalidates_the_whole_shard(
+    time: ManualTime, event: Callable[[Node, ManualTime], None]
+) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     holds, other, everything = node.client(), node.client(), node.client(bcast=True, prefixes=[b""])
     node.tracking.remember(holds, [node.key[0]])
     node.tracking.remember(other, [node.key[1]])
     node.invalidations()
-    event(node, now)
+    event(node, time)
     assert node.invalidations() == [(holds.connection, EVERYTHING), (everything.connection, EVERYTHING)]
     node.receive_changes("b", 1, 1, node.key[1])
     assert (other.connection, invalidation(node.key[1])) in node.invalidations()
 
 
-def test_changes_from_a_deposed_leader_are_ignored(now: Now) -> None:
-    node = Node(now)
+def test_changes_from_a_deposed_leader_are_ignored(time: ManualTime) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     node.receive_changes("b", 0, 2)
     client = node.client()
@@ -189,8 +185,8 @@ def test_changes_from_a_deposed_leader_are_ignored(now: Now) -> None:
     assert node.invalidations() == [(client.connection, invalidation(node.key[0]))]
 
 
-def test_changes_in_a_locally_led_shard_need_no_peer_message(now: Now) -> None:
-    node = Node(now, led=(0, 1))
+def test_changes_in_a_locally_led_shard_need_no_peer_message(time: ManualTime) -> None:
+    node = Node(time, led=(0, 1))
     assert node.feed.begin()
     client = node.client()
     node.tracking.remember(client, [node.key[0]])
@@ -202,18 +198,18 @@ def test_changes_in_a_locally_led_shard_need_no_peer_message(now: Now) -> None:
     assert node.invalidations() == [(client.connection, EVERYTHING)]
 
 
-def test_a_leader_without_a_majority_sends_no_heartbeats(now: Now) -> None:
-    node = Node(now, led=(0, 1))
+def test_a_leader_without_a_majority_sends_no_heartbeats(time: ManualTime) -> None:
+    node = Node(time, led=(0, 1))
     node.feed.watched_by("a", wants=True)
     assert [message[:4] for _, message in node.peers.sent] == [(CHANGED, 0, 3, 0), (CHANGED, 1, 3, 0)]
     node.peers.sent.clear()
-    now.at += SILENT_S
+    time.advance(SILENT_S)
     node.feed.tick()
     assert node.peers.sent == []
 
 
-def test_only_subscribed_peers_receive_changes(now: Now) -> None:
-    node = Node(now, led=(0,))
+def test_only_subscribed_peers_receive_changes(time: ManualTime) -> None:
+    node = Node(time, led=(0,))
     node.feed.watched_by("b", wants=True)
     node.peers.sent.clear()
     node.feed.changed(0, 3, [(b"k", b"mark")], whole=True)
@@ -222,8 +218,8 @@ def test_only_subscribed_peers_receive_changes(now: Now) -> None:
     assert not node.feed.active
 
 
-def test_dropping_changes_for_a_slow_peer_advances_the_generation(now: Now) -> None:
-    node = Node(now, led=(0,))
+def test_dropping_changes_for_a_slow_peer_advances_the_generation(time: ManualTime) -> None:
+    node = Node(time, led=(0,))
     node.feed.watched_by("b", wants=True)
     node.peers.sent.clear()
     node.peers.waiting = PEER_BYTES_MAX + 1
@@ -235,16 +231,16 @@ def test_dropping_changes_for_a_slow_peer_advances_the_generation(now: Now) -> N
     assert node.peers.sent == [("b", (CHANGED, 0, 3, 1, False, []))]
 
 
-def test_resubscribing_advances_the_generation(now: Now) -> None:
+def test_resubscribing_advances_the_generation(time: ManualTime) -> None:
     """A link does not order subscriptions and changes across shards, so the subscriber may not see the gap."""
-    leader = Node(now, led=(0,))
+    leader = Node(time, led=(0,))
     for wants in (True, False, True):
         leader.feed.watched_by("a", wants=wants)
     assert leader.peers.sent == [("a", (CHANGED, 0, 3, generation, False, [])) for generation in (0, 1)]
 
 
-def test_the_feed_is_ready_once_every_shard_has_reported(now: Now) -> None:
-    node, ready = Node(now), []
+def test_the_feed_is_ready_once_every_shard_has_reported(time: ManualTime) -> None:
+    node, ready = Node(time), []
     assert not node.feed.begin()
     node.feed.when_ready(lambda: ready.append(1))
     node.receive_changes("a", 0, 1)
@@ -254,30 +250,30 @@ def test_the_feed_is_ready_once_every_shard_has_reported(now: Now) -> None:
     assert node.feed.begin()
 
 
-def test_waiting_for_the_feed_times_out_without_a_leader(now: Now) -> None:
-    node, ready = Node(now), []
+def test_waiting_for_the_feed_times_out_without_a_leader(time: ManualTime) -> None:
+    node, ready = Node(time), []
     assert not node.feed.begin()
     node.feed.when_ready(lambda: ready.append(1))
     node.feed.tick()
     assert not ready
-    now.at += READY_S
+    time.advance(READY_S)
     node.feed.tick()
     assert ready == [1]
 
 
-def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(now: Now) -> None:
-    node = Node(now)
+def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(time: ManualTime) -> None:
+    node = Node(time)
     wants: list[bool] = []
     node.feed.wants_changed = lambda: wants.append(node.feed.caches)
     node.start_feed("a", "b")
     client = node.client()
-    now.at += LINGER_S * 2
+    time.advance(LINGER_S * 2)
     node.feed.tick()
     node.tracking.turn_off(client.connection)
-    now.at += LINGER_S * 0.9
+    time.advance(LINGER_S * 0.9)
     node.feed.tick()
     assert wants == [True]
-    now.at += LINGER_S * 0.2
+    time.advance(LINGER_S * 0.2)
     node.feed.tick()
     assert wants == [True, False]
 
@@ -291,16 +287,16 @@ def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(now: Now) ->
         [57, 0],
     ],
 )
-def test_a_malformed_message_breaks_the_link(now: Now, message: list[Any]) -> None:
+def test_a_malformed_message_breaks_the_link(time: ManualTime, message: list[Any]) -> None:
     with pytest.raises(BadMessage):
-        Node(now).messages.receive("a", message)
+        Node(time).messages.receive("a", message)
 
 
 # --- invalidations
 
 
-def test_noloop_skips_the_clients_own_writes_and_keeps_tracking_the_key(now: Now) -> None:
-    node = Node(now)
+def test_noloop_skips_the_clients_own_writes_and_keeps_tracking_the_key(time: ManualTime) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     quiet, other = node.client(noloop=True), node.client()
     key = node.key[0]
@@ -313,8 +309,8 @@ def test_noloop_skips_the_clients_own_writes_and_keeps_tracking_the_key(now: Now
     assert node.tracking.items == 0
 
 
-def test_bcast_groups_keys_by_prefix_and_omits_own_writes(now: Now) -> None:
-    node = Node(now)
+def test_bcast_groups_keys_by_prefix_and_omits_own_writes(time: ManualTime) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     client = node.client(bcast=True, noloop=True, prefixes=[b"a:", b"bb"])
     mark = client.mark
@@ -330,8 +326,8 @@ def test_bcast_groups_keys_by_prefix_and_omits_own_writes(now: Now) -> None:
     assert node.tracking.prefixes_count() == 0
 
 
-def test_a_flush_of_all_shards_sends_one_invalidation(now: Now) -> None:
-    node = Node(now)
+def test_a_flush_of_all_shards_sends_one_invalidation(time: ManualTime) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     client, idle = node.client(), node.client()
     node.tracking.remember(client, node.key)
@@ -341,8 +337,8 @@ def test_a_flush_of_all_shards_sends_one_invalidation(now: Now) -> None:
     assert (node.tracking.keys_count(), node.tracking.items) == (0, 0)
 
 
-def test_the_oldest_keys_are_invalidated_when_the_table_is_full(now: Now) -> None:
-    node = Node(now)
+def test_the_oldest_keys_are_invalidated_when_the_table_is_full(time: ManualTime) -> None:
+    node = Node(time)
     node.start_feed("a", "b")
     client = node.client()
     node.tracking.keys_max = 2
@@ -353,8 +349,8 @@ def test_the_oldest_keys_are_invalidated_when_the_table_is_full(now: Now) -> Non
     assert node.tracking.keys_count() == 2
 
 
-def test_optin_and_optout_follow_client_caching(now: Now) -> None:
-    node = Node(now)
+def test_optin_and_optout_follow_client_caching(time: ManualTime) -> None:
+    node = Node(time)
     opt_in, opt_out = node.client(optin=True), node.client(optout=True)
     for tracker in (opt_in, opt_out):
         node.tracking.remember(tracker, [node.key[0]])
@@ -369,8 +365,8 @@ def test_optin_and_optout_follow_client_caching(now: Now) -> None:
     assert invalidations == [opt_out.connection, opt_in.connection]
 
 
-def test_redirect_sends_invalidations_to_another_connection(now: Now) -> None:
-    node = Node(now)
+def test_redirect_sends_invalidations_to_another_connection(time: ManualTime) -> None:
+    node = Node(time)
     target = node.client(protocol=2)
     node.tracking.turn_off(target.connection)
     client = node.client(protocol=2, redirect=target.connection.session.id)
@@ -391,9 +387,9 @@ def test_redirect_sends_invalidations_to_another_connection(now: Now) -> None:
     assert client.broken
 
 
-def test_with_redirect_every_gap_sends_a_full_invalidation(now: Now) -> None:
+def test_with_redirect_every_gap_sends_a_full_invalidation(time: ManualTime) -> None:
     """With REDIRECT a reply may arrive after a full invalidation on the other connection, so it must be repeated."""
-    node = Node(now)
+    node = Node(time)
     node.start_feed("a", "b")
     target = node.client()
     client = node.client(redirect=target.connection.session.id)

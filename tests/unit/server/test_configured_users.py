@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,9 @@ from respkv.node.reset_users import REQUEST_FILE, ResetRequests, Result
 from respkv.reply import RespError
 from respkv.server.auth.access import Access
 from respkv.shard.pipeline.admission import Restriction
-from tests.unit.server.test_shared_users import Node, Shard, run_loop
+from tests.support import virtual_time
+from tests.support.clock import stopped_clock
+from tests.unit.server.user_fakes import Node, Shard, run_loop
 
 LOCKED_OUT = SystemRecord(1, b"user app on >a\nuser default off\n")
 
@@ -41,7 +42,7 @@ LOCKED_OUT = SystemRecord(1, b"user app on >a\nuser default off\n")
     ],
 )
 def test_overridden_options(options: dict[str, Any], stored: str | None, overridden: dict[str, list[bytes]]) -> None:
-    access = Access(Live(Config(**options)), {})
+    access = Access(Live(Config(**options)), {}, stopped_clock())
     if stored is not None:
         access.take(SystemRecord(1, f"user {stored}\n".encode()))
     assert access.overridden() == overridden
@@ -50,7 +51,7 @@ def test_overridden_options(options: dict[str, Any], stored: str | None, overrid
 def test_an_acl_file_is_logged_once_each_time_that_it_starts_to_differ(tmp_path: Path) -> None:
     config = Config(aclfile=tmp_path / "users.acl")
     config.aclfile.write_text("user bob on\n")
-    access = Access(Live(config), {})
+    access = Access(Live(config), {}, stopped_clock())
     access.take(SystemRecord(1, b"user bob on\nuser eve on\n"))
     credentials = CredentialsLog(access, config)
     with capture_logs() as logs:
@@ -65,7 +66,7 @@ def test_an_acl_file_is_logged_once_each_time_that_it_starts_to_differ(tmp_path:
 
 def test_a_user_whose_line_was_deleted_is_logged_at_startup() -> None:
     config = Config(user=("bob on",))
-    access = Access(Live(config), {})
+    access = Access(Live(config), {}, stopped_clock())
     access.take(SystemRecord(1, b"user bob on\nuser eve on\n"))
     credentials = CredentialsLog(access, config)
     with capture_logs() as logs:
@@ -81,14 +82,14 @@ def polled(directory: Path, shard: Shard, **options: Any) -> Access:
         shard.record = LOCKED_OUT
         node = Node(directory, shard, **options)
         node.access.mark_known()
-        requests = ResetRequests(directory, node.access, node.shared_users)
+        requests = ResetRequests(directory, node.access, node.shared_users, stopped_clock())
         for _ in range(2):
             requests.poll()
             requests.poll()
-            await run_loop(40)
+            await run_loop()
         return node.access
 
-    return asyncio.run(scenario())
+    return virtual_time.run(scenario())
 
 
 def reset(directory: Path, shard: Shard, **options: Any) -> tuple[Result, Access]:

@@ -18,6 +18,7 @@ from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.reply import RespError
 from respkv.server.limits.disk_space import DiskSpaceMonitor, restriction_for
+from tests.support.fault_disk import FaultDisk
 from tests.support.one_shard import OneShard
 
 HEADROOM = 256 << 20
@@ -33,13 +34,6 @@ class Shard:
     def refuse(self, resource: str, refusal: Any) -> None:
         assert resource == "disk"
         self.restrictions.append(refusal)
-
-
-class FakeDisk(Disk):
-    free = 0
-
-    def free_bytes(self, directory: Path) -> int:
-        return self.free
 
 
 @pytest.mark.parametrize(
@@ -131,7 +125,7 @@ def test_these_tests_cover_every_write_that_adds_no_data() -> None:
 
 
 def test_low_space_and_recovery_are_each_logged_once(tmp_path: Path) -> None:
-    shard, disk = Shard(), FakeDisk()
+    shard, disk = Shard(), FaultDisk(free=0)
     shards: Any = [shard, shard]
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
     with capture_logs() as logs:
@@ -160,7 +154,7 @@ def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) 
     shards[-1].machine = None
     for shard, engine in zip(shards, engines, strict=False):  # this node has no replica of the last shard
         shard.machine = SimpleNamespace(engine=engine)
-    disk = FakeDisk()
+    disk = FaultDisk(free=0)
     disk.free = HEADROOM
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
     headroom.poll()

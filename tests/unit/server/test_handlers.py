@@ -15,6 +15,7 @@ from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
+from tests.support.clock import stopped_clock
 
 
 def test_a_handler_receives_only_the_components_that_it_declares(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,8 +26,8 @@ def test_a_handler_receives_only_the_components_that_it_declares(monkeypatch: py
         return OK
 
     monkeypatch.setattr(handlers_module, "all_specs", list)
-    stats, flags, unused = Stats(), DebugFlags(), cast("Any", None)
-    handlers = Handlers(timekeeper := Timekeeper(stats))
+    stats, flags, unused = Stats(stopped_clock()), DebugFlags(), cast("Any", None)
+    handlers = Handlers(timekeeper := Timekeeper(stats, stopped_clock()))
     handlers.bind({Stats: stats, Timekeeper: timekeeper, DebugFlags: flags})
     call = Call(COMMANDS[b"DEBUG"], [], unused, unused, 0)
     assert handlers.invoke(handler, call) is OK
@@ -35,4 +36,4 @@ def test_a_handler_receives_only_the_components_that_it_declares(monkeypatch: py
 
 def test_a_missing_component_is_reported_at_startup() -> None:
     with pytest.raises(TypeError, match=r"needs .* pass an instance to Handlers\.bind"):
-        Handlers(Timekeeper(Stats())).bind({})
+        Handlers(Timekeeper(Stats(stopped_clock()), stopped_clock())).bind({})

@@ -13,11 +13,11 @@ from respkv import errors
 from respkv.cluster import topology
 from respkv.cluster.map import Change, ClusterMap
 from respkv.config import Config
-from respkv.raft.clock import Clock
 from respkv.raft.configuration import Configuration
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import GRACE_TIMEOUTS, Readiness
 from respkv.shard.pipeline.batcher import finish
+from tests.support.clock import ManualTime
 
 GRACE_S = GRACE_TIMEOUTS * Config.election_timeout_ms / 1000
 
@@ -25,9 +25,8 @@ GRACE_S = GRACE_TIMEOUTS * Config.election_timeout_ms / 1000
 class Node:
     """Node n1, which follows n2 in a shard of `replicas`."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
-        self.now = 1000.0
-        monkeypatch.setattr(Clock, "now", lambda: self.now)
+    def __init__(self, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
+        self.time = ManualTime()
         self.links = set(replicas) - {"n1"}
         self.access = SimpleNamespace(known=True)
         self.group: Any = None
@@ -40,7 +39,7 @@ class Node:
         self.reads: list[Any] = []
         self.handles = [self]
         fakes: Any = [topology.Shard(0, (0,), replicas)], self.handles, self.links, self.access
-        self.readiness = Readiness(Config(), *fakes)
+        self.readiness = Readiness(Config(), *fakes, self.time.clock)
         self.readiness.phase = None
 
     def leader(self) -> tuple[str, int] | None:
@@ -57,13 +56,13 @@ class Node:
         finish(caller)
 
     def problem_after(self, seconds: float) -> str | None:
-        self.now += seconds
+        self.time.advance(seconds)
         self.readiness.tick()
         return self.readiness.problem()
 
 
-def test_a_node_is_not_ready_while_it_starts_or_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch)
+def test_a_node_is_not_ready_while_it_starts_or_stops() -> None:
+    node = Node()
     node.group.leader_id = None
     assert node.problem_after(0) == "no contact with a leader of shard 0"
     node.group.leader_id, node.access.known = "n2", False
@@ -74,8 +73,8 @@ def test_a_node_is_not_ready_while_it_starts_or_stops(monkeypatch: pytest.Monkey
     assert node.problem_after(0) == "stopping"
 
 
-def test_a_follower_stays_ready_for_an_election_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch)
+def test_a_follower_stays_ready_for_an_election_and_no_longer() -> None:
+    node = Node()
     assert node.readiness.problem() is None  # this counts as evidence even without a tick
     node.group.elections.prevotes = (2, set())  # the leader is silent, although its link is up
     assert node.problem_after(GRACE_S / 2) is None
@@ -83,8 +82,8 @@ def test_a_follower_stays_ready_for_an_election_and_no_longer(monkeypatch: pytes
     assert node.reads == []
 
 
-def test_a_leader_without_links_to_a_majority_gets_no_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch)
+def test_a_leader_without_links_to_a_majority_gets_no_grace_period() -> None:
+    node = Node()
     node.group.leader, node.group.readable, node.group.leader_id = True, True, "n1"
     node.links.remove("n2")
     assert node.problem_after(0) is None
@@ -92,15 +91,15 @@ def test_a_leader_without_links_to_a_majority_gets_no_grace_period(monkeypatch: 
     assert node.problem_after(0) == "cut off from the majority of shard 0: reaches 1 of 3 replicas"
 
 
-def test_a_follower_needs_a_link_to_the_leader_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch, ("n1", "n2", "n3", "n4", "n5"))
+def test_a_follower_needs_a_link_to_the_leader_only() -> None:
+    node = Node(("n1", "n2", "n3", "n4", "n5"))
     node.links.intersection_update({"n2"})
     assert node.problem_after(0) is None
 
 
 @pytest.mark.parametrize("is_learner", [False, True])
-def test_a_node_without_a_vote_asks_the_leader(monkeypatch: pytest.MonkeyPatch, is_learner: bool) -> None:
-    node = Node(monkeypatch, ("n1" if is_learner else "n4", "n2", "n3"))
+def test_a_node_without_a_vote_asks_the_leader(is_learner: bool) -> None:
+    node = Node(("n1" if is_learner else "n4", "n2", "n3"))
     if is_learner:
         assert node.problem_after(0) is None
         node.group.votes = False
@@ -112,9 +111,9 @@ def test_a_node_without_a_vote_asks_the_leader(monkeypatch: pytest.MonkeyPatch, 
     assert node.problem_after(0) is not None
 
 
-def test_a_node_that_starts_without_its_data_is_ready_once_it_votes_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_starts_without_its_data_is_ready_once_it_votes_again() -> None:
     refilling = "starting: the replica of shard 0 is being refilled"
-    node = Node(monkeypatch)
+    node = Node()
     group, node.group = node.group, None
     node.problem_after(0)
     node.answer(0)
@@ -127,14 +126,14 @@ def test_a_node_that_starts_without_its_data_is_ready_once_it_votes_again(monkey
     assert node.problem_after(0) is None
 
 
-def test_a_node_is_ready_while_it_copies_a_shard_that_has_one_voter(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch)
+def test_a_node_is_ready_while_it_copies_a_shard_that_has_one_voter() -> None:
+    node = Node()
     node.group.is_voter, node.group.configuration = False, Configuration.of(("n2",))
     assert node.problem_after(0) is None
 
 
-def test_a_node_that_starts_while_a_change_adds_its_replica_is_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch)
+def test_a_node_that_starts_while_a_change_adds_its_replica_is_ready() -> None:
+    node = Node()
     node.group.is_voter, node.group.configuration = False, Configuration.of(("n2", "n3"))
     nodes = [topology.Node(name, name, 1, 2, 3) for name in ("n1", "n2", "n3")]
     cluster_map = ClusterMap.initial(topology.Topology.build(nodes, 1, 3))
@@ -145,9 +144,9 @@ def test_a_node_that_starts_while_a_change_adds_its_replica_is_ready(monkeypatch
     assert node.problem_after(0) is None
 
 
-def test_a_shard_without_slots_does_not_affect_readiness(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch)
-    node.handles.append(Node(monkeypatch, ("n4",)))
+def test_a_shard_without_slots_does_not_affect_readiness() -> None:
+    node = Node()
+    node.handles.append(Node(("n4",)))
     founding = topology.Topology.build([topology.Node(name, name, 1, 2, 3) for name in ("n1", "n2", "n3")], 1, 3)
     grown = founding.with_new_shard("n4")
     node.readiness.follow(ClusterMap.initial(grown))
@@ -156,8 +155,8 @@ def test_a_shard_without_slots_does_not_affect_readiness(monkeypatch: pytest.Mon
     assert "no contact with a leader of shard 1" in str(node.problem_after(0))
 
 
-def test_a_new_guess_of_the_leader_does_not_make_a_node_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(monkeypatch, ("n2", "n3", "n4"))
+def test_a_new_guess_of_the_leader_does_not_make_a_node_ready() -> None:
+    node = Node(("n2", "n3", "n4"))
     node.problem_after(0)
     node.answer(0)
     node.links.intersection_update({"n3"})
@@ -166,10 +165,9 @@ def test_a_new_guess_of_the_leader_does_not_make_a_node_ready(monkeypatch: pytes
     assert node.problem_after(0) is not None
 
 
-def test_a_blocked_event_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probes, "LOOP_TIMEOUT_S", 0.01)
+def test_a_blocked_event_loop_is_not_alive() -> None:
     loop, statuses = asyncio.new_event_loop(), []
-    app: Any = probes.with_probes(lambda *_: [], loop, Node(monkeypatch).readiness)
+    app: Any = probes.with_probes(lambda *_: [], loop, Node().readiness, timeout_s=0.01)
     body = app({"PATH_INFO": "/healthz", "REQUEST_METHOD": "GET"}, lambda status, _: statuses.append(status))
     loop.close()
     assert statuses == ["503 Service Unavailable"]

@@ -8,22 +8,20 @@ from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from respkv import errors
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.commands.core.table import COMMANDS, Growth
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.raft.clock import Clock
 from respkv.reply import OK, RespError
 from respkv.resp.limits import Limits
-from respkv.server import server as server_module
 from respkv.server.clients.batches import CrossClientBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY
 from respkv.server.clients.reply_queue import PushedMessages
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.slow_path import MONITORED
-from respkv.server.dispatch import batched as batched_module
 from respkv.server.dispatch.batched import BatchedRoute
 from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.limits.fairness import FOREVER, TimeSlices
@@ -32,8 +30,11 @@ from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
 from respkv.shard.pipeline.batcher import Batcher, DiscardingCaller
+from respkv.shard.protocol.large_values import LARGE_BYTES
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
+from respkv.system.clock import Clock
+from tests.support.clock import ManualTime
 
 
 def command(*args: bytes) -> bytes:
@@ -97,14 +98,16 @@ class Writer(ReplyWriter):
 class World:
     """A runner with shards that divide the slots evenly. `ran` records what was passed to `Connection.submit`."""
 
-    def __init__(self, shards: int = 2) -> None:
+    def __init__(self, shards: int = 2, clock: Clock | None = None) -> None:
+        self.time = ManualTime()
+        clock = clock or self.time.clock
         self.handles: list[Any] = [Shard() for _ in range(shards)]
         numbered = [SimpleNamespace(id=shard) for shard in range(shards)]
         slots = [slot * shards // SLOTS for slot in range(SLOTS)]
         topology: Any = SimpleNamespace(nodes=(), slots=slots, live_shards=numbered, owning_shards=numbered)
         self.router = SlotRouter(topology, "n1", self.handles, (), Mock())
-        self.stats = Stats()
-        self.timekeeper = Timekeeper(self.stats)
+        self.stats = Stats(clock)
+        self.timekeeper = Timekeeper(self.stats, clock)
         self.timekeeper.configure(cast("Any", SimpleNamespace(
             slowlog_slower_than_us=10_000, slowlog_length_max=9, latency_monitor_threshold_ms=0, latency_tracking=True,
         )))  # fmt: skip
@@ -233,16 +236,15 @@ def test_an_exception_affects_only_the_client_that_caused_it(world: World) -> No
     assert world.shard(b"a").keys + world.shard(b"b").keys == [b"a", b"b"]
 
 
-def test_an_exception_is_logged_and_disconnects_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_is_logged_and_disconnects_the_client() -> None:
     aborted: list[bool] = []
-    logged: list[tuple[str, Any]] = []
-    monkeypatch.setattr(
-        server_module, "log", SimpleNamespace(error=lambda event, **fields: logged.append((event, fields)))
-    )
     session, error = SimpleNamespace(id=7, address="1.2.3.4:5"), RuntimeError("a fault")
-    drop_connection(cast("Any", SimpleNamespace(session=session, abort=lambda: aborted.append(True))), error)
+    with capture_logs() as logs:
+        drop_connection(cast("Any", SimpleNamespace(session=session, abort=lambda: aborted.append(True))), error)
     assert aborted == [True]
-    assert logged == [("connection_failed", {"client": 7, "address": "1.2.3.4:5", "exc_info": error})]
+    assert logs == [
+        {"event": "connection_failed", "log_level": "error", "client": 7, "address": "1.2.3.4:5", "exc_info": error}
+    ]
 
 
 # -- reads
@@ -315,7 +317,7 @@ def test_a_read_that_cannot_be_answered_immediately_leaves_the_batched_route(
     found = {"corruption": Damaged(cast("Any", "f"), 0, ""), "needs log": False if name == b"GET" else ReadNeedsLog()}
     shard.stored[key] = found.get(what, b"1")
     if what == "no lease":
-        shard.lease.lease_until = Clock.now() - 1
+        shard.lease.lease_until = world.time.now - 1
     elif what == "slow path":
         client.set_slow_path(MONITORED, on=True)
     elif what == "paused":
@@ -332,15 +334,12 @@ def test_a_read_that_cannot_be_answered_immediately_leaves_the_batched_route(
     assert (world.stats.hits, world.stats.misses, world.stats.commands) == (0, 0, len(world.ran))
 
 
-def test_slow_reads_enter_the_slow_log(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 100.0
-    monkeypatch.setattr(Clock, "now", lambda: now)
+def test_slow_reads_enter_the_slow_log(world: World) -> None:
     client, other = world.client(), world.client()
 
     class Slow(dict[bytes, bytes]):
         def get(self, key: bytes, default: Any = None) -> Any:
-            nonlocal now
-            now += 0.5
+            world.time.advance(0.5)
             return b"1"
 
     world.shard(b"a").stored = Slow()
@@ -519,11 +518,10 @@ def test_each_command_is_looked_up_once_and_counted_once(world: World, lines: st
     assert all(args[0].isupper() for each in runs for args in getattr(each, "commands", ()))
 
 
-def test_a_large_value_in_a_pipeline_is_submitted_as_a_plain_set(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batched_module, "LARGE_BYTES", 5)
+def test_a_large_value_in_a_pipeline_is_submitted_as_a_plain_set(world: World) -> None:
     client = world.client()
-    sets = [[b"SET", b"a", value] for value in (b"short", b"1", b"longer", b"2")]
-    assert run(world, client, *sets, [b"INCR", b"a"]) == []
+    sets = [[b"SET", b"a", value] for value in (bytes(LARGE_BYTES), b"1", bytes(LARGE_BYTES + 1), b"2")]
+    assert world.runner.execute_segment(client, [*sets, [b"INCR", b"a"]], 2 * LARGE_BYTES + 100, FOREVER) == []
     batch = world.shard(b"a").seal()
     assert [type(found).__name__ for found in batch.runs] == ["Puts", "Ops"]
     assert batch.runs[0].keys == [b"a"] * 3
@@ -550,10 +548,10 @@ def test_a_pipeline_of_sets_is_submitted_as_columns(world: World) -> None:
     )
 
 
-def test_the_rest_of_a_pipeline_waits_when_the_time_slice_ends(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_rest_of_a_pipeline_waits_when_the_time_slice_ends() -> None:
     ticks = iter(range(100))
-    monkeypatch.setattr(Clock, "now", lambda: next(ticks) * COSTLY_S)
+    world = World(clock=Clock(lambda: next(ticks) * COSTLY_S, lambda: 0.0))
     client = world.client()
     commands = [[b"STRLEN", b"a"] for _ in range(3)]
-    assert world.runner.execute_segment(client, commands, 100, 3.5 * COSTLY_S) == commands[2:]
+    assert world.runner.execute_segment(client, commands, 100, (next(ticks) + 3.5) * COSTLY_S) == commands[2:]
     assert client.replies() == b":1\r\n" * 2

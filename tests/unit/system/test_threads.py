@@ -7,41 +7,30 @@ import errno
 import os
 import threading
 from collections.abc import Callable, Iterator
-from itertools import pairwise
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from respkv.fileio.disk import Disk
-from respkv.system import threads
-from respkv.system.threads import BACKOFF_FACTOR, FAST_SYNC_S, SAMPLES, STALL_S, Syncer, Worker
+from respkv.system.threads import BACKOFF_FACTOR, FAST_SYNC_S, SAMPLES, SLICE_PAUSE_S, STALL_S, Syncer, Worker
+from tests.support.clock import ManualTime, stopped_clock
+from tests.support.loop import until
+from tests.support.virtual_time import on_virtual_time
 
 Outcomes = list[tuple[int, BaseException | None]]
 Body = Callable[[Syncer], object]
 
 
-class RecordingDisk(Disk):
-    """Records the descriptors that are synced."""
-
-    def __init__(self) -> None:
-        self.synced: list[int] = []
-
-    def sync(self, fd: int) -> None:
-        self.synced.append(fd)
-
-
-def with_syncer(body: Body, is_done: Callable[[Outcomes], bool], disk: Disk | None = None) -> Outcomes:
+def with_syncer(body: Body, is_done: Callable[[Outcomes], bool], sync: Callable[[int], None]) -> Outcomes:
     """Runs `body(syncer)` on a loop until `is_done(outcomes)`."""
 
     async def run() -> Outcomes:
         outcomes: Outcomes = []
-        sync = (disk or Disk()).sync
-        syncer = Syncer(asyncio.get_running_loop(), lambda *outcome: outcomes.append(outcome), sync)
+        syncer = Syncer(
+            asyncio.get_running_loop(), lambda *outcome: outcomes.append(outcome), sync, clock=stopped_clock()
+        )
         body(syncer)
-        async with asyncio.timeout(20):
-            while not is_done(outcomes):  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(0.001)
+        await until(lambda: is_done(outcomes))
         syncer.stop()
         return outcomes
 
@@ -56,24 +45,23 @@ def descriptor(tmp_path: Path) -> int:
 
 
 def test_a_request_completes_once(descriptor: int) -> None:
-    disk = RecordingDisk()
-    assert with_syncer(lambda syncer: syncer.request((descriptor,), 7), bool, disk) == [(7, None)]
-    assert disk.synced == [descriptor]
+    synced: list[int] = []
+    assert with_syncer(lambda syncer: syncer.request((descriptor,), 7), bool, synced.append) == [(7, None)]
+    assert synced == [descriptor]
 
 
 def test_queued_requests_are_coalesced_into_the_newest(descriptor: int) -> None:
     all_requested = threading.Event()
 
-    class BlockedDisk(Disk):
-        def sync(self, fd: int) -> None:
-            assert all_requested.wait(60)
+    def sync(_descriptor: int) -> None:
+        assert all_requested.wait(60)
 
     def ask(syncer: Syncer) -> None:
         for sequence in range(1, 101):
             syncer.request((descriptor, descriptor), sequence)
         all_requested.set()
 
-    outcomes = with_syncer(ask, lambda outcomes: bool(outcomes) and outcomes[-1][0] == 100, BlockedDisk())
+    outcomes = with_syncer(ask, lambda outcomes: bool(outcomes) and outcomes[-1][0] == 100, sync)
     sequences = [sequence for sequence, _ in outcomes]
     assert sequences == sorted(set(sequences))
     assert len(sequences) <= 2
@@ -82,7 +70,7 @@ def test_queued_requests_are_coalesced_into_the_newest(descriptor: int) -> None:
 
 def test_a_sync_error_is_delivered(descriptor: int) -> None:
     reader, writer = os.pipe()  # a pipe cannot be synced
-    outcomes = with_syncer(lambda syncer: syncer.request((descriptor, writer), 3), bool)
+    outcomes = with_syncer(lambda syncer: syncer.request((descriptor, writer), 3), bool, Disk().sync)
     ((sequence, error),) = outcomes
     assert sequence == 3
     assert isinstance(error, OSError)
@@ -92,16 +80,16 @@ def test_a_sync_error_is_delivered(descriptor: int) -> None:
 
 
 def test_stop_completes_pending_requests(descriptor: int) -> None:
-    disk = RecordingDisk()
+    synced: list[int] = []
 
     async def run() -> None:
-        syncer = Syncer(asyncio.get_running_loop(), lambda *_: None, disk.sync)
+        syncer = Syncer(asyncio.get_running_loop(), lambda *_: None, synced.append, clock=stopped_clock())
         for sequence in range(20):
             syncer.request((descriptor,), sequence)
         syncer.stop()
 
     asyncio.run(run())
-    assert disk.synced
+    assert synced
 
 
 class TimedDisk:
@@ -113,18 +101,12 @@ class TimedDisk:
         self.threads: list[threading.Thread] = []
         self.unblocked = threading.Event()
         self.unblocked.set()
-        self._now = 0.0
-
-    def monotonic(self) -> float:
-        return self._now
-
-    def advance(self, seconds: float) -> None:
-        self._now += seconds
+        self.time = ManualTime(0.0)
 
     def sync(self, _descriptor: int) -> None:
         self.threads.append(threading.current_thread())
         assert self.unblocked.wait(20)
-        self._now += self.seconds
+        self.time.advance(self.seconds)
         if self.error is not None:
             raise self.error
 
@@ -137,10 +119,13 @@ class SyncDriver:
         self.durations_s: list[float] = []
         self.disk = disk
         self.loop = asyncio.new_event_loop()
-        self.syncer = Syncer(
-            self.loop, lambda *outcome: self.outcomes.append(outcome), disk.sync, self.durations_s.append
-        )
+        self.syncer = Syncer(self.loop, self._done, disk.sync, self.durations_s.append, clock=disk.time.clock)
         self._sequence = 0
+        self._has_outcome = asyncio.Event()
+
+    def _done(self, sequence: int, error: BaseException | None) -> None:
+        self.outcomes.append((sequence, error))
+        self._has_outcome.set()
 
     def sync(self) -> bool:
         """Requests one sync and waits for it. Returns whether it ran on the loop."""
@@ -155,11 +140,9 @@ class SyncDriver:
 
     def wait(self) -> None:
         """Waits until the newest request has completed."""
-        for _ in range(2000):
-            if self.outcomes and self.outcomes[-1][0] == self._sequence:
-                return
-            self.loop.run_until_complete(asyncio.sleep(0.005))
-        raise AssertionError("no outcome")
+        while not self.outcomes or self.outcomes[-1][0] != self._sequence:
+            self._has_outcome.clear()
+            self.loop.run_until_complete(asyncio.wait_for(self._has_outcome.wait(), 60))
 
     def warm_up(self) -> None:
         while not self.sync():
@@ -167,10 +150,8 @@ class SyncDriver:
 
 
 @pytest.fixture
-def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncDriver]:
-    disk = TimedDisk()
-    monkeypatch.setattr(threads, "time", SimpleNamespace(monotonic=disk.monotonic))
-    driver = SyncDriver(disk)
+def driver() -> Iterator[SyncDriver]:
+    driver = SyncDriver(TimedDisk())
     yield driver
     driver.syncer.stop()
     driver.loop.close()
@@ -206,7 +187,7 @@ def test_a_long_stall_causes_a_long_backoff(driver: SyncDriver) -> None:
     assert driver.sync()
     driver.disk.seconds = FAST_SYNC_S / 2
     assert not any(driver.sync() for _ in range(2 * SAMPLES))
-    driver.disk.advance(BACKOFF_FACTOR * 0.05)
+    driver.disk.time.advance(BACKOFF_FACTOR * 0.05)
     assert [driver.sync() for _ in range(SAMPLES + 1)] == [False] * SAMPLES + [True]
 
 
@@ -233,34 +214,20 @@ def test_an_error_from_a_sync_on_the_loop_is_delivered(driver: SyncDriver) -> No
     assert driver.outcomes[-1] == (driver._sequence, driver.disk.error)
 
 
-def test_concurrent_background_tasks_pause_between_any_two_slices(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    asleep, events, sleep = 0, [], asyncio.sleep
+@on_virtual_time
+async def test_concurrent_background_tasks_pause_between_any_two_slices() -> None:
+    loop, pauses_before = asyncio.get_running_loop(), []
+    worker = Worker(loop, "test")
 
-    async def slept(seconds: float) -> None:
-        nonlocal asleep
-        asleep += 1
-        assert asleep == 1
-        events.append("pause")
-        await sleep(0)
-        asleep -= 1
-
-    async def background(worker: Worker, name: str) -> None:
+    async def background() -> None:
         for _ in range(5):
-            events.append(name)
+            pauses_before.append(loop.time() / SLICE_PAUSE_S)
             await worker.pause()
 
-    async def run() -> None:
-        worker = Worker(asyncio.get_running_loop(), "test")
-        await asyncio.gather(*(background(worker, name) for name in "abc"))
-        worker.stop()
-
-    monkeypatch.setattr(asyncio, "sleep", slept)
-    asyncio.run(run())
-    assert sorted(events) == sorted([*"abc" * 5, *["pause"] * 15])
-    settled = events[events.index("a", 1) :]  # each has had its first slice
-    assert all("pause" in two for two in pairwise(settled)), events
+    await asyncio.gather(background(), background(), background())
+    worker.stop()
+    assert pauses_before == pytest.approx([0, 0, 0, *range(1, 13)])  # each task starts with a slice
+    assert loop.time() == pytest.approx(15 * SLICE_PAUSE_S)
 
 
 def test_a_slow_job_delays_no_other_job() -> None:

@@ -1,0 +1,79 @@
+"""A node that replicates its ACL users through a fake shard 0. Use it on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from respkv.config import Config
+from respkv.config.live import Live
+from respkv.keyspace.system import SystemRecord
+from respkv.reply import OK, Reply
+from respkv.server.auth.access import Access
+from respkv.server.auth.users import SharedUsers
+from respkv.shard.pipeline.admission import Restriction
+from tests.support.clock import LONG_S, stopped_clock
+from tests.support.fault_disk import FaultDisk
+
+
+class Shard:
+    """A fake shard 0 that applies proposals one at a time, as its log would."""
+
+    def __init__(self) -> None:
+        self.record = SystemRecord(0, b"")
+        self.restriction: Restriction | None = None
+        self.timeout_s = LONG_S
+        self.competing: list[bytes] = []
+        """The records that other nodes write just before each of the next proposals."""
+
+    def write(self, caller: Any, token: int, args: list[bytes]) -> None:
+        if self.competing:
+            self.record = SystemRecord(self.record.version + 1, self.competing.pop(0))
+        _, _, known, version, content = args
+        reply: Reply = [*self.record]
+        if int(known) == self.record.version < int(version):
+            self.record = SystemRecord(int(version), content)
+            reply = self.record.version
+        asyncio.get_running_loop().call_soon(caller.put, token, reply)
+        asyncio.get_running_loop().call_soon(caller.done)
+
+
+class OneWorker:
+    def __init__(self) -> None:
+        self.free = asyncio.Event()
+        self.free.set()
+
+    async def run(self, job: Callable[[], None]) -> None:
+        await self.free.wait()
+        job()
+
+
+class Node:
+    """A node without a replica of shard 0."""
+
+    def __init__(self, directory: Path, shard: Shard, peers: tuple[str, ...] = (), **options: Any) -> None:
+        self.sent: list[tuple[str, Any]] = []
+        self.links = SimpleNamespace(links=dict.fromkeys(peers), send=self._send)
+        self.access = Access(Live(Config(**options)), {}, stopped_clock())
+        self.worker = OneWorker()
+        self.file = directory / "users"
+        arguments: Any = (self.access, shard, None, self.links, self.file, self.worker, FaultDisk())
+        self.shared_users = SharedUsers(*arguments)
+        self.shared_users.start()
+
+    def _send(self, peer: str, message: Any) -> bool:
+        self.sent.append((peer, list(message)))
+        return True
+
+    def add(self, name: bytes) -> list[Reply]:
+        answers: list[Reply] = []
+        self.shared_users.change(lambda users: (users.with_rules(name, [], every_channel=False), OK), answers.append)
+        return answers
+
+
+async def run_loop() -> None:
+    """Runs everything that is ready. No timeout passes."""
+    await asyncio.sleep(0.001)
