@@ -66,9 +66,9 @@ from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.shard.replica.snapshots import RateLimit
-from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.system.clock import Clock
 from respkv.system.threads import Worker
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import Tunables
 
 TICK_S: Final = 0.025
 SLOW_TICK_EVERY: Final = 4  # Raft runs on every tick, everything else on every fourth
@@ -131,8 +131,8 @@ class DataDirectory:
         disk: Disk,
         joined: ClusterMap | None = None,
         *,
-        clock: Clock = SYSTEM_CLOCK,
-        tunables: Tunables = DEFAULT_TUNABLES,
+        clock: Clock,
+        tunables: Tunables,
     ) -> DataDirectory:
         """Opens `config.dir`, creating it if necessary.
 

@@ -38,7 +38,6 @@ import structlog
 
 from respkv.cluster.admission import rejection_reason
 from respkv.cluster.frames import Message
-from respkv.cluster.link import DEAD_AFTER_S
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.messages import ACKNOWLEDGED, DUPLICATE, MAP, STATUS, Status, decode_map, decode_payload
@@ -48,11 +47,13 @@ from respkv.node.claims import Claim
 from respkv.node.manifest import WrongDirectory
 from respkv.node.vetting import Vetting
 from respkv.system.clock import Clock
+from respkv.tunables import DEFAULT_TUNABLES
 
 log = structlog.get_logger()
 
 GRACE_S: Final = 10.0  # longer than a graceful shutdown
-DUPLICATE_S: Final = 2 * DEAD_AFTER_S  # by then, peers have closed their links to a predecessor that lost power
+DUPLICATE_S: Final = 2 * DEFAULT_TUNABLES.link_dead_after_s
+"""By then, peers have closed their links to a predecessor that lost power."""
 
 
 class Links(Protocol):

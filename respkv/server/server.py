@@ -236,6 +236,7 @@ class Server:
             Stats: self.stats,
             Timekeeper: self.timekeeper,
             Tracking: self.tracking,
+            Tunables: self._tunables,
             Verifier: self.verifier,
         }
 

@@ -24,6 +24,7 @@ from respkv.config.values import HOST, NODE_ID, Parser
 from respkv.reply import Reply, RespError
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.membership.changes import Changes
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -43,7 +44,7 @@ _WORD_BYTES_MAX = 255
     complexity="O(N * M) for N nodes and M shards",
     syntax="[mode: PLAN | CONFIRM token] request [argument...]",
 )
-def cluster_change(call: Call, changes: Changes) -> Reply | Later:
+def cluster_change(call: Call, changes: Changes, tunables: Tunables) -> Reply | Later:
     args = call.args[2:]
     if len(args) > _WORDS_MAX or any(len(word) > _WORD_BYTES_MAX for word in args):
         raise errors.bad_subcommand_syntax(*call.args[:2])
@@ -51,12 +52,12 @@ def cluster_change(call: Call, changes: Changes) -> Reply | Later:
     if mode == b"STATUS" and len(args) == 1:
         return msgspec.json.encode(changes.status())
     if mode == b"PLAN":
-        request = _request(call, args[1:])
+        request = _request(call, args[1:], tunables.migration_slots_max)
         answer = call.later_exclusive()
         changes.plan(request, lambda outcome: answer(_reply(outcome)))
         return LATER
     words = args[2:] if mode == b"CONFIRM" else args
-    request = _request(call, words)
+    request = _request(call, words, tunables.migration_slots_max)
     token = args[1].decode(errors="replace") if mode == b"CONFIRM" else None
     event = log.bind(
         request=b" ".join(words).decode(errors="backslashreplace"),
@@ -80,7 +81,7 @@ def _reply(outcome: Decision | RespError) -> Reply:
     return outcome if isinstance(outcome, RespError) else msgspec.json.encode(outcome.plan)
 
 
-def _request(call: Call, words: list[bytes]) -> Request:
+def _request(call: Call, words: list[bytes], slots_max: int) -> Request:
     """Parses a change request, such as `REMOVE node`, into a function that plans it. Raises RespError if invalid."""
     match [word.upper() for word in words[:1]] + words[1:]:
         case [b"REMOVE", node]:
@@ -94,11 +95,11 @@ def _request(call: Call, words: list[bytes]) -> Request:
         case [b"MOVE", shard, source, target]:
             return partial(planner.move, shard=integer(shard), source=_id(source), target=_id(target))
         case [b"ADD-SHARD", shard]:
-            return partial(shard_planner.add, shard=integer(shard))
+            return partial(shard_planner.add, shard=integer(shard), slots_max=slots_max)
         case [b"REMOVE-SHARD", shard]:
-            return partial(shard_planner.remove, shard=integer(shard))
+            return partial(shard_planner.remove, shard=integer(shard), slots_max=slots_max)
         case [b"REBALANCE"]:
-            return shard_planner.rebalance
+            return partial(shard_planner.rebalance, slots_max=slots_max)
         case [b"CANCEL", *rest] if [word.upper() for word in rest] in ([], [b"ROLLBACK"]):
             return partial(planner.cancel, rolls_back=bool(rest))
         case [b"UPGRADE", *dead]:

@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from respkv.cluster.connector import REDIAL_MAX_S
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, load
 from respkv.node import standalone, startup
+from respkv.tunables import DEFAULT_TUNABLES
 
 ELSEWHERE = "192.0.2.1"  # reserved for documentation
 
@@ -50,3 +52,7 @@ def test_a_map_must_list_the_id_and_the_address(
     node, config = Node(name, host, port, port + 1000, port + 10000), configured(tmp_path, **flags)
     assert standalone.is_listed_in(map_with(node), config) == is_listed
     assert not standalone.is_listed_in(map_with(node, epoch=1), config)
+
+
+def test_the_wait_covers_two_redials_of_a_member() -> None:
+    assert DEFAULT_TUNABLES.wait_for_members_s >= 2 * (REDIAL_MAX_S + DEFAULT_TUNABLES.dial_head_start_s)
