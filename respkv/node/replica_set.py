@@ -108,6 +108,7 @@ class ReplicaSet:
         self._map = cluster_map
         self._journal = journal
         self._identity = identity
+        self._clock = clock
         self._make_handle = partial(
             ShardHandle, send=peers.send, wake=scheduler.schedule, clock=clock, tunables=tunables
         )
@@ -259,7 +260,7 @@ class ReplicaSet:
         if number in self._after_sync or number in self._deleting or not self._has_disk_space(number):
             return False
         if self._path(number).exists() and list_entries(self._path(number)):  # it belongs to a journal that was lost
-            quarantine_directory(self._path(number), self._config.disk_headroom_bytes, self._disk)
+            quarantine_directory(self._path(number), self._config.disk_headroom_bytes, self._disk, self._clock)
         return True
 
     def _has_disk_space(self, number: int) -> bool:

@@ -106,6 +106,7 @@ def test_logging_falls_back_to_stderr_while_the_log_file_cannot_be_reopened(
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.slow
 def test_every_event_name_is_snake_case() -> None:
     found = list(log_events())
     wrong = [event for event in found if not re.fullmatch("[a-z]+(_[a-z]+)*", event.name)]

@@ -159,7 +159,7 @@ def _discard(path: Path, shard: int, journal: Journal, identity: Identity, disk:
     lie beyond the end of the recovered log, so they are reset.
     """
     if path.exists():
-        quarantine_directory(path, _HEADROOM_BYTES, disk)
+        quarantine_directory(path, _HEADROOM_BYTES, disk, SYSTEM_CLOCK)
     if shard in journal.tombstones:
         journal.add(shard)
     if shard in journal.logs:

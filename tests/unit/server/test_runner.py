@@ -30,11 +30,13 @@ from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
 from respkv.shard.pipeline.batcher import Batcher, DiscardingCaller
-from respkv.shard.protocol.large_values import LARGE_BYTES
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
-from tests.support.clock import ManualTime
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import ManualTime, stopped_clock
+
+LARGE_BYTES = DEFAULT_TUNABLES.large_value_bytes
 
 
 def command(*args: bytes) -> bytes:
@@ -53,8 +55,9 @@ class Shard(Batcher):
     """Stands in for the handle of a shard that this node leads, and for its batcher and state machine."""
 
     def __init__(self) -> None:
-        super().__init__(lambda: 0.0, owner=self)
+        super().__init__(stopped_clock(), DEFAULT_TUNABLES, owner=self)
         self.batcher = self
+        self.tunables = DEFAULT_TUNABLES
         self.command_counts = [0, 0]
         self.lease = SimpleNamespace(lease_until=float("inf"))
         self.restriction: Any = None
@@ -523,10 +526,11 @@ def test_a_large_value_in_a_pipeline_is_submitted_as_a_plain_set(world: World) -
     sets = [[b"SET", b"a", value] for value in (bytes(LARGE_BYTES), b"1", bytes(LARGE_BYTES + 1), b"2")]
     assert world.runner.execute_segment(client, [*sets, [b"INCR", b"a"]], 2 * LARGE_BYTES + 100, FOREVER) == []
     batch = world.shard(b"a").seal()
-    assert [type(found).__name__ for found in batch.runs] == ["Puts", "Ops"]
-    assert batch.runs[0].keys == [b"a"] * 3
-    assert batch.runs[1].commands == [sets[3], [b"INCR", b"a"]]
+    assert [type(found).__name__ for found in batch.runs] == ["LargePut", "Puts", "LargePut", "Ops"]
+    assert [batch.runs[0].key, *batch.runs[1].keys, batch.runs[2].key] == [b"a"] * 3
+    assert batch.runs[3].commands == [sets[3], [b"INCR", b"a"]]
     batch.applied([OK, 3])
+    world.writer.flush_scheduled()  # so much in flight has paused the client
     assert client.replies() == b"+OK\r\n" * 4 + b":3\r\n"
 
 
