@@ -21,7 +21,7 @@ import msgspec
 from respkv.cluster.slots import as_ranges
 from respkv.keyspace.slots import SlotRecord, decode_slot_record, encode_slot_record, slot_of_stored
 from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, SLOT_RECORD_KEY, TIMERS_BUCKET, TYPE
-from respkv.raft.chunking import LAST, PIECE_BYTES, Body, ChunkedAppend, collect
+from respkv.raft.chunking import LAST, Body, ChunkedAppend, collect
 from respkv.raft.log import ShardLog
 from respkv.shard.protocol.cross_shard import Intent, decode_intent, encode_intent
 from respkv.shard.protocol.entry import Written, columns_of, decode_entry, encode_entry, is_entry, written
@@ -230,7 +230,7 @@ def rewrite_slots(path: Path, shard_log: ShardLog, rewrite: SlotRewrite, term: i
     with open_data(path) as engine:
         for writes in SlotState(engine, shard_log).entries(rewrite):
             command = encode_entry(engine.clock_ms, [], writes)
-            if len(command) > PIECE_BYTES:
-                ChunkedAppend(Body([len(command)], [command]), b"").finish(shard_log, term)
+            if len(command) > (chunk_bytes := engine.tunables.log_chunk_bytes):
+                ChunkedAppend(Body([len(command)], [command]), b"", chunk_bytes).finish(shard_log, term)
             else:
                 shard_log.add(command, shard_log.last_index + 1, term)
