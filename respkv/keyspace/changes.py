@@ -8,14 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
 
 from respkv.keyspace.chains import ChainBatch
 from respkv.storage.batch import EXPIRED, Patch, State
 from respkv.storage.record import Record
-
-WRITTEN_BYTES_MAX: Final = 1 << 30
-"""The approximate limit for the writes of one entry, which has to fit into one data file."""
 
 
 @dataclass(slots=True, eq=False)

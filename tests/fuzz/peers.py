@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import Any, Self
+from typing import Any
 
 from respkv.acl.user import User
 from respkv.cluster.codec import decode, encode
@@ -18,16 +18,13 @@ from respkv.cluster.link import Link
 from respkv.cluster.messages import HELLO, LEAVING, LEFT, PING
 from respkv.cluster.peers import Peers
 from respkv.cluster.slots import slot_of
-from respkv.cluster.topology import Node, Shard, Topology
-from respkv.config import load
+from respkv.cluster.topology import Node, Topology
 from respkv.config.live import Live
 from respkv.fileio.checksum import crc32
-from respkv.fileio.disk import Disk
 from respkv.net.schema import BadMessage
 from respkv.raft import messages as raft
 from respkv.raft.chunking import LAST as LAST_PIECE
 from respkv.raft.chunking import PIECE
-from respkv.raft.clock import Clock
 from respkv.raft.follower import LogDivergence
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
@@ -58,6 +55,9 @@ from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
 from respkv.storage.record import encode as encode_record
 from tests.fuzz.source import any_value, cut, mutate, mutate_value, some_bytes
+from tests.support.clock import ManualTime
+from tests.support.fault_disk import FaultDisk
+from tests.support.lone_replica import lone_replica, small_config
 from tests.support.one_leader import old_entry
 
 SECRET = b"secret"
@@ -419,28 +419,21 @@ class FuzzedNode:
     """A replica with its components, and the message validation that `respkv.node.node` performs."""
 
     def __init__(self, path: Path, voter_status: VoterStatus) -> None:
-        self.journal = Journal.open(path / "journal", [0], segment_bytes=1 << 16)
-        flags = {"dir": str(path), "journal-segment-bytes": "64kb", "segment-bytes": "64kb", "read-cache-bytes": "0"}
+        config, disk = small_config(path, read_cache_bytes=0), FaultDisk()
+        self.time = ManualTime()
+        clock = self.time.clock
+        self.journal = Journal.open(path / "journal", [0], segment_bytes=1 << 16, disk=disk, clock=clock)
         self.sent: list[Any] = []
-        self.replica = Replica(
-            Shard(0, (0,), ("n1", *PEERS)),
-            "n1",
-            load(environ={}, flags=flags),
-            self.journal,
-            send=self._send,
-            wake=lambda _: None,
-            worker=InlineWorker(),
-            fatal=_fatal,
-            disk=Disk(),
-            now=lambda: 0.0,  # type: ignore[arg-type]
+        self.replica = lone_replica(
+            config, self.journal, ("n1", *PEERS), send=self._send, worker=InlineWorker(), fatal=_fatal, clock=clock
         )
         self.acks = Acks("n1", [self.replica.handle], self._send)
         self.evictor = Evictor("n1", [self.replica.handle], [self.replica], lambda _: None, lambda *_: None)
         nodes = [Node(name, "127.0.0.1", 1, 2, 3) for name in ("n1", *PEERS)]
         self.endpoints = Endpoints(Topology.build(nodes, 1, len(nodes)), "n1", lambda _: None)
         links: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=self._send)
-        roll: Any = (self.replica.handle, self.replica, links, path / "users", InlineWorker(), Disk())
-        self.shared_users = SharedUsers(Access(Live(load(environ={}, flags=flags)), {}), *roll)
+        roll: Any = (self.replica.handle, self.replica, links, path / "users", InlineWorker(), disk)
+        self.shared_users = SharedUsers(Access(Live(config), {}), *roll)
         self.shared_users.start()
         self.components = EventComponents(self.replica, self._send)
         self.replica.group.log.set_voter_status(voter_status)
@@ -500,21 +493,6 @@ def _fatal(error: BaseException) -> None:
     raise AssertionError(f"the node would stop: {error!r}") from error
 
 
-class Time:
-    """A manually advanced clock for elections and leases."""
-
-    def __init__(self) -> None:
-        self.at = 1000.0
-
-    def __enter__(self) -> Self:
-        self._now = Clock.now
-        Clock.now = lambda: self.at  # type: ignore[method-assign]
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        Clock.now = self._now  # type: ignore[method-assign]
-
-
 def messages_of_a_peer(rng: Random) -> None:
     """Feeds a replica a sequence in which every other message is malformed.
 
@@ -522,46 +500,45 @@ def messages_of_a_peer(rng: Random) -> None:
     encodable, no client is answered twice, and the replica keeps working.
     """
     path = Path(tempfile.mkdtemp(prefix="respkv-fuzz-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
-    with Time() as time:
-        node = FuzzedNode(path, rng.choice((VoterStatus.VOTER, VoterStatus.VOTER, *VoterStatus)))
-        try:
-            _exchange_messages(rng, node, time)
-            group = node.replica.group
-            assert group.log.base_index <= max(1, group.applied) <= group.commit <= group.log.last_index
-            assert [e[1] for e in group.log] == list(range(group.log[0][1], group.log[-1][1] + 1))
-        except LogDivergence:
-            pass  # a peer contradicts applied state, the only input that may stop a node
-        finally:
-            node.close()
-            shutil.rmtree(path)
+    node = FuzzedNode(path, rng.choice((VoterStatus.VOTER, VoterStatus.VOTER, *VoterStatus)))
+    try:
+        _exchange_messages(rng, node)
+        group = node.replica.group
+        assert group.log.base_index <= max(1, group.applied) <= group.commit <= group.log.last_index
+        assert [e[1] for e in group.log] == list(range(group.log[0][1], group.log[-1][1] + 1))
+    except LogDivergence:
+        pass  # a peer contradicts applied state, the only input that may stop a node
+    finally:
+        node.close()
+        shutil.rmtree(path)
 
 
-def _elect(node: FuzzedNode, time: Time) -> None:
+def _elect(node: FuzzedNode) -> None:
     """Makes the replica the leader of its shard, if it may vote."""
-    group = node.replica.group
-    time.at += 5.0
+    group, time = node.replica.group, node.time
+    time.advance(5.0)
     node.replica.tick()  # a process that was paused waits briefly before it campaigns
     for _ in range(40):
-        time.at += 0.1
+        time.advance(0.1)
         node.replica.tick()
     node.deliver("n2", [raft.PREVOTED, 0, group.term + 1, True])
     node.run_iteration()
     node.deliver("n2", [raft.VOTED, 0, group.term])
     node.run_iteration()
     for peer in PEERS:
-        node.deliver(peer, [raft.ACK, 0, group.term, group.log.last_index + 1, True, False, time.at])
+        node.deliver(peer, [raft.ACK, 0, group.term, group.log.last_index + 1, True, False, time.now])
     node.run_iteration()
 
 
-def _exchange_messages(rng: Random, node: FuzzedNode, time: Time) -> None:
-    group = node.replica.group
+def _exchange_messages(rng: Random, node: FuzzedNode) -> None:
+    group, time = node.replica.group, node.time
     if rng.randrange(2):
-        _elect(node, time)
+        _elect(node)
         assert group.readable or group.log.voter_status is not VoterStatus.VOTER
     else:
-        node.deliver("n2", [raft.APPEND, 0, group.term + 1, 0, group.log.last_index, group.log[-1][2], time.at, []])
+        node.deliver("n2", [raft.APPEND, 0, group.term + 1, 0, group.log.last_index, group.log[-1][2], time.now, []])
     for _ in range(rng.randrange(1, 20)):
-        time.at += rng.choice((0.0, 0.01, 0.01, 0.3, 0.6))
+        time.advance(rng.choice((0.0, 0.01, 0.01, 0.3, 0.6)))
         node.replica.tick()
         node.replica.handle.tick()
         if rng.randrange(4) == 0:

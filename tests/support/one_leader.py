@@ -21,6 +21,7 @@ from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
 from respkv.storage import Bitcask
 from respkv.storage.record import encode_puts
+from respkv.system.clock import Clock
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.clock import ManualTime
 from tests.support.engines import open_test_engine
@@ -31,20 +32,27 @@ T = 1_700_000_000_000
 class Leader:
     """One replica's state machine. `entries` is the log that all replicas share.
 
-    The test sets the time of day, `now_ms`, and advances the monotonic clock, `time`.
+    The test sets the time of day, `now_ms`, and advances the monotonic clock, `time`, unless it passes a `clock`.
     """
 
-    def __init__(self, path: Path, entries: list[bytes] | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> None:
+    def __init__(
+        self,
+        path: Path,
+        entries: list[bytes] | None = None,
+        tunables: Tunables = DEFAULT_TUNABLES,
+        clock: Clock | None = None,
+    ) -> None:
         self.path = path
         self.now_ms = T
         self.time = ManualTime()
+        self.clock = clock or self.time.clock
         self.tunables = tunables
         self.entries = [] if entries is None else entries
         self.open()
 
     def open(self) -> None:
         self.engine = open_test_engine(self.path, segment_bytes=1 << 20, cache_bytes=100_000, tunables=self.tunables)
-        self.machine = Machine(self.engine, self.unix_ms, self.time.clock)
+        self.machine = Machine(self.engine, self.unix_ms, self.clock)
 
     def unix_ms(self) -> int:
         return self.now_ms

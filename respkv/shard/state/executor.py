@@ -23,7 +23,7 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.commands.keys.keys import evict_keys, expire_keys
 from respkv.commands.waiting import would_return
-from respkv.keyspace.changes import WRITTEN_BYTES_MAX, Changes
+from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.orphans import remove_orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MISS, Observed
@@ -129,6 +129,7 @@ class Executor:
         self._local = LocalShard(db, self.scripts.host, self.run_command)
         self._db = db
         self._now = clock.now
+        self._written_bytes_max = db.tunables.entry_written_bytes_max
         self._wait_queues = wait_queues
         self._settings = settings
         self._lookups = lookups
@@ -277,11 +278,11 @@ class Executor:
             )
         direct = _direct() if db.observer is None else {}
         written, ready, slow_s, now = db.written, db.ready, self._settings.slow_s, self._now
-        after = now()
+        written_bytes_max, after = self._written_bytes_max, now()
         for args in commands:
             before = after
             function = direct.get(args[0])
-            if function is None or written.put_bytes >= WRITTEN_BYTES_MAX:
+            if function is None or written.put_bytes >= written_bytes_max:
                 reply = self.run_command(args)
             else:
                 try:
@@ -328,9 +329,9 @@ class Executor:
 
     def _call(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
         assert spec.fn is not None
-        written = self._db.batch
-        if written is not None and written.put_bytes >= WRITTEN_BYTES_MAX and spec.is_write and self._db.is_full:
-            return errors.batch_too_large(WRITTEN_BYTES_MAX)
+        written, bytes_max = self._db.batch, self._written_bytes_max
+        if written is not None and written.put_bytes >= bytes_max and spec.is_write and self._db.is_full:
+            return errors.batch_too_large(bytes_max)
         try:
             reply: Reply = spec.fn(db, args, self.context)
         except RespError as failure:

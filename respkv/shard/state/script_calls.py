@@ -19,7 +19,6 @@ from respkv.cluster.slots import slot_of
 from respkv.commands.core.args import database
 from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
 from respkv.commands.keys.sort import SORTS, indirect_key_option
-from respkv.keyspace.changes import WRITTEN_BYTES_MAX
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import DATABASES_MAX, check_keys
 from respkv.reply import OK, PONG, Reply, RespError
@@ -300,7 +299,7 @@ class Script(msgspec.Struct, eq=False):
             return [b"%d" % part for part in divmod(int(self.host.clock.unix_s() * 1_000_000), 1_000_000)]
         if spec.name in _PUBLISHING:  # the message is kept until the script's writes commit
             if self.host.db.is_full:
-                raise errors.batch_too_large(WRITTEN_BYTES_MAX)
+                raise errors.batch_too_large(self.db.tunables.entry_written_bytes_max)
             self.host.db.retain(None, sum(map(len, words)))
         built_in = _BUILT_IN.get(spec.name)
         if built_in is not None:

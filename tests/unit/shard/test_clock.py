@@ -9,23 +9,24 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster import timeofday
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.timeofday import JUMP_ACCEPTED_AFTER_S, TimeOfDay
+from respkv.cluster.timeofday import TimeOfDay
 from respkv.cluster.topology import Node, Topology
 from respkv.keyspace import rdb
 from respkv.keyspace.values import STRING
-from respkv.raft.clock import Clock
 from respkv.reply import OK
 from respkv.shard.protocol.runs import BY_OP, Ops
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.machine import Machine
+from respkv.system.clock import Clock
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.one_leader import Leader
 
 UNIX_S = 1_700_000_000.0
 HOUR_S = 3600.0
 YEAR_S = 365 * 24 * HOUR_S
+JUMP_ACCEPTED_AFTER_S = DEFAULT_TUNABLES.clock_jump_accepted_after_s
 
 
 class Clocks:
@@ -34,7 +35,8 @@ class Clocks:
     def __init__(self) -> None:
         self.running_s = 5000.0
         self.wall_ahead_s = UNIX_S - self.running_s
-        self.does_lookups: list[Any] = []
+        self.polls: list[Any] = []
+        self.clock = Clock(lambda: self.running_s, self.wall_s)
 
     def wall_s(self) -> float:
         return self.running_s + self.wall_ahead_s
@@ -42,16 +44,13 @@ class Clocks:
     def passes(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.025)):
             self.running_s += 0.025
-            for look in self.does_lookups:
-                look()
+            for poll in self.polls:
+                poll()
 
 
 @pytest.fixture
-def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
-    clocks = Clocks()
-    monkeypatch.setattr(Clock, "now", staticmethod(lambda: clocks.running_s))
-    monkeypatch.setattr(timeofday.time, "time", clocks.wall_s)
-    return clocks
+def clocks() -> Clocks:
+    return Clocks()
 
 
 # -- the time of day
@@ -59,8 +58,8 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
 
 @pytest.fixture
 def day(clocks: Clocks) -> TimeOfDay:
-    day = TimeOfDay()
-    clocks.does_lookups.append(day.now_ms)
+    day = TimeOfDay(clock=clocks.clock, tunables=DEFAULT_TUNABLES)
+    clocks.polls.append(day.now_ms)
     return day
 
 
@@ -110,8 +109,8 @@ def test_a_small_difference_from_a_newly_seen_node_causes_no_jump(clocks: Clocks
 @pytest.mark.parametrize("own_s", [HOUR_S, -HOUR_S])
 def test_one_wrong_clock_of_three_is_ignored(clocks: Clocks, own_s: float) -> None:
     clocks.wall_ahead_s += own_s
-    day = TimeOfDay()
-    clocks.does_lookups.append(day.now_ms)
+    day = TimeOfDay(clock=clocks.clock, tunables=DEFAULT_TUNABLES)
+    clocks.polls.append(day.now_ms)
     for _ in range(100):
         for peer in "bc":
             day.on_peer_time(peer, int((clocks.running_s + UNIX_S - 5000) * 1000))
@@ -133,7 +132,7 @@ def test_clocks_are_counted_per_machine(clocks: Clocks, hosts: str, zones: str, 
     nodes = [Node(f"n{index}", host, 1, 2, 3) for index, host in enumerate(hosts)]
     errors_s = {node.id: -HOUR_S * (index < wrong) for index, node in enumerate(nodes)}
     clocks.wall_ahead_s += errors_s.pop(own)
-    day = TimeOfDay(own)
+    day = TimeOfDay(own, clock=clocks.clock, tunables=DEFAULT_TUNABLES)
     named = {node.id: zone for node, zone in zip(nodes, zones, strict=False)}
     day.follow(ClusterMap(founding="", topology=Topology.build(nodes, 1, 1), zones=named))
     for peer, peer_error_s in errors_s.items():
@@ -168,17 +167,17 @@ class Replica(Leader):
     def __init__(self, path: Path, clocks: Clocks, entries: list[bytes]) -> None:
         self.clocks = clocks
         self.unix_ahead_s = 0.0
-        super().__init__(path, entries)
+        super().__init__(path, entries, clock=clocks.clock)
 
     def unix_ms(self) -> int:
         return int((self.clocks.wall_s() + self.unix_ahead_s) * 1000)
 
     def open(self) -> None:
         super().open()
-        self.clocks.does_lookups.append(self.machine.tick)
+        self.clocks.polls.append(self.machine.tick)
 
     def close(self) -> None:
-        self.clocks.does_lookups.remove(self.machine.tick)
+        self.clocks.polls.remove(self.machine.tick)
         self.engine.close()
 
     def ask(self, args: list[bytes]) -> Any:
@@ -288,7 +287,7 @@ def test_unix_times_use_the_time_of_day_on_a_shard_that_is_ahead(replicas: list[
 
 def test_time_advances_from_a_later_entry_although_the_process_stalls_before_its_next_tick(clocks: Clocks) -> None:
     engine: Any = SimpleNamespace(clock_ms=int((UNIX_S + HOUR_S) * 1000))
-    time = ShardTime(engine, lambda: int(clocks.wall_s() * 1000))
+    time = ShardTime(engine, clocks.clock.unix_ms, clocks.clock)
     time.poll()
     engine.clock_ms += 600
     before_ms = time.now_ms()

@@ -11,6 +11,7 @@ import pytest
 
 from respkv.fileio.disk import Disk
 from respkv.shard.replica.repair import FREE_STEP_BYTES, delete_directory
+from tests.support.fault_disk import FaultDisk
 
 SIZE = 3 * FREE_STEP_BYTES
 
@@ -28,12 +29,9 @@ def file(tmp_path: Path) -> Path:
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports whether a file is open elsewhere")
 def test_a_large_file_is_freed_in_steps_with_pauses(file: Path) -> None:
     events: list[int | str] = []
-
-    class Recording(Disk):
-        def truncate(self, fd: int, size_bytes: int) -> None:
-            events.append(size_bytes)
-
-    delete_directory(file.parent, Recording(), lambda: events.append("pause"))
+    disk = FaultDisk()
+    disk.before("truncate", lambda call: events.append(call.size_bytes))
+    delete_directory(file.parent, disk, lambda: events.append("pause"))
     assert events == [2 * FREE_STEP_BYTES, "pause", FREE_STEP_BYTES, "pause", 0, "pause"]
     assert not file.parent.exists()
 
@@ -57,9 +55,7 @@ def test_the_target_of_a_symbolic_link_keeps_its_content(file: Path, tmp_path: P
 
 
 def test_a_file_that_cannot_be_opened_is_deleted(file: Path) -> None:
-    class ReadOnly(Disk):
-        def open(self, path: Path) -> int:
-            raise OSError(errno.EACCES, "Permission denied")
-
-    delete_directory(file.parent, ReadOnly())
+    disk = FaultDisk()
+    disk.fail("open", errno.EACCES)
+    delete_directory(file.parent, disk)
     assert not file.parent.exists()

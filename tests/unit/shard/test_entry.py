@@ -13,7 +13,6 @@ from respkv.reply import OK, RespError
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish, replace_command
 from respkv.shard.pipeline.reads import Read
 from respkv.shard.protocol.entry import (
-    REPLIES_BYTES_MAX,
     Origin,
     Written,
     columns_of,
@@ -26,6 +25,8 @@ from respkv.shard.protocol.entry import (
 from respkv.shard.protocol.runs import Ops, Puts, count_ops, decode_runs, encode_runs
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode, encode_puts
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import stopped_clock
 
 
 def puts(*pairs: tuple[int, bytes, bytes]) -> Puts:
@@ -81,7 +82,7 @@ def test_a_corrupt_entry_is_a_decode_error(command: bytes) -> None:
 
 
 def test_an_entry_carries_replies_unless_they_are_large() -> None:
-    replies = [b"x" * (REPLIES_BYTES_MAX - 100), [1, None, OK], RespError("ERR x"), {b"a": 1.5}]
+    replies = [b"x" * (DEFAULT_TUNABLES.entry_replies_bytes_max - 100), [1, None, OK], RespError("ERR x"), {b"a": 1.5}]
     assert decode_replies(encode_replies(replies), len(replies)) == replies
     assert decode_replies(encode_replies([*replies, b"x" * 100]), len(replies) + 1) is None
     assert decode_replies(encode_replies([]), 0) == []
@@ -101,7 +102,7 @@ BATCH_ITEMS = st.one_of(
 
 @given(st.lists(BATCH_ITEMS, max_size=12))
 def test_the_batcher_keeps_the_order_of_writes(steps: list[tuple[str, Any]]) -> None:
-    batcher, part, expected = Batcher(lambda: 0.0), Caller(), list[Any]()
+    batcher, part, expected = Batcher(stopped_clock(), DEFAULT_TUNABLES), Caller(), list[Any]()
     batches = list[ClientBatch]()
     for what, content in steps:
         if what == "seal":

@@ -13,6 +13,7 @@ from respkv import errors
 from respkv.reply import OK, RespError
 from respkv.shard.protocol.runs import LargePut, Ops
 from respkv.shard.state.script_calls import NoServer
+from respkv.tunables import Tunables
 from tests.support.one_leader import Leader, leading, puts
 
 LIMIT_BYTES = 20_000
@@ -21,11 +22,9 @@ BIT = 8_000 * 8 - 1  # the last bit of 8,000 bytes
 
 
 @pytest.fixture
-def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Leader]:
+def leader(tmp_path: Path) -> Iterator[Leader]:
     """A leader whose entries may write `LIMIT_BYTES`."""
-    monkeypatch.setattr("respkv.keyspace.changes.WRITTEN_BYTES_MAX", LIMIT_BYTES)
-    monkeypatch.setattr("respkv.shard.state.executor.WRITTEN_BYTES_MAX", LIMIT_BYTES)
-    with leading(tmp_path / "leader") as leader:
+    with leading(tmp_path / "leader", tunables=Tunables(entry_written_bytes_max=LIMIT_BYTES)) as leader:
         yield leader
 
 
@@ -143,10 +142,7 @@ def test_a_collection_replaced_in_the_same_entry_does_not_count(leader: Leader, 
     assert leader.apply(script(body)) == [0]
 
 
-def test_a_collection_that_does_not_fit_into_an_entry_is_not_copied(
-    leader: Leader, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("respkv.keyspace.db.WRITTEN_BYTES_MAX", LIMIT_BYTES)
+def test_a_collection_that_does_not_fit_into_an_entry_is_not_copied(leader: Leader) -> None:
     for _ in range(10):
         leader(f"RPUSH list {ITEM}")
     assert leader("COPY list copy", "EXISTS copy") == [REFUSED, 0]

@@ -22,6 +22,8 @@ from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import AS_OP, Ops, sent_by
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.local import LocalState
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import stopped_clock
 from tests.support.one_leader import leading
 
 FULL = errors.misconf("no room")
@@ -33,9 +35,9 @@ class Follower(Batcher):
     """Collects the commands that a follower would forward."""
 
     def __init__(self) -> None:
-        super().__init__(lambda: 0.0)
+        super().__init__(stopped_clock(), DEFAULT_TUNABLES)
         self.replies: list[Any] = []
-        leadership = LeaderHint(Shard(0, (), ("n1",)), "n2")
+        leadership = LeaderHint(Shard(0, (), ("n1",)), "n2", stopped_clock())
         self.blocked = BlockedClients(leadership, "n2", self, LocalState(None), send=lambda peer, message: True)
 
 

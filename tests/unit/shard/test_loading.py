@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from respkv.shard.replica import loading
 from respkv.shard.replica.loading import PACED_SHARE, SLICE_S, SWITCH_INTERVAL_S, EngineLoader
 from respkv.storage import Bitcask
 from respkv.system.threads import SLICE_PAUSE_S
+from tests.support.clock import ManualTime, stopped_clock
 
 
 def test_the_thread_yields_the_gil_quickly_and_restores_the_interval_even_after_an_error() -> None:
@@ -23,28 +23,24 @@ def test_the_thread_yields_the_gil_quickly_and_restores_the_interval_even_after_
         seen.append(sys.getswitchinterval())
         raise OSError("unreadable")
 
-    worker: Any = SimpleNamespace(submit_slow=lambda job, _done: jobs.append(job))
-    EngineLoader(worker, open_engine, lambda _result: None, 0.0)
+    worker: Any = SimpleNamespace(submit_slow=lambda job, _done: jobs.append(job), sleep=None)
+    EngineLoader(worker, open_engine, lambda _result: None, 0.0, stopped_clock())
     with pytest.raises(OSError, match="unreadable"):
         jobs[0]()
     assert seen == [pytest.approx(SWITCH_INTERVAL_S, rel=0.01)]
     assert sys.getswitchinterval() == pytest.approx(usual_s, rel=0.01)
 
 
-class Load:
-    """A load that takes one second of CPU time on a fake clock. Its job runs when the test calls `job`."""
+class Load(ManualTime):
+    """A load that takes one second of CPU time on a manual clock. Its job runs when the test calls `job`."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, transfer_s: float) -> None:
-        self.now = 0.0
+    def __init__(self, transfer_s: float) -> None:
+        super().__init__(now=0.0)
         self.waits = 0
         self.job: Callable[[], None]
         self.on_start: Callable[[], None] = lambda: None
-        monkeypatch.setattr(loading, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=self._advance))
-        worker: Any = SimpleNamespace(submit_slow=self._submit)
-        self.loader = EngineLoader(worker, self._open_engine, lambda _result: None, transfer_s)
-
-    def _advance(self, seconds: float) -> None:
-        self.now += seconds
+        worker: Any = SimpleNamespace(submit_slow=self._submit, sleep=self.advance)
+        self.loader = EngineLoader(worker, self._open_engine, lambda _result: None, transfer_s, self.clock)
 
     def _submit(self, job: Callable[[], None], _done: object) -> Callable[[], None]:
         self.job = job
@@ -56,31 +52,31 @@ class Load:
     def _open_engine(self, pause: Callable[[], None]) -> Any:
         self.on_start()
         for _ in range(20_000):
-            self._advance(1 / 20_000)
+            self.advance(1 / 20_000)
             pause()
 
 
-def test_a_load_pauses_after_each_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    load = Load(monkeypatch, transfer_s=60)
+def test_a_load_pauses_after_each_slice() -> None:
+    load = Load(transfer_s=60)
     load.job()
     assert load.now == pytest.approx(1 + SLICE_PAUSE_S / SLICE_S, rel=0.1)
 
 
-def test_a_load_stops_pausing_soon_after_a_fast_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
-    load = Load(monkeypatch, transfer_s=0.5)
+def test_a_load_stops_pausing_soon_after_a_fast_transfer() -> None:
+    load = Load(transfer_s=0.5)
     load.job()
     assert 1 < load.now < 1 + 0.5 * PACED_SHARE
 
 
-def test_a_cancelled_load_ends_at_its_next_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    load = Load(monkeypatch, transfer_s=60)
+def test_a_cancelled_load_ends_at_its_next_pause() -> None:
+    load = Load(transfer_s=60)
     load.on_start = load.loader.cancel
     load.job()
     assert (load.now, load.waits) == (pytest.approx(1 / 20_000), 1)
 
 
-def test_cancelling_a_queued_load_skips_it_without_waiting_for_earlier_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    load = Load(monkeypatch, transfer_s=60)
+def test_cancelling_a_queued_load_skips_it_without_waiting_for_earlier_jobs() -> None:
+    load = Load(transfer_s=60)
     load.loader.cancel()
     load.job()
     assert (load.now, load.waits) == (0, 0)

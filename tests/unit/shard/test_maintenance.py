@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.topology import Shard
-from respkv.config import load
-from respkv.fileio.disk import Disk
 from respkv.raft.journal import Journal
 from respkv.shard.replica import maintenance
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Damaged
-from respkv.storage.bitcask import slices
 from respkv.storage.record import encode_puts
+from respkv.tunables import Tunables
+from tests.support.clock import ManualTime
+from tests.support.fault_disk import FaultDisk
+from tests.support.lone_replica import lone_replica, small_config
 
 FRAME_RECORDS = 10
 FRAME_BYTES = FRAME_RECORDS * 125
@@ -26,6 +26,8 @@ SYNC_BYTES = 5 * FRAME_BYTES
 ENTRY_BYTES = 1000
 KEEP_ENTRIES = 20
 KEEP_BYTES = KEEP_ENTRIES * ENTRY_BYTES
+TUNABLES = Tunables(data_sync_every_bytes=SYNC_BYTES, maintenance_slice_records=FRAME_RECORDS)
+CONNECTED_S = TUNABLES.members_connected_s
 
 
 class InlineWorker:
@@ -44,23 +46,16 @@ class InlineWorker:
 
 
 @pytest.fixture
-def replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica]:
-    """A sole replica with a frozen clock, so that no timer triggers any work."""
-    monkeypatch.setattr(maintenance, "SYNC_EVERY_BYTES", SYNC_BYTES)
-    monkeypatch.setattr(slices, "SLICE_RECORDS", FRAME_RECORDS)
-    sizes = {"segment-bytes": "64kb", "journal-keep-bytes": str(KEEP_BYTES), "journal-segment-bytes": "64kb"}
-    config = load(environ={}, flags={"dir": str(tmp_path), **sizes})
-    journal = Journal.open(tmp_path / "journal", [0], segment_bytes=64 << 10)
-    arguments: Any = {"send": lambda *_: True, "wake": lambda _: None, "worker": InlineWorker(), "disk": Disk()}
-    made = Replica(
-        Shard(0, (0,), ("n1",)),
-        "n1",
-        config,
-        journal,
-        fatal=lambda error: pytest.fail(str(error)),
-        now=lambda: 0.0,
-        **arguments,
-    )
+def time() -> ManualTime:
+    return ManualTime(now=0.0)
+
+
+@pytest.fixture
+def replica(tmp_path: Path, time: ManualTime) -> Iterator[Replica]:
+    """A sole replica."""
+    config = small_config(tmp_path, journal_keep_bytes=KEEP_BYTES)
+    journal = Journal.open(tmp_path / "journal", [0], segment_bytes=64 << 10, disk=FaultDisk())
+    made = lone_replica(config, journal, ("n1",), worker=InlineWorker(), clock=time.clock, tunables=TUNABLES)
     yield made
     made.close()
     journal.close()
@@ -199,12 +194,12 @@ def test_the_log_is_kept_for_outgoing_snapshots(replica: Replica, monkeypatch: p
     assert trimmed_to(replica, 2 * KEEP_ENTRIES) == 7
 
 
-def idle_rounds(replica: Replica, monkeypatch: pytest.MonkeyPatch, *times_s: float) -> int:
+def idle_rounds(replica: Replica, time: ManualTime, *times_s: float) -> int:
     """Runs a round at each of the given times while the journal is idle and pinned. Returns the log's base index."""
     replica._journal.is_idle = True
-    monkeypatch.setattr(replica._journal, "pinned", lambda: {0: replica.engine.applied})
+    replica._journal.pinned = lambda: {0: replica.engine.applied}  # type: ignore[method-assign]
     for time_s in times_s:
-        monkeypatch.setattr(replica.maintenance, "_now", lambda time_s=time_s: time_s)
+        time.now = time_s
         run_round(replica)
     return replica.group.log.base_index
 
@@ -218,31 +213,33 @@ def add_peer(replica: Replica, monkeypatch: pytest.MonkeyPatch, *, leads: bool, 
     return connected
 
 
-def test_an_idle_leader_keeps_only_what_a_follower_lacks(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_leader_keeps_only_what_a_follower_lacks(
+    replica: Replica, time: ManualTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
     base = trimmed_to(replica, KEEP_ENTRIES)
     add_peer(replica, monkeypatch, leads=True, matched=base + 5)
-    assert idle_rounds(replica, monkeypatch, 0, maintenance.MEMBERS_CONNECTED_S - 1) == base
-    assert idle_rounds(replica, monkeypatch, maintenance.MEMBERS_CONNECTED_S, 100, 200) == base + 5
+    assert idle_rounds(replica, time, 0, CONNECTED_S - 1) == base
+    assert idle_rounds(replica, time, CONNECTED_S, 100, 200) == base + 5
 
 
 @pytest.mark.parametrize("leads", [True, False])
 def test_an_idle_replica_keeps_its_tail_until_an_absent_member_has_been_back_for_a_while(
-    replica: Replica, monkeypatch: pytest.MonkeyPatch, leads: bool
+    replica: Replica, time: ManualTime, monkeypatch: pytest.MonkeyPatch, leads: bool
 ) -> None:
     base = trimmed_to(replica, KEEP_ENTRIES)
     connected = add_peer(replica, monkeypatch, leads=leads, matched=replica.engine.applied)
-    assert idle_rounds(replica, monkeypatch, 0) == base
+    assert idle_rounds(replica, time, 0) == base
     connected.clear()
-    assert idle_rounds(replica, monkeypatch, 1, 100) == base
+    assert idle_rounds(replica, time, 1, 100) == base
     connected.add("n2")
-    assert idle_rounds(replica, monkeypatch, 101, 102) == base
-    assert idle_rounds(replica, monkeypatch, 101 + maintenance.MEMBERS_CONNECTED_S) == replica.engine.applied
+    assert idle_rounds(replica, time, 101, 102) == base
+    assert idle_rounds(replica, time, 101 + CONNECTED_S) == replica.engine.applied
 
 
 def test_an_idle_replica_keeps_the_log_for_a_snapshot_in_flight(
-    replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
+    replica: Replica, held_from: int, time: ManualTime
 ) -> None:
-    assert idle_rounds(replica, monkeypatch, 0, 100) == held_from
+    assert idle_rounds(replica, time, 0, 100) == held_from
 
 
 # -- verification

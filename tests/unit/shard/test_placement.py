@@ -6,10 +6,14 @@ from math import ceil
 
 import pytest
 
-from respkv.shard.replica.placement import AGREEING_SAMPLES, BACKOFF_S, BUSY_PER_S, QUIET_S, SAMPLE_EVERY_S, Placement
+from respkv.shard.replica.placement import AGREEING_SAMPLES, Placement
+from respkv.tunables import DEFAULT_TUNABLES
 
 REPLICAS = ("a", "b", "c")
-QUIET_SAMPLES = ceil(QUIET_S / SAMPLE_EVERY_S)
+BACKOFF_S = DEFAULT_TUNABLES.placement_backoff_s
+BUSY_PER_S = int(DEFAULT_TUNABLES.placement_busy_per_s)
+SAMPLE_EVERY_S = DEFAULT_TUNABLES.placement_sample_every_s
+QUIET_SAMPLES = ceil(DEFAULT_TUNABLES.placement_quiet_s / SAMPLE_EVERY_S)
 
 
 class Leader:
@@ -17,7 +21,7 @@ class Leader:
 
     def __init__(self, node: str, transferred_by: str | None = None) -> None:
         self.now = 100.0
-        self.placement = Placement(REPLICAS)
+        self.placement = Placement(REPLICAS, DEFAULT_TUNABLES)
         self.lead(node, transferred_by)
 
     def lead(self, node: str, transferred_by: str | None = None) -> None:

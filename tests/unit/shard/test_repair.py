@@ -12,8 +12,6 @@ from unittest.mock import MagicMock
 import pytest
 
 from respkv.cluster.topology import Shard
-from respkv.config import Config, load
-from respkv.fileio.disk import Disk
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
@@ -21,20 +19,25 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt
 from respkv.shard.pipeline.batcher import Caller
 from respkv.shard.replica.repair import StartError, open_journal, quarantine_directory
-from tests.unit.storage.test_disk_faults import lay_out, make_replica
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import ManualTime, stopped_clock
+from tests.support.damaged_replica import lay_out
+from tests.support.fault_disk import FaultDisk
+from tests.support.lone_replica import lone_replica, small_config
 
 ALONE = Shard(0, (0,), ("n1",))
 MEMBER = Shard(0, (0,), ("n1", "n2", "n3"))
 
 
-def config_of(root: Path) -> Config:
-    return load(environ={}, flags={"dir": str(root)})
+def opened(root: Path, shard: Shard, disk: FaultDisk | None = None) -> Journal:
+    disk = disk or FaultDisk()
+    return open_journal(small_config(root), [shard], disk, clock=stopped_clock(), tunables=DEFAULT_TUNABLES)
 
 
 def test_an_empty_directory_starts_as_a_voter_only_if_it_is_the_sole_replica(tmp_path: Path) -> None:
     for name, shard, voter_status in (("a", ALONE, VoterStatus.VOTER), ("b", MEMBER, VoterStatus.NEW)):
         for _ in range(2):
-            journal = open_journal(config_of(tmp_path / name), [shard], Disk())
+            journal = opened(tmp_path / name, shard)
             assert journal.logs[0].voter_status is voter_status
             journal.close()
 
@@ -44,11 +47,11 @@ def test_a_sole_replica_rejects_a_corrupt_or_missing_journal_with_file_and_offse
     file = next((tmp_path / "corrupt" / "journal").glob("*.journal"))
     before = file.read_bytes()
     with pytest.raises(JournalCorrupt, match=f"{file}: offset 0"):
-        open_journal(config_of(tmp_path / "corrupt"), [ALONE], Disk())
+        opened(tmp_path / "corrupt", ALONE)
     assert file.read_bytes() == before
     lay_out(tmp_path / "missing", "segments")
     with pytest.raises(StartError, match=f"{tmp_path}/missing/journal: offset 0: the segments are missing"):
-        open_journal(config_of(tmp_path / "missing"), [ALONE], Disk())
+        opened(tmp_path / "missing", ALONE)
 
 
 def test_a_journal_of_another_node_is_rejected_and_not_quarantined(tmp_path: Path) -> None:
@@ -56,7 +59,7 @@ def test_a_journal_of_another_node_is_rejected_and_not_quarantined(tmp_path: Pat
     journal.logs[5].add(b"\0", 2, 1)
     journal.close()
     with pytest.raises(ForeignJournal):
-        open_journal(config_of(tmp_path), [MEMBER], Disk())
+        opened(tmp_path, MEMBER)
     assert {path.name for path in tmp_path.iterdir()} == {"journal", "shards"}
 
 
@@ -65,19 +68,15 @@ def test_a_partial_snapshot_is_removed_before_allocating_unless_the_journal_is_i
 ) -> None:
     left = tmp_path / "shard-0.incoming"
     seen: list[bool] = []
-
-    class Watching(Disk):
-        def allocate(self, fd: int, size_bytes: int) -> None:
-            seen.append(left.exists())
-            super().allocate(fd, size_bytes)
-
+    disk = FaultDisk()
+    disk.before("allocate", lambda _call: seen.append(left.exists()))
     left.mkdir()
-    open_journal(config_of(tmp_path), [MEMBER], Watching()).close()
+    opened(tmp_path, MEMBER, disk).close()
     assert seen == [False]
     left.mkdir()
     monkeypatch.setattr(fcntl, "lockf", MagicMock(side_effect=BlockingIOError))
     with pytest.raises(JournalInUse):
-        open_journal(config_of(tmp_path), [MEMBER], Watching())
+        opened(tmp_path, MEMBER, disk)
     assert left.exists()
 
 
@@ -86,7 +85,7 @@ def test_a_replica_without_data_files_still_votes_if_its_log_is_complete(tmp_pat
     for index in range(2, 20):
         journal.logs[0].add(b"\x01", index, 1)
     journal.close()
-    replica = make_replica(tmp_path, Disk())
+    replica = lone_replica(small_config(tmp_path), opened(tmp_path, MEMBER))
     assert replica.group.votes
     assert replica.group.log.last_index == 19
 
@@ -94,17 +93,19 @@ def test_a_replica_without_data_files_still_votes_if_its_log_is_complete(tmp_pat
 def test_quarantine_keeps_only_the_newest_copy_and_none_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    time = ManualTime()
     for content in ("first", "second"):
+        time.advance(1)
         (tmp_path / "shard-0").mkdir()
         (tmp_path / "shard-0" / "file").write_text(content)
-        quarantine_directory(tmp_path / "shard-0", 0, Disk())
+        quarantine_directory(tmp_path / "shard-0", 0, FaultDisk(), time.clock)
     (kept,) = tmp_path.iterdir()
-    assert kept.name.startswith("shard-0.damaged-")
+    assert kept.name == f"shard-0.damaged-{time.unix_s:.0f}"
     assert (kept / "file").read_text() == "second"
     (tmp_path / "shard-0").mkdir()
     (tmp_path / "shard-0" / "file").write_text("third")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=0))
-    quarantine_directory(tmp_path / "shard-0", 0, Disk())
+    quarantine_directory(tmp_path / "shard-0", 0, FaultDisk(), time.clock)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -123,13 +124,14 @@ class _Waiter(Caller):
 def test_reading_a_corrupt_value_fails_on_a_sole_replica_and_otherwise_starts_a_repair(
     tmp_path: Path, replicas: tuple[str, ...]
 ) -> None:
-    replica = make_replica(tmp_path, Disk(), replicas)
+    journal = opened(tmp_path, Shard(0, (0,), replicas))
+    replica = lone_replica(small_config(tmp_path, read_cache_bytes=0), journal, replicas)
     replica.engine.put(b"key", b"value")
     file = replica.engine.files[-1].path
     content = file.read_bytes()
-    with file.open("r+b") as opened:
-        opened.seek(content.index(b"value"))
-        opened.write(b"wrong")
+    with file.open("r+b") as writable:
+        writable.seek(content.index(b"value"))
+        writable.write(b"wrong")
     replica.group.lease_until = float("inf")
     waiter = _Waiter()
     replica.handle.read(waiter, 0, [b"GET", b"key"])

@@ -1,22 +1,17 @@
 """A replica's lifecycle: reconciling journal and data at startup, receiving snapshots, and leadership transfer."""
 
 import os
-import shutil
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import MagicMock
 
 import pytest
 
 from respkv import errors
 from respkv.cluster.slots import SLOTS, slot_of
-from respkv.cluster.topology import Shard
-from respkv.config import Config, load
-from respkv.fileio.disk import Disk
+from respkv.config import Config
 from respkv.keyspace.system import LAYOUT
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
@@ -37,20 +32,19 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged, NewerFormat
 from respkv.storage.batch import Columns
 from respkv.storage.record import encode_puts
-from tests.unit.node.test_newer_formats import files, set_version
+from tests.support.clock import ManualTime
+from tests.support.fault_disk import FaultDisk
+from tests.support.lone_replica import THREE, lone_replica, small_config
+from tests.unit.node.support import files, set_version
 
 
 def _ignore(*_: Any) -> bool:
     return True
 
 
-def _raise(error: BaseException) -> None:
-    raise error
-
-
 @pytest.fixture
 def config(tmp_path: Path) -> Config:
-    return load(environ={}, flags={"dir": str(tmp_path), "journal-segment-bytes": "64kb", "segment-bytes": "64kb"})
+    return small_config(tmp_path)
 
 
 @pytest.fixture
@@ -58,21 +52,10 @@ def make_replica(config: Config) -> Iterator[Callable[..., Replica]]:
     """Creates replicas, and closes their engines and journals after the test."""
     opened = ExitStack()
 
-    def make(journal: Journal, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> Replica:
+    def make(replicas: tuple[str, ...] = THREE, **arguments: Any) -> Replica:
+        journal = Journal.open(config.dir / "journal", [0], segment_bytes=1 << 16, disk=FaultDisk())
         opened.callback(journal.close)
-        shard = Shard(0, (0,), replicas)
-        replica = Replica(
-            shard,
-            "n1",
-            config,
-            journal,
-            send=_ignore,
-            wake=_ignore,
-            worker=MagicMock(),
-            fatal=_raise,
-            disk=Disk(),
-            now=lambda: 0.0,
-        )
+        replica = lone_replica(config, journal, replicas, **arguments)
         opened.callback(lambda: replica.engine.close())  # noqa: PLW0108 - a repair or a snapshot replaces the engine
         return replica
 
@@ -99,7 +82,7 @@ def test_a_journal_that_lost_applied_entries_resumes_at_the_applied_index(
 ) -> None:
     _journal(config, [(index, 1) for index in range(2, 10)])
     _data(config, 20, 3)
-    with_data = make_replica(Journal.open(config.dir / "journal", [0]))
+    with_data = make_replica()
     assert with_data.group.log[-1][1:] == (20, 3)
     assert with_data.group.applied == 20
 
@@ -109,7 +92,7 @@ def test_entries_that_a_snapshot_has_replaced_do_not_survive_a_restart(
 ) -> None:
     _journal(config, [(index, 1) for index in range(2, 200)])
     _data(config, 150, 4)
-    replica = make_replica(Journal.open(config.dir / "journal", [0]))
+    replica = make_replica()
     assert replica.group.log[-1][1:] == (150, 4)
     replica.group.receive("n2", Append(APPEND, 0, 5, 150, 150, 4, 0.0, [(b"\x01", 151, 5)]))
     assert replica.group.log[-1][1:] == (151, 5)
@@ -118,7 +101,7 @@ def test_entries_that_a_snapshot_has_replaced_do_not_survive_a_restart(
 def test_a_log_that_matches_the_data_is_kept(config: Config, make_replica: Callable[..., Replica]) -> None:
     _journal(config, [(index, 2) for index in range(2, 200)], base=40)
     _data(config, 150, 2)
-    replica = make_replica(Journal.open(config.dir / "journal", [0]))
+    replica = make_replica()
     assert (replica.group.log.base_index, replica.group.log.last_index, replica.group.applied) == (40, 199, 150)
 
 
@@ -128,11 +111,11 @@ def test_a_sole_replica_rejects_data_older_than_its_journal(
     _journal(config, [(index, 2) for index in range(2, 200)], base=160)
     _data(config, 150, 2)
     with pytest.raises(StartError, match="older than the journal"):
-        make_replica(Journal.open(config.dir / "journal", [0]), ("n1",))
+        make_replica(("n1",))
 
 
-def test_a_repair_keeps_settings_and_counters(config: Config, make_replica: Callable[..., Replica]) -> None:
-    replica = make_replica(Journal.open(config.dir / "journal", [0]))
+def test_a_repair_keeps_settings_and_counters(make_replica: Callable[..., Replica]) -> None:
+    replica = make_replica()
     corrupted = replica.machine
     corrupted.settings.slow_s, corrupted.lookups.hits, corrupted.lookups.misses = 0.5, 3, 2
     replica._start_over()
@@ -145,23 +128,20 @@ def test_a_partial_snapshot_is_removed_at_startup(config: Config, make_replica: 
     left = config.dir / "shard-0.incoming"
     left.mkdir(parents=True)
     (left / "000001.0.data").write_bytes(bytes(1000))
-    make_replica(Journal.open(config.dir / "journal", [0]))
+    make_replica()
     assert not left.exists()
 
 
 @pytest.mark.parametrize("free_mib", [0, 299, 300, None])
 def test_a_snapshot_is_rejected_unless_it_fits_above_the_disk_headroom(
-    config: Config, make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch, free_mib: int | None
+    config: Config, make_replica: Callable[..., Replica], free_mib: int | None
 ) -> None:
-    def usage(path: Path) -> Any:
-        if free_mib is None:
-            raise OSError(5, "disk usage is unavailable")
-        return SimpleNamespace(free=free_mib << 20)
-
-    replica: Any = make_replica(Journal.open(config.dir / "journal", [0]))
+    disk = FaultDisk(free=(free_mib or 0) << 20)
+    if free_mib is None:
+        disk.fail("free_bytes")
+    replica: Any = make_replica(disk=disk)
     answers: list[Any] = []
     replica.receiver._send = lambda peer, message: answers.append((peer, message))
-    monkeypatch.setattr(shutil, "disk_usage", usage)
     assert config.disk_headroom_bytes < 300 << 20
     size = (300 << 20) - config.disk_headroom_bytes
     replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 1, 10, 1, [["000001.0.data", size]]))
@@ -189,7 +169,7 @@ class Receiver:
         change(sent)
         _journal(config, [(index, 2) for index in range(2, 151)])
         _data(config, 150, 2)
-        self.replica: Any = make_replica(Journal.open(config.dir / "journal", [0]))
+        self.replica: Any = make_replica()
         self.acks: list[int] = []
         self._jobs: list[tuple[Callable[[], None], Callable[[BaseException | None], None]]] = []
         self.replica._worker.submit_slow = lambda *job: self._jobs.append(job)
@@ -287,9 +267,9 @@ def test_a_snapshot_in_a_newer_format_stops_the_node_and_keeps_its_data(
 
 
 def test_maintenance_drops_an_obsolete_incoming_snapshot(
-    make_replica: Callable[..., Replica], config: Config, monkeypatch: pytest.MonkeyPatch
+    make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replica = make_replica(Journal.open(config.dir / "journal", [0]))
+    replica = make_replica()
     asked: list[int] = []
     monkeypatch.setattr(replica.receiver, "drop_if_obsolete", asked.append)
     monkeypatch.setattr(replica.cleanup, "start", lambda: None)
@@ -355,11 +335,12 @@ class StubGroup:
     ],
 )
 def test_leadership_is_transferred_to_the_preferred_replica_only_when_it_is_ready(
-    config: Config, make_replica: Callable[..., Replica], obstacle: Callable[..., None], transferees: list[str]
+    make_replica: Callable[..., Replica], obstacle: Callable[..., None], transferees: list[str]
 ) -> None:
-    replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n2", "n1", "n3"))
+    time = ManualTime(now=0.0)
+    replica: Any = make_replica(("n2", "n1", "n3"), clock=time.clock)
     replica.group = replica.transfers._group = group = StubGroup()
-    replica.transfers._now = lambda: 100.0
+    time.advance(100)
     obstacle(replica, group)
     for _ in range(2):
         replica.place_leader(follow_clients=False)
@@ -370,14 +351,15 @@ def test_leadership_is_transferred_to_the_preferred_replica_only_when_it_is_read
     ("busy_node", "refuses", "transferees"), [("n3", False, ["n3"]), ("n3", True, ["n2"]), ("n1", False, [])]
 )
 def test_leadership_follows_clients_unless_the_leader_rejects_writes(
-    config: Config, make_replica: Callable[..., Replica], busy_node: str, refuses: bool, transferees: list[str]
+    make_replica: Callable[..., Replica], busy_node: str, refuses: bool, transferees: list[str]
 ) -> None:
-    replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n2", "n1", "n3"))
+    time = ManualTime(now=0.0)
+    replica: Any = make_replica(("n2", "n1", "n3"), clock=time.clock)
     replica.group = replica.transfers._group = group = StubGroup()
     replica.handle.restriction = errors.misconf("no disk") if refuses else None
     replica.transfers.placement.begin("n1", None, 100.0)
     for second in range(101, 104):
-        replica.transfers._now = lambda second=second: float(second)
+        time.now = second
         replica.handle.requests.counts[busy_node] += 10_000
         replica.place_leader()
     assert group.transferees == transferees
@@ -385,43 +367,29 @@ def test_leadership_follows_clients_unless_the_leader_rejects_writes(
 
 @pytest.mark.parametrize("ends", ["close", "_start_over"])
 def test_the_engine_is_closed_only_after_a_large_write_in_flight_finishes(
-    config: Config, make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch, ends: str
+    make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch, ends: str
 ) -> None:
-    journal = Journal.open(config.dir / "journal", [0], segment_bytes=1 << 16)
-    replica = make_replica(journal)
+    replica = make_replica()
     order: list[str] = []
-    started, proceed = threading.Event(), threading.Event()
     cask, close = replica.engine, replica.engine.close
     monkeypatch.setattr(cask, "close", lambda: (order.append("closed"), close()))
 
-    def write() -> None:
-        started.set()
-        proceed.wait(10)
-        order.append("written")
-
     def slices() -> Any:
-        yield write
+        yield lambda: order.append("written")
 
-    def offload(job: Callable[[], None], _done: object) -> Callable[[], None]:
-        thread = threading.Thread(target=job)
-        thread.start()
-        return thread.join
-
-    monkeypatch.setattr(replica.handle.applier._chunked_applier, "_offload", offload)
-    assert not replica.handle.applier._chunked_applier.advance(slices)
-    started.wait(10)
-    threading.Timer(0.05, proceed.set).start()
+    applier = replica.handle.applier._chunked_applier
+    monkeypatch.setattr(applier, "_offload", lambda job, _done: job)  # the job ends only when it is waited for
+    assert not applier.advance(slices)
     getattr(replica, ends)()
     assert order == ["written", "closed"]
     if ends != "close":
         replica.close()
-    journal.close()
 
 
 def test_repair_and_shutdown_transfer_leadership_but_only_shutdown_stops_campaigning(
-    config: Config, make_replica: Callable[..., Replica]
+    make_replica: Callable[..., Replica],
 ) -> None:
-    replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n1", "n2", "n3"))
+    replica: Any = make_replica()
     replica.group = replica.transfers._group = group = StubGroup()
     elections: Any = SimpleNamespace(accepts_leadership=True)
     elections.decline_leadership = lambda: setattr(elections, "accepts_leadership", False)

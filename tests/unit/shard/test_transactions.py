@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from respkv.raft.group import Clock
 from respkv.reply import NULL_ARRAY, OK, RespError
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import LargePut, Ops
@@ -193,13 +192,12 @@ def test_versions_from_another_leader_are_invalid(leader: Leader, tmp_path: Path
     assert leader.exec(versions) is NULL_ARRAY
 
 
-def test_versions_are_limited_in_age_and_number(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "VERSIONS_MAX", 3)
+def test_versions_are_limited_in_age_and_number(leader: Leader) -> None:
     first, *others = [leader.watch(b"%d" % number) for number in range(4)]
+    leader.watch(*[b"key %d" % number for number in range(watches.VERSIONS_MAX - len(others))])
     assert leader.exec(first) is NULL_ARRAY
     assert [leader.exec(other) for other in others] == [[], [], []]
-    later = Clock.now() + watches.WATCH_S + 1
-    monkeypatch.setattr(Clock, "now", lambda: later)
+    leader.time.advance(watches.WATCH_S + 1)
     leader("SET other 1")
     assert leader.machine.watches.watch_versions == {}
 

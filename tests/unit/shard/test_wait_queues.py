@@ -63,11 +63,12 @@ def test_a_leader_does_not_serve_a_client_that_another_may_have_served(leader: L
     assert run(leader, block(2, 3)) == [[b"k", b"a"]]
 
 
-def test_a_leader_knows_how_far_back_its_history_reaches(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wait_queues, "_SERVED_MAX", 1)
+def test_a_leader_knows_how_far_back_its_history_reaches(leader: Leader) -> None:
     for number in (1, 2):
         run(leader, block(number))
         run(leader, PUSH)
+    for number in range(wait_queues._SERVED_MAX - 1):  # displaces client 1
+        leader.machine.wait_queues.note(leader.machine.applied, ("n3", number), b"")
     assert run(leader, PUSH, block(1, 2), block(2, 4)) == [1, UNKNOWN, [b"k", b"a"]]
 
 
