@@ -6,7 +6,6 @@ import contextlib
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -16,9 +15,10 @@ from respkv.commands.core.table import COMMANDS
 from respkv.reply import RespError
 from respkv.server.commands.transactions import WATCHED_MAX
 from respkv.server.session.request import Request
-from respkv.server.session.transaction import Transaction
+from respkv.server.session.transaction import COMMANDS_MAX, Transaction
 from tests.support.cluster import running_redis
-from tests.support.running import Wire, respkv, respkv_cluster
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -251,25 +251,6 @@ def test_the_cluster_view_requires_a_single_slot(node: int) -> None:
         assert wire("EXEC") == [b"OK", b"OK"]
 
 
-def test_the_cluster_view_redirects_to_the_leader(tmp_path: Path) -> None:
-    with respkv_cluster(tmp_path, 3, shards=3, replicas=3) as ports, Wire(ports[0] + 1000) as wire:
-        moved = next(k for k in keys_on_three_shards() if str(wire(f"GET {k}")).startswith("MOVED"))
-        stays = next(k for k in keys_on_three_shards() if not str(wire(f"GET {k}")).startswith("MOVED"))
-        assert str(wire(f"WATCH {moved}")).startswith("MOVED")
-        wire("MULTI")
-        assert str(wire(f"SET {moved} 1")).startswith("MOVED")
-        assert str(wire("EXEC")).startswith("EXECABORT")
-        wire("MULTI")
-        wire(f"SET {stays} 1")
-        wire("DBSIZE")
-        assert wire("EXEC") == [b"OK", 1]
-        with Wire(ports[1]) as other:  # the standalone view of a node that leads neither
-            other("MULTI")
-            other(f"INCR {stays}")
-            other(f"GET {stays}")
-            assert other("EXEC") == [2, b"2"]
-
-
 # --- interaction between clients, and limits ---
 
 
@@ -345,13 +326,13 @@ def test_the_transaction_queue_is_bounded(node: int) -> None:
         assert wire.rest().count(b"QUEUED") < 4  # until the server closes the connection
 
 
-def test_an_oversized_transaction_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_oversized_transaction_is_rejected() -> None:
     queue = Transaction(database=0)
-    monkeypatch.setattr("respkv.server.session.transaction.COMMANDS_MAX", 2)
+    queue.count = COMMANDS_MAX - 2
     ping = Request(COMMANDS[b"PING"], [b"PING"])
     for _ in range(2):
         queue.add(ping)
-    with pytest.raises(RespError, match="2 commands"):
+    with pytest.raises(RespError, match=f"{COMMANDS_MAX} commands"):
         queue.add(ping)
     queue.abort()
     queue.add(ping)

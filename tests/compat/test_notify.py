@@ -10,10 +10,10 @@ import pytest
 from respkv.commands.keys.keys import evict_keys
 from respkv.config.events import events
 from respkv.keyspace.events import EVICTED, GENERIC, Observer
-from tests.support.cluster import running_redis, wait_until
+from tests.support.cluster import running_redis
 from tests.support.one_shard import OneShard
-from tests.support.running import Wire, respkv, respkv_cluster, stable_cluster
-from tests.support.stalls import LONG_S
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 COMMANDS = """
 SET a 1
@@ -133,12 +133,6 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[int]]:
-    with respkv_cluster(tmp_path_factory.mktemp("nodes"), 3, shards=3, replicas=2) as ports:
-        yield ports
-
-
 @pytest.mark.parametrize("flags", ["KEA", "Ex", "Kg", "E$", "KEm", "KAm"])
 def test_events_and_their_order_match_redis(port: int, original: int, flags: str) -> None:
     assert events_of(port, flags, COMMANDS) == events_of(original, flags, COMMANDS)
@@ -189,63 +183,6 @@ def test_disabled_notifications_emit_nothing(port: int) -> None:
         wire("SET a 1")
         wire("PUBLISH __keyend x")
         assert listener.received() == []
-
-
-def wait_for_peers(wire: Wire, nodes: list[int]) -> None:
-    """Waits until all `nodes` have received everything that `wire`'s node sent them; links deliver in order."""
-    for port in nodes:
-        with Wire(port) as subscriber:
-            subscriber("SUBSCRIBE barrier")
-            wire("PUBLISH barrier x")
-            assert subscriber.reply() == [b"message", b"barrier", b"x"]
-
-
-def test_events_for_all_shards_are_sent_only_on_the_node_that_enabled_them(nodes: list[int]) -> None:
-    with Wire(nodes[0]) as wire, Wire(nodes[2]) as writer:
-        wire("CONFIG SET notify-keyspace-events E$")
-        wait_for_peers(wire, nodes)
-        here, elsewhere = Listener(nodes[0]), Listener(nodes[1])
-        keys = [b"key-%d" % i for i in range(20)]  # on all shards; each node holds two of the three
-        for key in keys:
-            writer([b"SET", key, b"1"])
-        received = {bytes(here.wire.reply()[3]) for _ in keys}  # type: ignore[index]
-        assert received == set(keys)
-        writer("PUBLISH __keyend x")
-        assert elsewhere.received() == []
-        wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
-
-
-def test_cluster_view_clients_get_events_for_the_keys_their_node_leads(nodes: list[int]) -> None:
-    """As in Redis Cluster, a client that subscribes on every node receives each event once."""
-    wires = [Wire(port) for port in nodes]
-    for wire in wires:
-        wire("CONFIG SET notify-keyspace-events E$")
-        wait_for_peers(wire, nodes)
-    listeners = [Listener(port + 1000) for port in nodes]
-    keys = [b"key-%d" % i for i in range(20)]
-    for key in keys:
-        wires[0]([b"SET", key, b"1"])
-    wires[0]("PUBLISH __keyend x")
-    received = [key for listener in listeners for _, key in listener.received()]
-    assert sorted(received) == sorted(keys)
-    for wire in wires:
-        wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
-
-
-def test_events_continue_after_a_leader_change(tmp_path: Path) -> None:
-    """The subscriber stays on the old leader, so the second event reaches it from another node."""
-    constants = {"respkv.shard.replica.placement.QUIET_S": LONG_S}  # leadership does not return to the preferred node
-    with stable_cluster(tmp_path, 2, 1, constants=constants, start=False) as cluster:
-        cluster.start()
-        old = cluster.leader(0)
-        (new,) = (node for node in cluster.nodes if node is not old)
-        old.call("CONFIG", "SET", "notify-keyspace-events", "E$")
-        with Listener(old.port).wire as subscriber:
-            new.call("SET", "before", "1")
-            assert subscriber.reply() == [b"pmessage", b"__key*", b"__keyevent@0__:set", b"before"]
-            wait_until(lambda: old.call("FAILOVER") and cluster.leader(0) is new, "leadership is transferred")
-            new.call("SET", "after", "1")
-            assert subscriber.reply() == [b"pmessage", b"__key*", b"__keyevent@0__:set", b"after"]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests Pub/Sub and connection commands at the protocol level for Redis compatibility, on one node and a cluster."""
+"""Tests Pub/Sub and connection commands at the protocol level for Redis compatibility."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ import select
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
 from hashlib import sha1
-from pathlib import Path
 from typing import Any
 
 import hiredis
 import pytest
 
-from tests.support.cluster import running_redis, wait_until
-from tests.support.running import Wire, respkv, respkv_cluster
+from tests.support.cluster import TestCluster, running_redis, wait_until
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 
 @pytest.fixture(scope="module")
@@ -29,12 +28,6 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     with running_redis(tmp_path_factory.mktemp("redis")) as port:
         yield port
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[int]]:
-    with respkv_cluster(tmp_path_factory.mktemp("nodes"), 3, shards=3, replicas=3) as ports:
-        yield ports
 
 
 @pytest.fixture
@@ -425,23 +418,6 @@ def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
         assert invalidation in seen[last_increment:]
 
 
-@pytest.mark.parametrize("node", range(3))
-def test_a_blocked_client_receives_push_messages(nodes: list[int], node: int) -> None:
-    with Wire(nodes[node]) as blocked, Wire(nodes[node]) as other:
-        blocked.raw("HELLO 3")
-        other("DEL cached")
-        assert (blocked("CLIENT TRACKING ON"), blocked("SUBSCRIBE news")) == (b"OK", [b"subscribe", b"news", 1])
-        blocked.send("GET cached", "BLPOP jobs 0", "PING")
-        wait_until(lambda: any("b" in each["flags"] for each in clients(other)), "the client is blocked")
-        assert blocked.reply() is None
-        other("SET cached 1")
-        assert blocked.reply() == [b"invalidate", [b"cached"]]
-        other("PUBLISH news hello")
-        assert blocked.reply() == [b"message", b"news", b"hello"]
-        other("LPUSH jobs one")
-        assert messages(blocked, 2) == [[b"jobs", b"one"], b"PONG"]
-
-
 def test_a_message_for_a_blocked_client_follows_its_pending_replies(wire: Wire, port: int) -> None:
     wire.raw("HELLO 3")
     client = wire("CLIENT ID")
@@ -490,122 +466,13 @@ def test_channels_and_messages_are_binary_safe(port: int, wire: Wire) -> None:
         assert other.reply() == [b"message", channel, message]
 
 
-# --- all nodes
-
-
-def test_subscribers_on_any_node_receive_from_publishers_on_any_node(nodes: list[int]) -> None:
-    listeners = nodes + [port + 1000 for port in nodes]
-    subscribers = [Wire(listener) for listener in listeners]
-    for number, wire in enumerate(subscribers):
-        wire("SUBSCRIBE a" if number % 2 else "PSUBSCRIBE a*")
-    for number, listener in enumerate(listeners):
-        with Wire(listener) as publisher:
-            assert publisher(f"PUBLISH a {number}") == len(listeners)
-    for wire in subscribers:
-        assert [message[-1] for message in messages(wire, len(listeners))] == [b"%d" % n for n in range(len(listeners))]
-    with Wire(nodes[2]) as wire:
-        assert wire("PUBSUB CHANNELS") == [b"a"]
-        assert wire("PUBSUB NUMSUB a b") == [b"a", 3, b"b", 0]
-        assert wire("PUBSUB NUMPAT") == 1
-    with Wire(nodes[2] + 1000) as wire:  # a Redis Cluster node reports only its own clients
-        assert wire("PUBSUB NUMSUB a") == [b"a", 1]
-    for wire in subscribers:
-        wire.socket.close()
-
-
-def test_messages_of_one_publisher_arrive_in_order(nodes: list[int]) -> None:
-    with Wire(nodes[0]) as publisher, Wire(nodes[1]) as subscriber, Wire(nodes[0]) as near:
-        subscriber("SUBSCRIBE a")
-        near("SUBSCRIBE a")
-        publisher.send(*(f"PUBLISH a {number}" for number in range(2000)))
-        assert {publisher.reply() for _ in range(2000)} == {2}
-        for wire in (subscriber, near):
-            assert [message[2] for message in messages(wire, 2000)] == [b"%d" % number for number in range(2000)]
-
-
-def test_a_large_message_stays_in_order(nodes: list[int]) -> None:
-    with Wire(nodes[0]) as publisher, Wire(nodes[1]) as subscriber:
+def test_a_large_message_stays_in_order(cluster: TestCluster) -> None:
+    """Needs real links, which send a large message in fragments."""
+    with Wire(cluster.ports[0]) as publisher, Wire(cluster.ports[1]) as subscriber:
         subscriber("SUBSCRIBE a")
         long = b"x" * (20 << 20)
         publisher.send([b"PUBLISH", b"a", b"before"], [b"PUBLISH", b"a", long], [b"PUBLISH", b"a", b"behind"])
         assert [message[2] for message in messages(subscriber, 3)] == [b"before", long, b"behind"]
-
-
-def test_shard_channels_are_bound_to_a_node_only_in_the_cluster_view(nodes: list[int]) -> None:
-    with Wire(nodes[0]) as any_node:
-        slot = any_node("CLUSTER KEYSLOT s")
-        assert any_node("SSUBSCRIBE s t") == [b"ssubscribe", b"s", 1]
-    replies = {}
-    for port in nodes:
-        with Wire(port + 1000) as wire:
-            replies[port] = wire("SSUBSCRIBE s")
-    owners = [port for port, reply in replies.items() if reply == [b"ssubscribe", b"s", 1]]
-    assert len(owners) == 1
-    moved = {str(reply) for reply in replies.values() if isinstance(reply, hiredis.ReplyError)}
-    assert moved == {f"MOVED {slot} 127.0.0.1:{owners[0] + 1000}"}
-    with Wire(owners[0] + 1000) as wire:
-        assert error(wire("SSUBSCRIBE s t u v w")).startswith("CROSSSLOT")
-
-
-def test_a_node_failure_affects_only_its_own_subscribers(tmp_path: Path) -> None:
-    started = respkv_cluster(tmp_path, 3, shards=1, replicas=3)
-    with started as ports, Wire(ports[0]) as publisher, Wire(ports[1]) as near:
-        near("SUBSCRIBE a")
-        with Wire(ports[2]) as far:
-            far("SUBSCRIBE a")
-            assert publisher("PUBLISH a x") == 2
-            far.send("UNSUBSCRIBE", "SHUTDOWN")
-            far.rest()
-        wait_until(lambda: publisher("PUBLISH a y") == 1)
-        assert near.reply() == [b"message", b"a", b"x"]
-        assert near.reply() == [b"message", b"a", b"y"]
-
-
-def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(nodes: list[int]) -> None:
-    writers = [Wire(port) for port in nodes]
-    for port in nodes:
-        with Wire(port) as reader:
-            reader.raw("HELLO 3")
-            assert reader("CLIENT TRACKING ON") == b"OK"
-            for number in range(12):  # keys on all shards, so every node leads some
-                writer = writers[number % 3]
-                key = b"key-%d" % number
-                reader([b"GET", key])
-                writer([b"SET", key, b"%d" % port])
-                assert reader.reply() == [b"invalidate", [key]]
-    for wire in writers:
-        wire.socket.close()
-
-
-def test_flushall_invalidates_a_tracking_client_on_any_node_once(tmp_path: Path) -> None:
-    """Uses its own cluster: a shard can announce the flush after the reply, which would reach a later test's client."""
-    with respkv_cluster(tmp_path, 3, shards=3, replicas=3) as ports, ExitStack() as stack:
-        readers = [stack.enter_context(Wire(port)) for port in ports]
-        for reader in readers:
-            reader.raw("HELLO 3")
-            assert reader("CLIENT TRACKING ON") == b"OK"
-            reader("GET key")
-        assert stack.enter_context(Wire(ports[0]))("FLUSHALL") == b"OK"
-        for reader in readers:
-            assert reader.reply() == [b"invalidate", None]
-            assert reader("PING") == b"PONG"
-
-
-def test_noloop_skips_own_writes_on_remote_shards(nodes: list[int]) -> None:
-    """Covers single-key and multi-key writes, most of them to keys that other nodes lead."""
-    with Wire(nodes[0]) as reader, Wire(nodes[1]) as writer:
-        reader.raw("HELLO 3")
-        assert reader("CLIENT TRACKING ON NOLOOP") == b"OK"
-        keys = [b"key-%d" % number for number in range(6)]
-        reader([b"MGET", *keys])
-        for key in keys:
-            assert reader([b"SET", key, b"mine"]) == b"OK"
-        assert reader([b"DEL", *keys]) == len(keys)
-        assert reader([b"SET", keys[0], b"mine", b"EX", b"100"]) == b"OK"
-        assert reader("PING") == b"PONG"
-        for key in keys:
-            writer([b"SET", key, b"theirs"])
-            assert reader.reply() == [b"invalidate", [key]]
 
 
 # --- CLIENT
@@ -725,20 +592,6 @@ def test_nothing_expires_during_a_pause(port: int, wire: Wire) -> None:
     assert expired() == before
     wire("CLIENT UNPAUSE")
     wait_until(lambda: expired() != before)
-
-
-def test_a_pause_applies_to_all_nodes_unless_sent_to_the_cluster_view(nodes: list[int]) -> None:
-    with Wire(nodes[0]) as admin, Wire(nodes[1]) as other, Wire(nodes[0] + 1000) as cluster:
-        wait_until(lambda: b"cluster_connections:2\r\n" in bytes(admin("INFO clients")))  # type: ignore[call-overload]
-        assert admin("CLIENT PAUSE 100000 WRITE") == b"OK"
-        other.send("SET k 1")
-        with Wire(nodes[1]) as observer:
-            wait_until(lambda: b"blocked_clients:1\r\n" in bytes(observer("INFO clients")))  # type: ignore[call-overload]
-        assert admin("CLIENT UNPAUSE") == b"OK"
-        assert other.reply() == b"OK"
-        assert cluster("CLIENT PAUSE 100000 WRITE") == b"OK"
-        assert other("SET k 2") == b"OK"
-        assert cluster("CLIENT UNPAUSE") == b"OK"
 
 
 def test_client_unblock_releases_a_client_in_wait(port: int, wire: Wire) -> None:
