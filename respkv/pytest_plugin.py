@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from respkv import Server
 
-CLEANUP_TIMEOUT_S: Final = 30.0
 _ASYNCIO_FIXTURES: Final = "respkv-asyncio"
 
 
@@ -52,13 +51,16 @@ def respkv_client(respkv_server: Server) -> Iterator[redis.Redis]:
     """
     from redis import RedisError
 
+    from respkv.tunables import Tunables
+
+    timeout_s = Tunables.from_environment().fixture_cleanup_timeout_s
     try:
-        with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
+        with respkv_server.client(socket_timeout=timeout_s) as client:
             _reset_server(client)
     except RedisError:
         respkv_server.stop()
         respkv_server.start()
-        with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
+        with respkv_server.client(socket_timeout=timeout_s) as client:
             _reset_server(client)
     with respkv_server.client() as client:
         yield client

@@ -20,7 +20,7 @@ class ToolTunables(ServerTunables, frozen=True, kw_only=True):
     clock_jump_accepted_after_s: float = 30.0  # how long a jump of the wall clock must persist
     migration_slots_max: int = 1024  # for planning; a cluster map with more is invalid (`MIGRATION_SLOTS_MAX`)
 
-    # The command line and `respkv.Server`
+    # The command line, `respkv.Server` and the pytest fixtures
     change_query_timeout_s: float = 5.0  # for the status and the plan of a membership change
     change_blocked_s: float = 15.0  # how long to wait for a blocked change; longer than an election or a node's restart
     supervisor_stop_s: float = 10.0  # `respkv cluster` kills the nodes that have not stopped by then
@@ -29,3 +29,4 @@ class ToolTunables(ServerTunables, frozen=True, kw_only=True):
     import_atomic_string_bytes_max: int = 32 << 20  # a SET with options blocks its shard; a plain one is chunked
     embedded_start_timeout_s: float = 600.0  # opening a large directory takes minutes
     embedded_stop_timeout_s: float = 30.0
+    fixture_cleanup_timeout_s: float = 30.0  # `respkv_client` restarts a server that takes longer to reset

@@ -12,7 +12,8 @@ import pytest
 from respkv.admin.client import Address
 from respkv.admin.transfer.backup import write_backup
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
-from tests.support.running import Wire, stable_cluster
+from tests.support.running import stable_cluster
+from tests.support.wire import Wire
 
 BLOCKING = {
     "BLPOP jobs{a} 0": "RPUSH jobs{a} job",

@@ -20,7 +20,7 @@ from respkv.acl.users import Users
 from respkv.commands.core.table import CATEGORIES, all_specs, resolve
 from respkv.reply import RespError
 from tests.support.cluster import running_redis
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

@@ -15,7 +15,7 @@ import pytest
 import trustme
 
 from tests.support.cluster import STABLE_LEADERS, TestCluster, free_ports, running_cluster, running_redis, wait_until
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 HOST = "127.0.0.1"
 

@@ -29,7 +29,8 @@ from respkv.reply import OK
 from respkv.shard.protocol.runs import Ops, sent_by
 from tests.support.cluster import running_redis, wait_until
 from tests.support.one_leader import Leader, leading
-from tests.support.running import Wire, respkv
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 databases = st.integers(0, DATABASES_MAX - 1)
 

@@ -16,7 +16,7 @@ import pytest
 from respkv import cli, health
 from respkv.admin.client import Address, Client, parse_info
 from respkv.config.example import EXAMPLE_SECRET
-from tests.compat.test_tls import Authority
+from tests.support.certificates import Authority
 from tests.support.cluster import ROOT, NodeProcess, free_ports, running_cluster, wait_until
 
 HAPROXY = shutil.which("haproxy", path=os.environ["PATH"] + ":/usr/sbin")

@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.test_node import PROGRAMS
-from tests.compat.test_tools import run
+from respkv.tunables import Tunables
+from tests.compat.programs import JAVASCRIPT, run
 from tests.crash.growth import wait_connected
 from tests.crash.inject import Injector
-from tests.crash.scaling import LARGE_STEPS
 from tests.crash.test_scaling import cluster_client
 from tests.support.cluster import STABLE_LEADERS, STABLE_LINKS, START_S, TestCluster, running_cluster, wait_until
 
@@ -22,7 +21,7 @@ SYNC_DELAY_MS = 10  # throttles redis-benchmark, which has no rate limit
 
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, ("redis-cli", "redis-benchmark", "node")))
-    or not (PROGRAMS / "node_modules" / ".package-lock.json").exists(),
+    or not (JAVASCRIPT / "node_modules" / ".package-lock.json").exists(),
     reason="needs Redis's tools, node and the JavaScript clients (.ci/redis and .ci/node install them)",
 )
 
@@ -39,7 +38,7 @@ def background(*command: str) -> Iterator[subprocess.Popen[str]]:
 
 @contextmanager
 def ioredis(port: int) -> Iterator[None]:
-    with background("node", str(PROGRAMS / "ioredis-scaling.mjs"), str(port)) as process:
+    with background("node", str(JAVASCRIPT / "ioredis-scaling.mjs"), str(port)) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
         yield
@@ -66,8 +65,8 @@ def error_codes(cluster: TestCluster) -> set[str]:
 
 
 def test_cluster_clients_follow_moving_slots(tmp_path: Path) -> None:
-    constants = STABLE_LINKS | LARGE_STEPS
-    with running_cluster(tmp_path, start=False, replicas=1, constants=constants, **STABLE_LEADERS) as cluster:
+    tunables = Tunables(**STABLE_LINKS)
+    with running_cluster(tmp_path, start=False, replicas=1, tunables=tunables, **STABLE_LEADERS) as cluster:
         for node in cluster.nodes:
             Injector(node).slow_syncs(SYNC_DELAY_MS)
         cluster.start()

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import TestCluster, running_redis, wait_until
-from tests.support.running import Wire, respkv
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

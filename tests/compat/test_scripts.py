@@ -12,7 +12,8 @@ import pytest
 
 from tests.compat.script_cases import SCRIPT_CASES
 from tests.support.cluster import running_redis
-from tests.support.running import Wire, respkv
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.compat.test_tls import Authority
+from tests.support.certificates import Authority
 from tests.support.cluster import free_ports, running_redis, wait_until
-from tests.support.running import HOST, Wire, embedded_server, running_processes, stable_cluster
+from tests.support.running import embedded_server, running_processes, stable_cluster
 from tests.support.sentinel import agreed_master, enable_sentinel, sentinel_port
+from tests.support.wire import HOST, Wire
 
 END = b"end of the replies"
 

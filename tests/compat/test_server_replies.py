@@ -17,7 +17,8 @@ from respkv.commands.core.describe import children
 from respkv.commands.core.table import Spec, all_specs, find
 from respkv.server.commands.cluster import REFUSED
 from tests.support.cluster import running_redis, wait_until
-from tests.support.running import Wire, respkv
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

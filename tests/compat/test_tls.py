@@ -14,31 +14,13 @@ from pathlib import Path
 
 import pytest
 import redis
-import trustme
 
 from respkv.admin.client import Address, Client, ClientError
+from tests.support.certificates import Authority
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.support.running import stable_cluster
 
 HOST = "127.0.0.1"
-
-
-class Authority:
-    """A test CA that signs certificates and writes them to files."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.ca = trustme.CA()
-        self.file = directory / "ca.pem"
-        self.ca.cert_pem.write_to_path(self.file)
-
-    def issue(self, name: str) -> tuple[Path, Path]:
-        """Issues a certificate for `name` and returns the certificate and key files."""
-        issued = self.ca.issue_cert("localhost", HOST, common_name=name)
-        certificate, key = self.directory / f"{name}.pem", self.directory / f"{name}.key"
-        certificate.write_bytes(b"".join(blob.bytes() for blob in issued.cert_chain_pems))
-        issued.private_key_pem.write_to_path(key)
-        return certificate, key
 
 
 @pytest.fixture(scope="module")
@@ -55,10 +37,8 @@ def other_authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[TestCluster]:
     """Three nodes that use TLS between peers and on separate client ports."""
-    certificate, key = authority.issue("node")
-    files = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_CA_CERT_FILE": str(authority.file)}
     directory = tmp_path_factory.mktemp("tls")
-    with stable_cluster(directory, start=False, TLS_CLUSTER="yes", **files) as cluster:
+    with stable_cluster(directory, start=False, TLS_CLUSTER="yes", **authority.node_options()) as cluster:
         for node in cluster.nodes:
             node.options |= {"TLS_PORT": str(node.port + 500), "TLS_CLUSTER_PORT": str(node.cluster_port + 500)}
         cluster.start()

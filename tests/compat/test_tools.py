@@ -6,27 +6,18 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 from functools import partial
 
 import pexpect
 import pytest
 import redis
 
+from tests.compat.programs import run
 from tests.support.cluster import START_S, TestCluster
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("redis-cli") and shutil.which("redis-benchmark")), reason="Redis's tools are not in PATH"
 )
-
-
-def run(*command: str, stdin: str | bytes = b"", timeout_s: float = START_S) -> str:
-    """Runs a program that must exit with status 0 in time, and returns its output."""
-    text = stdin.encode() if isinstance(stdin, str) else stdin
-    done = subprocess.run(command, input=text, capture_output=True, timeout=timeout_s, check=False)
-    output = done.stdout.decode(errors="replace")
-    assert done.returncode == 0, (command, output, done.stderr)
-    return output
 
 
 def cli(port: int, *words: str, stdin: str | bytes = b"") -> str:

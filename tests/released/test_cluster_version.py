@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from tests.crash.test_operator_mistakes import startup_error
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released.load import wait_for_round, writing_collections
 from tests.released.version import CURRENT, VERSION_1_PEERS, Program, Version, cluster
@@ -97,7 +96,7 @@ def check_is_locked_out(nodes: TestCluster, node: NodeProcess, released: Program
     peer = nodes.running[0]
     assert node.stop() == 0
     released.run(node)
-    assert "node_cannot_start" in startup_error(node)
+    assert "node_cannot_start" in node.startup_error()
 
     logged = len(peer.log())
     node.options["DIR"] = str(node.directory / "empty")

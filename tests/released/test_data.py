@@ -7,14 +7,12 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.released import datatypes
+from tests.released.checks import assert_holds, change
 from tests.released.version import VERSIONS, Version, check_data, cluster, single
-from tests.released.workload import contents
-from tests.support.cluster import ROOT, START_S, NodeProcess, environment, free_ports
+from tests.support.cluster import ROOT, START_S, environment, free_ports
 
 every_version = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
@@ -23,31 +21,6 @@ def directories(*names: str) -> pytest.MarkDecorator:
     """Runs a test on each of the data directories `names` that a version has."""
     found = [(version, name) for version in VERSIONS for name in names if name in version.json("contents")]
     return pytest.mark.parametrize(("version", "name"), found, ids=str)
-
-
-def change(node: NodeProcess, expected: dict[str, Any]) -> dict[str, Any]:
-    """Adds and overwrites keys, and returns the expected contents."""
-    with node.client() as client:
-        client.mset({"user:1": "changed", "added": "value"})
-        assert client.incr("counter:1") == int(expected["keys"]["counter:1"][0]) + 1
-        assert client.delete("user:2", "kept:2") == 2
-        client.execute_command("ACL", "DELUSER", "alice")
-    keys = {key: value for key, value in expected["keys"].items() if key not in ("user:2", "kept:2")}
-    keys |= {"user:1": ["changed", -1], "added": ["value", -1]}
-    keys["counter:1"] = [str(int(expected["keys"]["counter:1"][0]) + 1), -1]
-    return expected | {
-        "keys": keys,
-        "users": [user for user in expected["users"] if not user.startswith("user alice ")],
-    }
-
-
-def assert_holds(node: NodeProcess, expected: dict[str, Any]) -> None:
-    with node.client() as client:
-        found = contents(client)
-    assert found["users"] == expected["users"]
-    assert found["keys"] == expected["keys"]
-    if "datatypes" in expected:
-        assert datatypes.contents(node) == expected["datatypes"]
 
 
 @directories("stopped", "killed", "powerless", "rocksdb")

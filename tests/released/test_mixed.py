@@ -13,8 +13,8 @@ from respkv.admin.client import Address
 from respkv.admin.transfer.backup import write_backup
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
+from tests.released.checks import assert_holds, change
 from tests.released.load import wait_for_round, writing_collections
-from tests.released.test_data import assert_holds, change
 from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, single
 from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, TestCluster, wait_until
 
@@ -24,18 +24,6 @@ pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS
 @pytest.fixture
 def released(version: Version, tmp_path: Path) -> Program:
     return version.program(tmp_path / "program")
-
-
-def transfer_leadership(nodes: TestCluster, target: NodeProcess) -> None:
-    """Makes `target` the leader of all shards."""
-
-    def leads_all() -> bool:
-        leaders = nodes.leaders()
-        for name in set(leaders.values()) - {target.name}:
-            nodes[name].call("FAILOVER", "TO", target.host, str(target.port))
-        return list(leaders.values()) == [target.name] * nodes.shard_count
-
-    wait_until(leads_all, f"{target.name} leads all shards")
 
 
 def test_rolling_upgrade_and_rollback_under_load_lose_no_acknowledged_write(released: Program, tmp_path: Path) -> None:
@@ -53,7 +41,7 @@ def test_rolling_upgrade_and_rollback_under_load_lose_no_acknowledged_write(rele
                         assert node.stop() == 0, node.log()[-3000:]
                     program.run(node)
                     nodes.start()
-                    transfer_leadership(nodes, node)
+                    nodes.transfer_leadership(node)
                     wait_for_progress(writers)
                     wait_for_round(collection_writers)
         check(nodes, writers)
@@ -91,7 +79,7 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
                 check_no_cross_shard_transactions(nodes, node)
             nodes.wait_preferred_leaders()  # the warning depends on the version of shard 0's leader
             check_export(current, "the cluster version is 1")
-            transfer_leadership(nodes, old)
+            nodes.transfer_leadership(old)
             check_export(current, "the server runs an earlier release")
         else:
             for node in (current, old):  # the coordinator is current, and the participants are not

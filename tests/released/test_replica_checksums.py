@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.test_mixed import transfer_leadership
 from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
 from tests.support.cluster import STABLE_LEADERS, wait_until
 
@@ -24,7 +23,7 @@ def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(versio
             assert node.stop() == 0
             CURRENT.run(node)
             nodes.start()
-        transfer_leadership(nodes, first)
+        nodes.transfer_leadership(first)
         wait_until(lambda: all(node.info()["peers_connected"] == "2" for node in nodes.nodes), "all are linked")
         connections = old.log().count("peer_connected")
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 
+from respkv.keyspace.system import LAYOUT
 from respkv.storage import Bitcask, check
 from respkv.storage.opening import open_engine
-from tests.contract.test_engine import LAYOUT, copy_snapshot
 from tests.released.version import VERSIONS, Version
 from tests.released.workload import text, value_text
 
@@ -46,7 +47,9 @@ def test_the_shards_of_a_node_hold_all_its_keys(version: Version, tmp_path: Path
 
 def test_a_released_bitcask_refuses_the_directory_and_the_snapshot_of_rocksdb(version: Version, tmp_path: Path) -> None:
     with open_engine(tmp_path / "data", "rocksdb", **LAYOUT) as engine, engine.snapshot() as snapshot:
-        copy_snapshot(snapshot, tmp_path / "snapshot")
+        (tmp_path / "snapshot").mkdir()
+        for file in snapshot.files:
+            (tmp_path / "snapshot" / file.name).write_bytes(os.pread(file.fd, file.length, 0))
     script = (
         "import sys, respkv.storage\n"
         "for path in sys.argv[1:]:\n"

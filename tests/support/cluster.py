@@ -59,6 +59,8 @@ STABLE_LEADERS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "2000",
 SHORT_TRANSFER_BACKOFF = {"placement_backoff_s": 1.0, "placement_quiet_s": 1.0}
 # Tunables for tests in which no link may break. By default, a stall of 4 s closes a node's links.
 STABLE_LINKS = {"link_dead_after_s": 12.0}
+# Tunables for the first start of a cluster. No node has lost its data or had a leader, so none needs to wait for one.
+_FOUNDING = {"wait_for_members_s": 0.0}
 
 
 def wait_until(condition: Callable[[], Any], what: str = "the condition holds", timeout_s: float = START_S) -> Any:
@@ -87,6 +89,11 @@ def environment(options: Mapping[str, str], tunables: Tunables = DEFAULT_TUNABLE
     path = os.pathsep.join(filter(None, [str(ROOT), kept.get("PYTHONPATH")]))
     settings = {f"RESPKV_{name}": value for name, value in options.items()}
     return kept | settings | {"PYTHONPATH": path, VARIABLE: msgspec.json.encode(tunables).decode()}
+
+
+def with_defaults(tunables: Tunables, defaults: Mapping[str, float]) -> Tunables:
+    """Takes from `defaults` the fields that have their shipped values in `tunables`."""
+    return Tunables(**{**defaults, **msgspec.to_builtins(tunables)})
 
 
 def _with_fields(tunables: Tunables, constants: Mapping[str, float]) -> Tunables:
@@ -131,6 +138,7 @@ def _is_free(port: int) -> bool:
 class NodeProcess:
     """One node of a test cluster: its directory, its ports and, while it runs, its process.
 
+    `arguments` are those of `respkv server`.
     `prefix` is prepended to the command line (to run the node through a wrapper). `variables` are added to its
     environment. `tunables` apply from the next start. `constants` overrides module constants by their dotted names.
     `launcher` is a module that runs instead of `tests.support.with_constants`, with the same arguments.
@@ -141,6 +149,7 @@ class NodeProcess:
     ) -> None:
         self.directory = directory
         self.host = host
+        self.arguments = ["--config", str(directory / "respkv.toml"), "--enable-debug-command", "yes"]
         self.prefix: list[str] = []
         self.variables: dict[str, str] = {}
         self.tunables = DEFAULT_TUNABLES
@@ -155,11 +164,11 @@ class NodeProcess:
 
     # -- process control
 
-    def start(self) -> None:
+    def start(self, *, founds_cluster: bool = False) -> None:
         """Starts the node without waiting for it to accept connections."""
         assert not self.running
-        server = [*_respkv(self.constants, self.launcher), "server", "--config", str(self.directory / "respkv.toml")]
-        server += ["--enable-debug-command", "yes"]
+        server = [*_respkv(self.constants, self.launcher), "server", *self.arguments]
+        tunables = with_defaults(self.tunables, _FOUNDING if founds_cluster else {})
         if self.host != "127.0.0.1":
             server += ["--protected-mode", "no"]
         with self.log_file.open("ab") as log:
@@ -169,7 +178,7 @@ class NodeProcess:
                 stdout=log,
                 stderr=log,
                 cwd=ROOT,
-                env=environment(self.options, _with_fields(self.tunables, self.constants)) | self.variables,
+                env=environment(self.options, _with_fields(tunables, self.constants)) | self.variables,
             )
 
     @property
@@ -196,6 +205,17 @@ class NodeProcess:
         assert self.process is not None
         self.process.terminate()
         return self.process.wait(timeout_s)
+
+    def startup_error(self) -> str:
+        """Starts a node that must exit with status 1, and returns what it logged."""
+        logged = len(self.log()) if self.log_file.exists() else 0
+        self.start()
+        assert self.process is not None
+        assert self.process.wait(START_S) == 1
+        output = self.log()[logged:]
+        assert "node_cannot_start" in output
+        assert "Traceback" not in output
+        return output
 
     def freeze(self) -> None:
         """Sends SIGSTOP and waits until all threads have stopped. The node's sockets stay open."""
@@ -321,6 +341,10 @@ class TestCluster:
         return [node for node in self.nodes if node.running]
 
     @property
+    def ports(self) -> list[int]:
+        return [node.port for node in self.nodes]
+
+    @property
     def shard_count(self) -> int:
         return len(self.shard_ids)
 
@@ -341,7 +365,7 @@ class TestCluster:
         is_new = not any((node.directory / "journal").exists() for node in self.nodes)
         for node in self.nodes:
             if not node.running:
-                node.start()
+                node.start(founds_cluster=is_new)
         self.wait_ready(timeout_s)
         if is_new:
             wait_until(self._has_final_version, "the new cluster has raised its version", timeout_s)
@@ -460,6 +484,17 @@ class TestCluster:
     def leader(self, shard: int) -> NodeProcess:
         name = wait_until(lambda: self.leaders().get(shard), f"a leader of shard {shard}")
         return self[name]
+
+    def transfer_leadership(self, target: NodeProcess) -> None:
+        """Makes `target` the leader of all shards."""
+
+        def leads_all() -> bool:
+            leaders = self.leaders()
+            for name in set(leaders.values()) - {target.name}:
+                self[name].call("FAILOVER", "TO", target.host, str(target.port))
+            return list(leaders.values()) == [target.name] * self.shard_count
+
+        wait_until(leads_all, f"{target.name} leads all shards")
 
     def followers(self, shard: int) -> list[NodeProcess]:
         leader = self.leader(shard)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from tests.support.cluster import TLS_PORT_OFFSET, NodeProcess, wait_until
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 
 def sentinel_port(node: NodeProcess) -> int:
