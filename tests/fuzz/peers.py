@@ -375,21 +375,22 @@ class EventComponents:
     """The peer-facing parts of a node's server, with one client that subscribes to and tracks everything."""
 
     def __init__(self, replica: Replica, send: Any) -> None:
+        clock, tunables = replica.handle.clock, replica.handle.tunables
         peers: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=send, waiting_bytes=lambda _: 0)
         session = Session(cluster_view=False, user=User(b"default"), authenticated=True)
         connection: Any = Listener(session)
         outbox: Any = SimpleNamespace(push=lambda client, data: None)
-        self.peer_messages = peer_messages.PeerMessages(peers)
+        self.peer_messages = peer_messages.PeerMessages(peers, clock, tunables)
         channels = Channels(outbox.push)
         channels.subscribe(connection, PATTERN, b"*")
         channels.subscribe(connection, CHANNEL, b"c")
         self.tracking = Tracking({session.id: connection}, outbox, [0] * 16384, 1, "life")
         self.tracking.turn_on(Tracker(connection, b"mark"), [b""])
         self.messaging = Messaging(channels, self.peer_messages)
-        self.feed = Feed("n1", [replica.handle], self.peer_messages, self.tracking)
+        self.feed = Feed("n1", [replica.handle], self.peer_messages, self.tracking, clock, tunables)
         self.notifier = Notifier([replica.handle], channels, self.peer_messages, self.feed, lambda _: None)
         self.notifier.configure("KEAmn")
-        self.pause = Pause(self.peer_messages, lambda _: None)
+        self.pause = Pause(self.peer_messages, lambda _: None, clock)
         self.feed.begin()
 
     def run_iteration(self) -> None:
@@ -427,13 +428,13 @@ class FuzzedNode:
         self.replica = lone_replica(
             config, self.journal, ("n1", *PEERS), send=self._send, worker=InlineWorker(), fatal=_fatal, clock=clock
         )
-        self.acks = Acks("n1", [self.replica.handle], self._send)
-        self.evictor = Evictor("n1", [self.replica.handle], [self.replica], lambda _: None, lambda *_: None)
+        self.acks = Acks("n1", [self.replica.handle], self._send, self.replica.handle.tunables)
+        self.evictor = Evictor("n1", [self.replica.handle], [self.replica], lambda _: None, lambda *_: None, clock)
         nodes = [Node(name, "127.0.0.1", 1, 2, 3) for name in ("n1", *PEERS)]
         self.endpoints = Endpoints(Topology.build(nodes, 1, len(nodes)), "n1", lambda _: None)
         links: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=self._send)
         roll: Any = (self.replica.handle, self.replica, links, path / "users", InlineWorker(), disk)
-        self.shared_users = SharedUsers(Access(Live(config), {}), *roll)
+        self.shared_users = SharedUsers(Access(Live(config), {}, clock), *roll)
         self.shared_users.start()
         self.components = EventComponents(self.replica, self._send)
         self.replica.group.log.set_voter_status(voter_status)

@@ -84,10 +84,9 @@ def replication_streams(rng: Random) -> None:
         ExitStack() as files,  # the import leaves its temporary files open until the process ends
         mock.patch("tempfile.TemporaryFile", side_effect=lambda: files.enter_context(temporary_file())),
         mock.patch("respkv.admin.client.connect", side_effect=map(ScriptedSocket, links)),
-        mock.patch("respkv.admin.transfer.replication._RETRY_S", 0),
         suppress(ClientError, FileError),
     ):
-        source = Replication(Address("source.invalid", 0))
+        source = Replication(Address("source.invalid", 0), retry_s=0)
         try:
             _replay(source)
         finally:

@@ -37,7 +37,7 @@ TARGETS: Final[dict[str, Target]] = {
     )
 }
 
-# Number of cases per target in the test suite: one to four seconds of CPU each.
+# Number of cases per target in the test suite: at most a few seconds of CPU each.
 CASES: Final = {
     "extreme_values": 300,
     "messages_of_a_peer": 150,

@@ -14,9 +14,12 @@ from tests.fuzz.source import ByteRandom
 from tests.fuzz.targets import CASES, CASES_DEFAULT, MEMORY_BYTES_MAX, TARGETS
 
 pytestmark = pytest.mark.filterwarnings("error")
+SLOW = {"data_commands", "extreme_values", "messages_of_a_peer", "append_only_files"}
 
 
-@pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.slow) if name in SLOW else name for name in TARGETS]
+)
 def test_every_input_is_accepted_or_cleanly_rejected(name: str) -> None:
     target = TARGETS[name]
 

@@ -160,7 +160,7 @@ def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
         disk.close(fd)
 
 
-def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk, clock: Clock = SYSTEM_CLOCK) -> None:
+def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk, clock: Clock) -> None:
     """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy.
 
     That room must include `headroom_bytes` of spare space. Raises OSError.

@@ -20,7 +20,8 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import SystemRecord
-from respkv.raft.group import Group, Timing
+from respkv.raft.clock import Timing
+from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
@@ -54,7 +55,7 @@ from respkv.shard.state.machine import Machine
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged, EngineUnavailable
-from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.system.clock import Clock
 from respkv.system.threads import SLICE_PAUSE_S, Worker
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -67,6 +68,7 @@ class Replica:
     Args:
         shard, epoch: the shard in the node's current topology, and that topology's version number. In epoch 1,
             `shard.replicas` are the initial members; later they are only the desired members (see `follow`).
+        unix_ms: returns the time of day, by which keys expire. None reads the wall clock of `clock`.
         invitation: the leader's request to create this replica, if it has not existed before.
         handle: routes this node's commands for the shard. The replica attaches itself to it. None creates one.
         snapshot_limit: the rate limit that the snapshot transfers of the node's replicas share.
@@ -87,8 +89,7 @@ class Replica:
         worker: Worker,
         fatal: Callable[[BaseException], None],
         disk: Disk,
-        now: Callable[[], float] | None = None,
-        clock: Clock = SYSTEM_CLOCK,
+        clock: Clock,
         tunables: Tunables = DEFAULT_TUNABLES,
         identity: Identity | None = None,
         pace: BatchPacer | None = None,
@@ -98,7 +99,6 @@ class Replica:
         handle: ShardHandle | None = None,
         snapshot_limit: RateLimit | None = None,
     ) -> None:
-        clock = clock if now is None else Clock(now, clock.unix_s)
         self.before_apply: Callable[[int], None] | None = None
         self.shard = shard
         self.node = node
