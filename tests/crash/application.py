@@ -11,7 +11,8 @@ import hashlib
 import itertools
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import hiredis
@@ -232,3 +233,17 @@ class ClusterClient(threading.Thread):
     def check(self, node: NodeProcess) -> None:
         with node.client() as client:
             assert client.mget(self.acknowledged) == self.acknowledged, "RedisCluster's acknowledged writes are lost"
+
+
+@contextmanager
+def cluster_client(node: NodeProcess) -> Iterator[None]:
+    """Runs redis-py's `RedisCluster` during the block. It must see no error, and lose no write."""
+    client = ClusterClient(node)
+    client.start()
+    try:
+        yield
+    finally:
+        client.stopping.set()
+        client.join()
+    assert (client.errors, client.unreachable) == ([], set())
+    client.check(node)

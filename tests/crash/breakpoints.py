@@ -22,13 +22,14 @@ from __future__ import annotations
 
 import json
 import os
-import runpy
 import signal
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from respkv.cli import main
 from respkv.cluster.map import ClusterMap, Migration
 from respkv.keyspace.slots import SlotRecord
 from respkv.server.migration.coordinator import HandoverCoordinator
@@ -207,4 +208,4 @@ class _Hooks:
 
 if __name__ == "__main__":
     _Hooks(Path(os.environ[_DIRECTORY])).install()
-    runpy.run_module("tests.support.with_constants", run_name="__main__")
+    sys.exit(main(sys.argv[sys.argv.index("server") :]))

@@ -18,9 +18,8 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from tests.crash.growth import MembershipTrial, status
+from tests.crash.growth import MembershipTrial, command_line, status
 from tests.crash.network import separate
-from tests.crash.test_change_commands import command_line
 from tests.support.cluster import START_S, NodeProcess, wait_until
 
 Words = tuple[str, ...]

@@ -13,16 +13,21 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
+from respkv.tunables import Tunables
 from tests.crash import application
 from tests.crash.application import Consumer, Ledger, Producer, Subscriber
 from tests.crash.clients import Connection, KeyspaceChecker
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh
 from tests.crash.trial import Trial
-from tests.support.cluster import STABLE_LINKS, START_S, STOP_S, NodeProcess, TestCluster, wait_until
+from tests.support.cluster import ROOT, STABLE_LINKS, START_S, STOP_S, NodeProcess, TestCluster, environment, wait_until
 
 BULK_VALUE = bytes(range(256)) * 400
 OPTIONS = {
@@ -32,7 +37,7 @@ OPTIONS = {
 }
 # For `assert_undisturbed`. An election fails the scripts in flight, and a broken link loses Pub/Sub messages, so a
 # stall of a loaded machine must cause neither.
-UNDISTURBED: dict[str, Any] = {"ELECTION_TIMEOUT_MS": "4000", "constants": STABLE_LINKS}
+UNDISTURBED: dict[str, Any] = {"ELECTION_TIMEOUT_MS": "4000", "tunables": Tunables(**STABLE_LINKS)}
 
 
 def status(node: NodeProcess) -> Any:
@@ -209,3 +214,17 @@ class MembershipTrial(Trial):
             found = re.search(self.bug_in_log, log := node.log())
             assert not found, f"{node.name} logged:\n{log[max(0, found.start() - 300) :][:5000]}"
         return summary
+
+
+@contextmanager
+def command_line(node: NodeProcess, output: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    with output.open("wb") as file:
+        command = [sys.executable, "-m", "respkv", *words, "--yes", "--url", f"{node.host}:{node.port}"]
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd=ROOT, env=environment({})
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait(STOP_S)

@@ -20,7 +20,7 @@ from respkv.config import load
 from respkv.config.live import parameters
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import LIST, STRING
-from respkv.shard.protocol.large_values import LARGE_BYTES
+from respkv.tunables import DEFAULT_TUNABLES
 
 Command = list[str | bytes]
 
@@ -230,7 +230,8 @@ class Generator:
         name, kind = self.rng.choice(
             (("set", "string"), ("rpush", "list"), ("sadd", "set"), ("zadd", "zset"), ("hset", "hash"))
         )
-        items = ["v" * (LARGE_BYTES + 1)] if name == "set" else list(map(str, self.rng.sample(range(9999), 3000)))
+        large_bytes = DEFAULT_TUNABLES.large_value_bytes
+        items = ["v" * (large_bytes + 1)] if name == "set" else list(map(str, self.rng.sample(range(9999), 3000)))
         return [self._cased(name), f"{{{self._tag}}}{kind}0", *items]
 
     def _cased(self, word: str) -> str:

@@ -38,8 +38,6 @@ ACTORS = {bank.Teller: 2, Auditor: 1, bank.Producer: 1, bank.Worker: 1}
 ACTOR_THINK_S = {bank.Teller: 0.5, Auditor: 1.5, bank.Producer: 0.7, bank.Worker: 0.4}
 CHECKER_THINK_S = 3.0
 THINK_S = 0.3
-# Fewer and larger migrations than the default, because each costs several commits and map updates.
-LARGE_STEPS = {f"respkv.cluster.{module}.MIGRATION_SLOTS_MAX": 4096 for module in ("map", "slot_plans")}
 # A cross-shard script waits for stalled or killed participants. Other commands must not fail with BUSY meanwhile.
 OPTIONS = STABLE_LEADERS | {"BUSY_REPLY_THRESHOLD_MS": "0"}
 
@@ -50,7 +48,6 @@ class ScalingTrial(MembershipTrial):
     bulk_keys = 2  # no new replica needs a snapshot
 
     def __init__(self, directory: Path, *, nodes: int = 3, **options: Any) -> None:
-        options["constants"] = LARGE_STEPS | options.get("constants", {})
         super().__init__(directory, nodes=nodes, replicas=3, think_s=THINK_S, **OPTIONS | options)
         self.bank = bank.Bank(self.cluster, self.seed)
         self.breakpoints = Breakpoints(directory)

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 import pytest
 import redis
 
+from respkv.tunables import Tunables
 from tests.support.cluster import (
     SHORT_TRANSFER_BACKOFF,
     STABLE_LEADERS,
@@ -27,7 +28,7 @@ WAIT_S = 1
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     # Arrival order is restored once all nodes have registered their clients, so a second election must not intervene.
     directory = tmp_path_factory.mktemp("blocked")
-    with running_cluster(directory, shards=1, constants=SHORT_TRANSFER_BACKOFF, **STABLE_LEADERS) as cluster:
+    with running_cluster(directory, shards=1, tunables=Tunables(**SHORT_TRANSFER_BACKOFF), **STABLE_LEADERS) as cluster:
         yield cluster
 
 

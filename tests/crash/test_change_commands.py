@@ -2,29 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-from tests.support.cluster import (
-    ROOT,
-    STOP_S,
-    NodeProcess,
-    TestCluster,
-    environment,
-    free_ports,
-    running_cluster,
-    wait_until,
-)
-
-
-def status(node: NodeProcess) -> Any:
-    return json.loads(node.call("CLUSTER", "CHANGE", "STATUS"))
+from tests.crash.growth import command_line, status
+from tests.support.cluster import STOP_S, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
 
 def alive(node: NodeProcess) -> list[str]:
@@ -44,20 +28,6 @@ def four_nodes(directory: Path, shards: int) -> Iterator[TestCluster]:
 def assert_has_the_keys(node: NodeProcess) -> None:
     keys = [b"%d" % i for i in range(20)]
     assert wait_until(lambda: node.call("MGET", *keys)) == keys
-
-
-@contextmanager
-def command_line(node: NodeProcess, output: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-    with output.open("wb") as file:
-        command = [sys.executable, "-m", "respkv", *words, "--yes", "--url", f"{node.host}:{node.port}"]
-        process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd=ROOT, env=environment({})
-        )
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait(STOP_S)
 
 
 def test_the_coordinator_is_removed_through_its_own_port_and_a_dead_node_is_replaced(tmp_path: Path) -> None:

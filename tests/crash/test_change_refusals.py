@@ -7,9 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from respkv.admin.client import ClientError
+from respkv.tunables import Tunables
 from tests.crash.change_faults import lose_disk
+from tests.crash.directories import startup_error
 from tests.crash.growth import UNDISTURBED, MembershipTrial, status
-from tests.crash.test_operator_mistakes import startup_error
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.support.cluster import STABLE_LINKS, START_S, NodeProcess, running_cluster, wait_until
 
@@ -78,7 +79,7 @@ def replace_two_nodes_at_once(trial: MembershipTrial, new: NodeProcess) -> NodeP
 
 
 def test_the_secret_rotates_under_load_without_a_lost_link_or_a_failed_command(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, start=False, constants=STABLE_LINKS) as cluster:
+    with running_cluster(tmp_path, start=False, tunables=Tunables(**STABLE_LINKS)) as cluster:
         old, new = cluster.secret, "the new secret"
         for node in cluster.nodes:
             config = node.directory / "respkv.toml"

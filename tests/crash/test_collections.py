@@ -19,7 +19,8 @@ from typing import Any
 import pytest
 import redis
 
-from tests.crash.test_repair import flip, is_repaired, sealed_files
+from respkv.tunables import Tunables
+from tests.crash.directories import flip, is_repaired, sealed_files
 from tests.support.cluster import (
     ROOT,
     SHORT_TRANSFER_BACKOFF,
@@ -35,7 +36,7 @@ SIZE = 15_000
 STEP = 100
 PAUSE_S = 0.03
 KINDS = ("hash", "set", "zset", "list")
-CONSTANTS = SHORT_TRANSFER_BACKOFF | {"respkv.shard.replica.snapshots.CATCH_UP_S": 5}  # it delays trimming
+TUNABLES = Tunables(**SHORT_TRANSFER_BACKOFF, snapshot_catch_up_s=5)  # it delays trimming
 
 # A command with an unknown outcome can still take effect after a later read, so only idempotent commands are retried.
 # These scripts change the list only if its end (or start) is still the number in ARGV[1].
@@ -176,7 +177,7 @@ def write_until_trimmed(cluster: TestCluster, victim: NodeProcess, windows: list
 def cluster(tmp_path: Path) -> Iterator[TestCluster]:
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "2mb"}
     options["COLLECTION_MEMORY"] = "10mb"  # less than the collections need
-    with running_cluster(tmp_path, shards=1, constants=CONSTANTS, **options) as cluster:
+    with running_cluster(tmp_path, shards=1, tunables=TUNABLES, **options) as cluster:
         yield cluster
 
 

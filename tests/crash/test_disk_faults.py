@@ -17,11 +17,11 @@ import pytest
 import redis
 
 from respkv.admin.client import ClientError
+from respkv.tunables import Tunables
 from tests.crash import full_disk, inject
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, unavailable_reason
-from tests.crash.test_failover import assert_no_errors, on_other_nodes
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.writers import assert_no_errors, check, on_other_nodes, wait_for_progress, writing
 from tests.support.cluster import (
     ROOT,
     SHORT_TRANSFER_BACKOFF,
@@ -42,7 +42,7 @@ class Faulty:
     def __init__(self, directory: Path) -> None:
         # Without a read cache, every read goes to the file.
         options = {"READ_CACHE_BYTES": "0", "CLUSTER_FOLLOW_CLIENTS": "no"}
-        self.cluster = TestCluster(directory, 3, 3, constants=SHORT_TRANSFER_BACKOFF, **options)
+        self.cluster = TestCluster(directory, 3, 3, tunables=Tunables(**SHORT_TRANSFER_BACKOFF), **options)
         self.injectors = {node.name: Injector(node) for node in self.cluster.nodes}
 
     def heal(self) -> None:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.crash.writers import Writer, check, wait_for_progress, writing
+from respkv.tunables import Tunables
+from tests.crash.writers import assert_no_errors, check, on_other_nodes, wait_for_progress, writing
 from tests.support.cluster import (
     SHORT_TRANSFER_BACKOFF,
     STABLE_LEADERS,
     STOP_S,
-    NodeProcess,
     TestCluster,
     running_cluster,
     wait_until,
@@ -23,7 +23,7 @@ from tests.support.cluster import (
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     directory = tmp_path_factory.mktemp("failover")
-    with running_cluster(directory, constants=SHORT_TRANSFER_BACKOFF) as cluster:
+    with running_cluster(directory, tunables=Tunables(**SHORT_TRANSFER_BACKOFF)) as cluster:
         yield cluster
 
 
@@ -32,16 +32,6 @@ def _all_run(cluster: TestCluster) -> None:
     """Restarts any node that the previous test left stopped, and waits until leadership has returned to it."""
     cluster.start()
     cluster.wait_preferred_leaders()
-
-
-def on_other_nodes(writers: Sequence[Writer], node: NodeProcess) -> list[Writer]:
-    return [writer for writer in writers if writer.node is not node]
-
-
-def assert_no_errors(writers: Sequence[Writer]) -> None:
-    """Asserts that the writers saw no disconnect or error, so no command waited longer than `cluster-timeout-ms`."""
-    for writer in writers:
-        assert (writer.errors, writer.reconnects) == ([], 0), writer.name
 
 
 @pytest.mark.parametrize("shard", [0, 1], ids=["coordinator", "other leader"])

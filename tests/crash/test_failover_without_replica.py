@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from respkv.tunables import Tunables
 from tests.crash.growth import wait_connected
 from tests.support.cluster import wait_until
 from tests.support.running import stable_cluster
@@ -13,11 +14,11 @@ from tests.support.running import stable_cluster
 CLIENTS = 8
 WRITES = 200  # before and after the kill
 # A lagging replica may lack a write's outcome. The node then waits for the other replica, which may be stalled.
-CONSTANTS = {"respkv.shard.pipeline.outcome_client.NO_EVIDENCE_GRACE_S": 20.0}
+TUNABLES = Tunables(no_evidence_grace_s=20.0)
 
 
 def test_a_failover_fails_no_write_and_repeats_none(tmp_path: Path) -> None:
-    with stable_cluster(tmp_path, 4, 1, start=False, constants=CONSTANTS, CLUSTER_TIMEOUT_MS="25000") as cluster:
+    with stable_cluster(tmp_path, 4, 1, start=False, tunables=TUNABLES, CLUSTER_TIMEOUT_MS="25000") as cluster:
         cluster.start()
         wait_connected(cluster)
         wait_until(

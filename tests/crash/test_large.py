@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
+from respkv.tunables import Tunables
 from tests.bench.large import Content, Pauses, bystanders, check_get, send_set
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, NodeProcess, TestCluster, running_cluster
 
@@ -22,7 +23,9 @@ TIMEOUT_S = 60.0
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     options = STABLE_LEADERS | {"ELECTION_TIMEOUT_MS": "3000"}
-    with running_cluster(tmp_path_factory.mktemp("large"), constants=SHORT_TRANSFER_BACKOFF, **options) as cluster:
+    with running_cluster(
+        tmp_path_factory.mktemp("large"), tunables=Tunables(**SHORT_TRANSFER_BACKOFF), **options
+    ) as cluster:
         yield cluster
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import TestCluster, running_cluster
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="prlimit is specific to Linux")
 

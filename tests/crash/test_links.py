@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from respkv.node import manifest, stamps
-from tests.crash.test_operator_mistakes import cluster_with, keys, replace_directory, save, startup_error, wipe, write
+from tests.crash.directories import cluster_with, keys, replace_directory, save, startup_error, wipe, write
 from tests.support.cluster import START_S, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
 REPORT_S = 1.5  # a node reports how far it has synced within two of its half-second ticks

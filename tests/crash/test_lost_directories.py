@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from respkv.node import manifest
-from tests.crash.test_operator_mistakes import (
+from tests.crash.directories import (
     cluster_with,
     keys,
     replace_directory,

@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from respkv.admin.client import Address, Client, ClientError
+from respkv.tunables import Tunables
 from tests.support.cluster import (
     SHORT_TRANSFER_BACKOFF,
     STABLE_LEADERS,
@@ -30,7 +31,7 @@ LONG_TIMEOUT_MS = 60_000  # for all others
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     options = {"CLUSTER_TIMEOUT_MS": str(LONG_TIMEOUT_MS), "ELECTION_TIMEOUT_MS": "1000"}
     directory = tmp_path_factory.mktemp("majority")
-    with running_cluster(directory, shards=1, constants=SHORT_TRANSFER_BACKOFF, **options) as cluster:
+    with running_cluster(directory, shards=1, tunables=Tunables(**SHORT_TRANSFER_BACKOFF), **options) as cluster:
         yield cluster
 
 
@@ -38,7 +39,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 def stable(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """A cluster whose nodes notice frozen peers late, so that a write is still proposed or forwarded after a stall."""
     options = STABLE_LEADERS | {"CLUSTER_TIMEOUT_MS": str(LONG_TIMEOUT_MS), "ELECTION_TIMEOUT_MS": "6000"}
-    with running_cluster(tmp_path_factory.mktemp("stable"), shards=1, constants=STABLE_LINKS, **options) as cluster:
+    with running_cluster(
+        tmp_path_factory.mktemp("stable"), shards=1, tunables=Tunables(**STABLE_LINKS), **options
+    ) as cluster:
         yield cluster
 
 

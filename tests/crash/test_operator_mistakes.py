@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,58 +9,18 @@ import pytest
 from respkv.config.example import EXAMPLE_SECRET
 from respkv.node import manifest, stamps
 from respkv.raft import identity
+from tests.crash.directories import (
+    cluster_with,
+    keys,
+    replace_directory,
+    save,
+    startup_error,
+    wait_identified,
+    wipe,
+    write,
+)
 from tests.released.version import CURRENT, Version, single
-from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
-
-
-def save(directory: Path, target: Path) -> Path:
-    """Copies the data of a stopped node, as the documented backup does."""
-    target.mkdir(exist_ok=True)
-    for path in (directory / "journal", *directory.glob("shard*")):
-        (shutil.copytree if path.is_dir() else shutil.copy)(path, target / path.name)
-    return target
-
-
-def wipe(node: NodeProcess) -> None:
-    for path in (*node.directory.glob("journal"), *node.directory.glob("shard*")):
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
-
-
-def replace_directory(node: NodeProcess, data: Path) -> None:
-    wipe(node)
-    save(data, node.directory)
-
-
-def startup_error(node: NodeProcess) -> str:
-    """Starts a node that must exit with status 1, and returns what it logged."""
-    logged = len(node.log()) if node.log_file.exists() else 0
-    node.start()
-    assert node.process is not None
-    assert node.process.wait(START_S) == 1
-    output = node.log()[logged:]
-    assert "node_cannot_start" in output
-    assert "Traceback" not in output
-    return output
-
-
-def write(node: NodeProcess, key: str) -> None:
-    wait_until(lambda: node.call("SET", key, "value") == b"OK", f"{key} is written")
-
-
-def keys(node: NodeProcess) -> set[str]:
-    return {key.decode() for key in wait_until(lambda: node.call("KEYS", "*"), "the keys are read")}
-
-
-def wait_identified(cluster: TestCluster) -> None:
-    """Waits until all nodes have the same cluster id and have recorded each other's current incarnation."""
-
-    def is_identified() -> bool:
-        stored = [manifest.read(node.directory) for node in cluster.nodes]
-        found = [each for each in stored if each and each.cluster]
-        is_recorded = all(list(each.confirmed.values()) == [max(each.runs)] * 2 for each in found)
-        return len(found) == 3 and len({each.cluster for each in found}) == 1 and is_recorded
-
-    wait_until(is_identified, "the nodes know each other")
+from tests.support.cluster import TestCluster, running_cluster, wait_until
 
 
 def wait_introduced(cluster: TestCluster) -> None:
@@ -83,15 +40,6 @@ def forget_manifests(*directories: Path) -> None:
         manifest.path_in(directory).unlink()
         for stamp in directory.glob(f"shard-*/{stamps.NAME}"):
             stamp.unlink()
-
-
-@contextmanager
-def cluster_with(directory: Path, key: str) -> Iterator[TestCluster]:
-    with running_cluster(directory, shards=1) as cluster:
-        write(cluster["n1"], key)
-        cluster.wait_settled()
-        wait_identified(cluster)
-        yield cluster
 
 
 @pytest.fixture(scope="module")

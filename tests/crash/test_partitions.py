@@ -20,22 +20,23 @@ from pathlib import Path
 import pytest
 import redis
 
+from respkv.tunables import Tunables
 from tests.crash.isolated import unavailable_reason
 from tests.crash.network import Mesh, separate
-from tests.crash.test_failover import assert_no_errors, on_other_nodes
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.writers import assert_no_errors, check, on_other_nodes, wait_for_progress, writing
+from tests.support.clock import LONG_S
 from tests.support.cluster import ROOT, START_S, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 KERNEL_S = 400
 # Disables leader placement, so that only a partition starts a new term.
-NO_TRANSFERS = {f"respkv.shard.replica.placement.{name}": 1e9 for name in ("BUSY_PER_S", "QUIET_S")}
+NO_TRANSFERS = Tunables(placement_busy_per_s=1e9, placement_quiet_s=LONG_S)
 
 
 class Cut:
     """A running cluster and its links."""
 
     def __init__(self, directory: Path) -> None:
-        self.cluster = TestCluster(directory, 3, 3, constants=NO_TRANSFERS)
+        self.cluster = TestCluster(directory, 3, 3, tunables=NO_TRANSFERS)
         self.mesh = Mesh(self.cluster.nodes)
 
     def isolate(self, node: NodeProcess) -> list[NodeProcess]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from respkv.tunables import Tunables
 from tests.crash.inject import Injector
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, running_cluster
 
@@ -16,7 +17,7 @@ FROZEN_S = 1.5  # long enough for another node to become leader
 @pytest.mark.parametrize("read_mode", ["lease", "readindex"])
 def test_a_leader_serves_no_stale_read_after_its_vm_was_paused(tmp_path: Path, read_mode: str) -> None:
     """By its own clocks the lease is still valid. Messages from the new leader must be handled before client reads."""
-    options = {"constants": SHORT_TRANSFER_BACKOFF, "READ_MODE": read_mode}
+    options = {"tunables": Tunables(**SHORT_TRANSFER_BACKOFF), "READ_MODE": read_mode}
     with running_cluster(tmp_path / "cluster", shards=1, start=False, **options) as cluster:
         injectors = {node.name: Injector(node) for node in cluster.nodes}
         cluster.start()

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import redis
 
+from respkv.tunables import Tunables
 from tests.support.cluster import STABLE_LEADERS, TestCluster, running_cluster, wait_until
 
 pytestmark = pytest.mark.slow
@@ -64,8 +65,8 @@ class Counting:
 
 def sensitive_cluster(directory: Path, shards: int, **options: str) -> AbstractContextManager[TestCluster]:
     """Three nodes that count any traffic as busy, so that a test does not depend on the machine's throughput."""
-    constants = {f"respkv.shard.replica.placement.{name}": 1 for name in ("BUSY_PER_S", "BACKOFF_S")}
-    return running_cluster(directory, shards=shards, constants=constants, **STABLE_LEADERS | FOLLOW_CLIENTS | options)
+    tunables = Tunables(placement_busy_per_s=1, placement_backoff_s=1)
+    return running_cluster(directory, shards=shards, tunables=tunables, **STABLE_LEADERS | FOLLOW_CLIENTS | options)
 
 
 def leaders(cluster: TestCluster) -> set[str]:

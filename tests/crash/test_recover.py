@@ -2,43 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
-from typing import Any
 
-from tests.crash.test_operator_mistakes import replace_directory, save, startup_error, wipe
+from respkv.tunables import Tunables
+from tests.crash.directories import replace_directory, save, startup_error, wipe
+from tests.crash.growth import status
+from tests.crash.survivors import fill, has_alice, start, voters
 from tests.released.version import CURRENT, single
 from tests.support.certificates import Authority
-from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import running_cluster, wait_until
 from tests.support.recovery import KEYS, read_keys, recover, wait_fenced, write_keys
-
-
-def status(node: NodeProcess) -> Any:
-    return json.loads(node.call("CLUSTER", "CHANGE", "STATUS"))
-
-
-def voters(node: NodeProcess) -> list[set[str]]:
-    return [set(shard["voters"]) for shard in status(node)["shards"]]
-
-
-def fill(cluster: TestCluster) -> None:
-    """Writes `KEYS` and the ACL user alice, and waits until every replica has them."""
-    first = cluster.nodes[0]
-    write_keys(first, KEYS)
-    first.call("ACL", "SETUSER", "alice", "on", ">secret", "+@read", "~*", timeout_s=30)
-    cluster.wait_settled()
-
-
-def has_alice(node: NodeProcess) -> bool:
-    return bool(wait_until(lambda: b"alice" in node.call("ACL", "USERS"), f"{node.name} knows alice"))
-
-
-def start(*nodes: NodeProcess) -> None:
-    for node in nodes:
-        node.start()
-    for node in nodes:
-        wait_until(node.answers, f"{node.name} answers")
 
 
 def test_one_survivor_grows_again_and_fences_off_the_old_majority(tmp_path: Path) -> None:
@@ -199,7 +173,7 @@ def test_survivors_on_several_machines_keep_the_most_recent_log_of_each_shard(tm
 
 
 def test_a_lost_shard_is_recreated_only_on_request(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, replicas=1, constants={"respkv.node.majority_log.FIRST_S": 1.0}) as cluster:
+    with running_cluster(tmp_path, replicas=1, tunables=Tunables(no_majority_log_after_s=1.0)) as cluster:
         n1, n2, n3 = cluster.nodes
         fill(cluster)
         expected = {key for key in KEYS if cluster.shard_of(key) != 0}

@@ -12,15 +12,15 @@ import pytest
 
 from respkv.cli import recover as command
 from respkv.cluster import map_store
-from respkv.fileio.disk import Disk
 from respkv.node import manifest
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import CONFIGURATION
 from respkv.raft.segment import list_segments
-from tests.crash.test_operator_mistakes import replace_directory, save, startup_error
-from tests.crash.test_recover import fill, has_alice, start, voters
+from tests.crash.directories import replace_directory, save, startup_error
+from tests.crash.survivors import fill, has_alice, start, voters
 from tests.released.version import single
 from tests.support.cluster import TestCluster, running_cluster, wait_until
+from tests.support.fault_disk import FaultDisk
 from tests.support.recovery import KEYS, read_keys, recover
 
 FLAGS = command.Flags(save_summary=None, summaries=(), recreate_lost_shards=False, yes=True)
@@ -30,29 +30,12 @@ class Killed(BaseException):
     """Stands for SIGKILL."""
 
 
-class DyingDisk(Disk):
-    """Performs `count` changes, and then none at all, not even those of exception handlers."""
-
-    def __init__(self, count: int) -> None:
-        self._left = count
-
-    def _spend(self) -> None:
-        self._left -= 1
-        if self._left < 0:
-            raise Killed
-
-    def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-        if offset:  # a write at offset 0 fills a temporary file, which has no effect until it is renamed
-            self._spend()
-        super().write(fd, data, offset)
-
-    def rename(self, old: Path, new: Path) -> None:
-        self._spend()
-        super().rename(old, new)
-
-    def unlink(self, path: Path) -> None:
-        self._spend()
-        super().unlink(path)
+def dying_disk(count: int) -> FaultDisk:
+    """Returns a disk that performs `count` changes, and then none at all, not even those of exception handlers."""
+    disk = FaultDisk()
+    # A write at offset 0 fills a temporary file, which has no effect until it is renamed.
+    disk.fail("write rename unlink", Killed(), when=lambda call: call.method != "write" or call.offset, skip=count)
+    return disk
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +87,7 @@ def test_a_second_run_completes_an_interrupted_one(cluster: TestCluster, monkeyp
     def is_killed_after(count: int) -> bool:
         reset(cluster)
         with monkeypatch.context() as patch:
-            patch.setattr(command, "Disk", lambda: DyingDisk(count))
+            patch.setattr(command, "Disk", lambda: dying_disk(count))
             try:
                 assert command.run(directories, FLAGS) == 0
             except Killed:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
 from respkv.admin.client import ClientError
+from respkv.tunables import Tunables
+from tests.crash.directories import flip, is_repaired, lose_everything, sealed_files
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.support.cluster import (
     SHORT_TRANSFER_BACKOFF,
@@ -22,7 +23,7 @@ from tests.support.cluster import (
 
 VALUE = bytes(range(256)) * 16
 VERIFIED_FOR_S = 2.0
-CONSTANTS = SHORT_TRANSFER_BACKOFF | {"respkv.shard.replica.maintenance.VERIFIED_FOR_S": VERIFIED_FOR_S}
+TUNABLES = Tunables(**SHORT_TRANSFER_BACKOFF, snapshot_verified_for_s=VERIFIED_FOR_S)
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "1mb"}
     options |= {"READ_CACHE_BYTES": "0"}  # every read goes to the file
     options |= STABLE_LEADERS  # while two replicas are being repaired, a leader that steps down has no successor
-    with running_cluster(tmp_path_factory.mktemp("repair"), constants=CONSTANTS, **options) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("repair"), tunables=TUNABLES, **options) as cluster:
         with cluster.nodes[0].client() as client:
             for start in range(0, 3000, 100):
                 client.mset({f"old:{number}": VALUE + b"%d" % number for number in range(start, start + 100)})
@@ -53,19 +54,6 @@ def _is_trimmed(node: NodeProcess) -> bool:
 
 def _is_sealed(node: NodeProcess) -> bool:
     return all(sealed_files(node, shard) for shard in node.shards())
-
-
-def sealed_files(node: NodeProcess, shard: int) -> list[Path]:
-    files = sorted((node.directory / f"shard-{shard}").glob("*.data"))
-    return [file for file in files if file.with_suffix(".hint").exists()]
-
-
-def flip(file: Path, at: int) -> None:
-    with file.open("r+b") as opened:
-        opened.seek(at)
-        (byte,) = opened.read(1)
-        opened.seek(at)
-        opened.write(bytes([byte ^ 4]))
 
 
 def flip_in_data(node: NodeProcess) -> None:
@@ -95,18 +83,6 @@ def lose_segments(node: NodeProcess) -> None:
 
 def lose_a_shard(node: NodeProcess) -> None:
     shutil.rmtree(node.directory / "shard-2")
-
-
-def lose_everything(node: NodeProcess) -> None:
-    for path in node.directory.iterdir():
-        if path.is_dir():
-            shutil.rmtree(path)
-        elif path.suffix not in {".toml", ".log"}:
-            path.unlink()
-
-
-def is_repaired(node: NodeProcess, shards: int = 3) -> bool:
-    return [shard["standing"] for shard in node.shards().values()] == ["voter"] * shards
 
 
 @pytest.mark.parametrize(

@@ -15,18 +15,12 @@ from typing import Any
 import pytest
 import redis
 
-from respkv.keyspace.system import LAYOUT, PARTS_BUCKET, RECORDS_BUCKET, prefix_of
-from respkv.storage import record
-from respkv.storage.bitcask.chain import links
-from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
-from respkv.storage.opening import open_engine
+from respkv.keyspace.system import PARTS_BUCKET, RECORDS_BUCKET, prefix_of
+from tests.crash.directories import Edit, alter, replacing
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
 STABLE = STABLE_LEADERS | {"ELECTION_TIMEOUT_MS": "1000"}
 LARGE = bytes(range(256)) * 4096
-
-Edit = Callable[[int, bytes, bytes], tuple[int, bytes, bytes]]
-"""Maps a record's expiry, key and value to new ones of the same size."""
 
 
 def fill(node: NodeProcess) -> None:
@@ -38,26 +32,6 @@ def fill(node: NodeProcess) -> None:
         client.script_load("return 'script'")
     with node.client(db=3) as client:
         client.set("other", "value")
-
-
-def alter(node: NodeProcess, find_key: Callable[[Any], bytes], edit: Edit) -> None:
-    """Rewrites the base record of a key in the files of a stopped node, with a valid CRC."""
-    directory = next(node.directory.rglob("shard-0"))
-    engine: Any = open_engine(directory, **LAYOUT)
-    with engine:
-        key = find_key(engine)
-        bucket = engine.bucket_of(key)
-        location, base = links(engine.buckets[bucket][key])[-1], engine.base(key, bucket)
-        name = engine.numbered[location >> NUMBER_SHIFT].path
-    with name.open("r+b") as file:
-        file.seek(offset_of(location))
-        file.write(record.encode(base.type, *edit(base.expire_ms, key, base.value)))
-    for hint in directory.glob("*.hint"):
-        hint.unlink()
-
-
-def replacing(old: bytes, new: bytes) -> Edit:
-    return lambda expire_ms, key, value: (expire_ms, key, value.replace(old, new, 1))
 
 
 def find_in(bucket: int, text: bytes) -> Callable[[Any], bytes]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 
+from respkv.tunables import Tunables
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.support.cluster import (
     DEFAULT_OPTIONS,
@@ -28,8 +29,8 @@ from tests.support.cluster import (
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """A cluster with so small a journal that a node that missed a few MB needs a snapshot."""
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "4mb"}
-    constants = {"respkv.shard.replica.snapshots.CATCH_UP_S": 5}  # the journal is not trimmed until this has passed
-    with running_cluster(tmp_path_factory.mktemp("restart"), constants=constants, **options) as cluster:
+    tunables = Tunables(snapshot_catch_up_s=5)  # the journal is not trimmed until this has passed
+    with running_cluster(tmp_path_factory.mktemp("restart"), tunables=tunables, **options) as cluster:
         yield cluster
 
 
@@ -104,7 +105,7 @@ def test_a_second_process_on_the_same_directory_is_refused(cluster: TestCluster)
 
 
 @contextmanager
-def respkv_cluster(directory: Path) -> Iterator[subprocess.Popen[str]]:
+def supervisor(directory: Path) -> Iterator[subprocess.Popen[str]]:
     """Runs `respkv cluster`. SIGTERM at the end must stop it and its nodes with status 0."""
     command = [sys.executable, "-m", "respkv", "cluster", str(directory)]
     process = subprocess.Popen(
@@ -126,7 +127,7 @@ def respkv_cluster(directory: Path) -> Iterator[subprocess.Popen[str]]:
 def test_respkv_cluster_keeps_its_data_across_a_restart(tmp_path: Path) -> None:
     cluster = TestCluster(tmp_path / "cluster")
     for round_ in range(2):
-        with respkv_cluster(cluster.directory), redis.Redis(port=cluster.port + round_) as client:
+        with supervisor(cluster.directory), redis.Redis(port=cluster.port + round_) as client:
             wait_until(client.ping, "the cluster answers")
             if round_ == 0:
                 assert client.mset({f"kept:{number}": number for number in range(500)})

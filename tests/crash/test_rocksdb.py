@@ -15,10 +15,12 @@ import redis
 
 from respkv.cli import main
 from respkv.storage import opening
+from respkv.tunables import Tunables
 from tests.crash import full_disk
+from tests.crash.directories import flip, is_repaired
 from tests.crash.isolated import isolated, unavailable_reason
-from tests.crash.test_repair import flip, is_repaired
 from tests.crash.writers import check, wait_for_progress, writing
+from tests.support.clock import LONG_S
 from tests.support.cluster import (
     ROOT,
     SHORT_TRANSFER_BACKOFF,
@@ -32,7 +34,6 @@ from tests.support.cluster import (
 )
 from tests.support.recovery import recover
 
-SYNC_EVERY_S = "respkv.shard.replica.maintenance.SYNC_EVERY_S"
 STRINGS = {b"key:%d" % number: random.Random(number).randbytes(1000) for number in range(1000)}  # incompressible
 FIELDS = {b"field:%d" % number: b"%d" % number for number in range(2000)}
 
@@ -58,7 +59,8 @@ def assert_filled(node: NodeProcess) -> None:
 def cluster(tmp_path: Path) -> Iterator[TestCluster]:
     """Three filled replicas of one shard, whose logs are trimmed so that an empty replica needs a snapshot."""
     options = STABLE_LEADERS | {"ENGINE": "rocksdb", "JOURNAL_KEEP_BYTES": "100kb"}
-    with running_cluster(tmp_path, shards=1, constants=SHORT_TRANSFER_BACKOFF | STABLE_LINKS, **options) as cluster:
+    tunables = Tunables(**SHORT_TRANSFER_BACKOFF, **STABLE_LINKS)
+    with running_cluster(tmp_path, shards=1, tunables=tunables, **options) as cluster:
         fill(cluster.nodes[0])
         wait_until(lambda: all(map(_is_trimmed, cluster.nodes)), "the logs are trimmed")
         yield cluster
@@ -89,8 +91,8 @@ def test_killed_nodes_lose_no_acknowledged_write_and_one_survivor_can_be_recover
 
 def test_the_journal_replays_the_writes_that_a_power_failure_has_lost(tmp_path: Path) -> None:
     """The memtable is lost, and an interrupted flush has left a partial table file and a torn MANIFEST record."""
-    never_sync = {SYNC_EVERY_S: 1e9, "respkv.node.idle_journal.IDLE_S": 1e9}
-    with running_cluster(tmp_path, 1, 1, constants=never_sync, ENGINE="rocksdb") as cluster:
+    never_sync = Tunables(data_sync_every_s=LONG_S, journal_idle_after_s=LONG_S)
+    with running_cluster(tmp_path, 1, 1, tunables=never_sync, ENGINE="rocksdb") as cluster:
         (node,) = cluster.nodes
         shard = node.directory / "shard-0"
         node.call("MSET", "key:0", "overwritten", "key:deleted", "x")
@@ -175,7 +177,8 @@ def _fill_the_disk(directory: Path) -> None:
     """Runs a node on a small file system. It must be called inside `isolated`."""
     disk, value = full_disk.Disk(directory / "disk", 160), random.Random(0).randbytes(16_384)
     options = {"DIR": str(disk.path / "data"), "DISK_HEADROOM_BYTES": "128mb", "JOURNAL_KEEP_BYTES": "2mb"}
-    with running_cluster(directory, 1, 1, constants={SYNC_EVERY_S: 0.5}, ENGINE="rocksdb", **options) as cluster:
+    tunables = Tunables(data_sync_every_s=0.5)
+    with running_cluster(directory, 1, 1, tunables=tunables, ENGINE="rocksdb", **options) as cluster:
         (node,) = cluster.nodes
         keys = [f"k{number}" for number in range(full_disk.fill_up(node, value))]
         assert node.call("MGET", *keys[-100:], f"k{len(keys)}") == [value] * 100 + [None]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -11,18 +10,20 @@ import pytest
 
 from respkv.admin.client import Client, ClientError
 from respkv.version import __version__
-from tests.crash.test_replica_checksums import alter, replacing
+from tests.crash.runbook_steps import (
+    FOUNDERS,
+    KILL,
+    MORE_THAN_ANY_DISK,
+    WAIT_FOR_STATUS,
+    WIPE,
+    corrupt_a_replica,
+    followed_in,
+)
 from tests.released.version import Version
-from tests.support.cluster import ROOT, NodeProcess, wait_until
+from tests.support.cluster import wait_until
 from tests.support.machines import SECRET, Machine, require, run_isolated
 from tests.support.runbooks import NEW_SECRET, RUNBOOK_PAGES, UNIT, Site, executed_sections, sections, steps
 from tests.support.tutorial_site import TutorialMachine, TutorialSite
-
-FOUNDERS = "n1 n2 n3"
-WAIT_FOR_STATUS = "until respkv status --url 10.0.0.1:6379; do sleep 1; done"
-MORE_THAN_ANY_DISK = str(1 << 50)
-KILL = "kill -9 $(cat service.pid)"
-WIPE = "systemctl stop respkv; rm -r /var/lib/respkv/*"
 
 
 def start_cluster(directory: Path, release: str = "") -> Site:
@@ -35,15 +36,6 @@ def start_cluster(directory: Path, release: str = "") -> Site:
     if not release:
         wait_until(lambda: site.status()["version"] == 2, "the new cluster has raised its version")
     return site
-
-
-def corrupt_a_replica(site: Site) -> None:
-    """Changes a value in the files of n3, in a way that no checksum of its own detects."""
-    site.run("any", "until respkv verify --url 10.0.0.1:6379; do sleep 1; done")  # n3 has applied the writes
-    site.run("n3", "systemctl stop respkv")
-    stopped = NodeProcess(site["n3"].root / "var/lib/private", "n3", 6379, {})
-    alter(stopped, lambda _: b"key:0", replacing(b"v", b"w"))
-    site.run("n3", f"systemctl start respkv; {WAIT_FOR_STATUS}")
 
 
 def start_tutorial_cluster(directory: Path) -> Site:
@@ -258,12 +250,6 @@ def test_upgrade_runbooks(scenario: Callable[[Path], None], release: str, tmp_pa
     require("bash", "openssl")
     Version(release).program(tmp_path / f"src/respkv-{release}")
     run_isolated(scenario, tmp_path)
-
-
-def followed_in(*patterns: str) -> set[str]:
-    """Returns the headings that the files under tests/ name in their calls of `follow`."""
-    files = [file for pattern in patterns for file in (ROOT / "tests").glob(pattern)]
-    return {title for file in files for title in re.findall(r'\.follow\("([^"]+)"', file.read_text())}
 
 
 def test_every_section_with_commands_is_in_a_scenario() -> None:

@@ -13,12 +13,12 @@ import pytest
 from respkv.admin.client import Address
 from respkv.admin.transfer import files
 from respkv.admin.transfer.backup import write_backup
-from tests.crash.application import ClusterClient
+from tests.crash.application import cluster_client
 from tests.crash.growth import UNDISTURBED
 from tests.crash.scaling import LARGE_VALUE, SMALL_KEYS, ScalingTrial
 from tests.released import datatypes
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 OPTIONS = UNDISTURBED | {"ELECTION_TIMEOUT_MS": "6000"}
 EXTRA_MOVED_MAX = 0.02
@@ -71,20 +71,6 @@ def write_expiring_keys(node: NodeProcess) -> None:
             transaction.set(f"string{{{tag}}}", "value", ex=TTL_S)
             transaction.hset(f"hash{{{tag}}}", "field", "value").hexpire(f"hash{{{tag}}}", TTL_S, "field")
         transaction.execute()
-
-
-@contextmanager
-def cluster_client(node: NodeProcess) -> Iterator[None]:
-    """Runs redis-py's `RedisCluster` during the block. It must see no error, and lose no write."""
-    client = ClusterClient(node)
-    client.start()
-    try:
-        yield
-    finally:
-        client.stopping.set()
-        client.join()
-    assert (client.errors, client.unreachable) == ([], set())
-    client.check(node)
 
 
 @contextmanager

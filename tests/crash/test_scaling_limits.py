@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from respkv.tunables import Tunables
 from tests.crash.breakpoints import Breakpoints, Point
 from tests.crash.growth import status, wait_connected
 from tests.crash.migration_faults import FROM_0
@@ -21,7 +22,7 @@ from tests.support.cluster import (
 
 KEYS = [b"key:%d" % number for number in range(2000)]
 ADD = ("shard", "add", "--id", "1")
-CLI_CONSTANTS = {"respkv.cli.change.BLOCKED_S": 0.5, "respkv.admin.changes.QUERY_TIMEOUT_S": REPLY_S}
+CLI_TUNABLES = Tunables(change_blocked_s=0.5, change_query_timeout_s=REPLY_S)
 
 
 def write_keys(node: NodeProcess) -> None:
@@ -47,7 +48,7 @@ def one_shard(directory: Path, replicas: int) -> Iterator[tuple[TestCluster, Bre
         1,
         replicas=replicas,
         start=False,
-        constants=STABLE_LINKS,
+        tunables=Tunables(**STABLE_LINKS),
         **STABLE_LEADERS,
     ) as cluster:
         breakpoints = Breakpoints(directory)
@@ -74,7 +75,7 @@ def assert_blocked(cluster: TestCluster, cause: str) -> None:
 
     def names_the_cause() -> bool:
         """During an election, it names the missing leader instead."""
-        done = cluster["n1"].operate(*ADD, "--yes", constants=CLI_CONSTANTS)
+        done = cluster["n1"].operate(*ADD, "--yes", tunables=CLI_TUNABLES)
         assert done.returncode == 1, done.stdout
         message = done.stderr.partition("`shard add --id 1` is blocked: ")[2]
         assert cause in message or "has no leader" in message, done.stderr
@@ -138,7 +139,7 @@ def test_a_target_without_a_majority_blocks_the_change_until_its_nodes_return(tm
 
 
 def test_rebalance_moves_a_shard_to_a_node_that_has_joined(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=1, shards=2, constants=STABLE_LINKS) as cluster:
+    with running_cluster(tmp_path, nodes=1, shards=2, tunables=Tunables(**STABLE_LINKS)) as cluster:
         write_keys(cluster["n1"])
         new = cluster.join("n2")
         assert "shard rebalance: done" in cluster.change("shard", "rebalance")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import ClientError, parse_info
-from tests.crash.test_runbooks import (
+from tests.crash.runbook_steps import (
     FOUNDERS,
     KILL,
     MORE_THAN_ANY_DISK,

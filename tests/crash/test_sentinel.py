@@ -18,8 +18,8 @@ import redis
 from tests.crash.network import Mesh
 from tests.crash.sentinel import FAULTS, failed_master, sentinel_cluster
 from tests.support.cluster import ROOT, NodeProcess, TestCluster, running_cluster, wait_until
-from tests.support.running import HOST, Wire
 from tests.support.sentinel import agreed_master, enable_sentinel, master_port, sentinel_port
+from tests.support.wire import HOST, Wire
 
 JAVASCRIPT = ROOT / "tests/compat/node"
 

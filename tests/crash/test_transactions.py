@@ -17,7 +17,7 @@ from pathlib import Path
 import hiredis
 
 from tests.support.cluster import POLL_S, NodeProcess, TestCluster, running_cluster, wait_until
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 _numbers = itertools.count(1)
 

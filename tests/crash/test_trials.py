@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from respkv.tunables import Tunables
 from tests.crash import nemesis
 from tests.crash.clients import FAR_EXPIRY_S
 from tests.crash.trial import Trial
@@ -43,7 +44,7 @@ def test_no_fault_causes_data_loss_or_inconsistency(tmp_path: Path, kinds: tuple
 
 
 def test_a_client_whose_map_lacks_a_master_that_has_returned_scans_all_keys(tmp_path: Path) -> None:
-    options = {"clients_per_node": 0, "watchers": False, "constants": SHORT_TRANSFER_BACKOFF}
+    options = {"clients_per_node": 0, "watchers": False, "tunables": Tunables(**SHORT_TRANSFER_BACKOFF)}
     with Trial(tmp_path / "cluster", network="plain", **options | STABLE_LEADERS) as trial:
         cluster, maps = trial.cluster, trial.outdated_maps
         cluster.nodes[0].stop()

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.cluster import STABLE_LEADERS, TestCluster, running_cluster, wait_until
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 pytestmark = pytest.mark.slow
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from respkv.tunables import Tunables
 from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 
@@ -35,7 +36,7 @@ def exit_status(node: NodeProcess) -> int:
 
 def test_it_is_refilled_if_a_member_dials_it_at_startup(cluster: TestCluster) -> None:
     n1 = cluster["n1"]
-    n1.constants = {"respkv.node.standalone.WAIT_S": START_S}  # long enough for a loaded machine
+    n1.tunables = Tunables(wait_for_members_s=START_S)  # long enough for a loaded machine
     n1.start()
     assert wait_until(lambda: [n1.call("GET", "before")]) == [b"the loss"]
     wait_until(lambda: sum(int(shard["keys"]) for shard in n1.shards().values()) == 1, "n1 is refilled")

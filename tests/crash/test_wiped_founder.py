@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from respkv.node.manifest import ACCEPT_DATA_LOSS
-from tests.crash.test_operator_mistakes import replace_directory, save, startup_error
+from tests.crash.directories import replace_directory, save, startup_error
 from tests.support.cluster import START_S, running_cluster, wait_until
 
 

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
 import hiredis
 
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.crash import nemesis
 from tests.crash.clients import Client, Connection, Groups, KeyspaceChecker, constant_keys
 from tests.crash.inject import Injector
@@ -54,13 +55,13 @@ class Trial:
         clients_per_node: int = 2,
         think_s: float = 0.05,
         watchers: bool = True,
-        constants: Mapping[str, float] | None = None,
+        tunables: Tunables = DEFAULT_TUNABLES,
         **options: str,
     ) -> None:
         self.seed = seed
         self.random = random.Random(seed)
         hosts = Namespaces.hosts(nodes) if network == "namespaces" else ()
-        self.cluster = TestCluster(directory, nodes, shards, replicas, hosts, constants=constants, **options)
+        self.cluster = TestCluster(directory, nodes, shards, replicas, hosts, tunables=tunables, **options)
         self.replicas = min(nodes, replicas)
         self.injectors = {node.name: Injector(node) for node in self.cluster.nodes}
         self.network: Network | None = None

@@ -247,3 +247,13 @@ def _check_counters(node: NodeProcess, writer: Writer, client: Any) -> None:
         value, least = int(client.get(key) or 0), writer.increments[key]
         most = least + writer.increments_unknown[key]
         assert least <= value <= most, f"on {node.name}, {key!r} is {value}, which must be from {least} to {most}"
+
+
+def on_other_nodes(writers: Sequence[Writer], node: NodeProcess) -> list[Writer]:
+    return [writer for writer in writers if writer.node is not node]
+
+
+def assert_no_errors(writers: Sequence[Writer]) -> None:
+    """Asserts that the writers saw no disconnect or error, so no command waited longer than `cluster-timeout-ms`."""
+    for writer in writers:
+        assert (writer.errors, writer.reconnects) == ([], 0), writer.name
