@@ -43,7 +43,6 @@ log = structlog.get_logger()
 BACKLOG = 512
 REDIAL_MIN_S = 0.05
 REDIAL_MAX_S = 1.0
-HEAD_START_S = 0.25  # for `respkv.node.standalone`, until it reads `dial_head_start_s`
 REPLACE_RETRY_S = 10.0
 REPLACE_GAP_S = 0.25  # a leader that lost several links at once would lose its majority
 

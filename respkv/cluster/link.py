@@ -45,7 +45,6 @@ from respkv.system.clock import Clock
 
 WRITE_BUFFER_BYTES = 1 << 20
 URGENT_KIND_MAX = 6  # Raft messages up to this kind may overtake a large message; all others keep their order
-DEAD_AFTER_S = 4.0  # for `respkv.node.gossip`, until it reads `link_dead_after_s`
 SEND_BUFFER_BYTES_MAX = 1 << 30  # two values of the largest size
 ITERATION_BUDGET = 1024
 

@@ -15,8 +15,8 @@ import pytest
 from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
 from tests.support.deployment import ALERTS, MANIFEST, TOOLS, load_yaml, manifest
 from tests.support.machines import require
+from tests.support.markdown import anchors
 from tests.support.runbooks import sections
-from tests.unit.test_docs import anchors
 
 SHARD = {"shard": "0"}
 NODE = {"instance": "n1"}

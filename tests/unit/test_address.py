@@ -9,6 +9,7 @@ from respkv.config import Config
 from respkv.config.live import Live
 from respkv.server.auth.access import Access
 from respkv.server.clients.sockets import address_of, is_loopback_client
+from tests.support.clock import stopped_clock
 
 LOOPBACK = ["127.0.0.1", "127.8.9.10", "::1", "::ffff:127.0.0.1", "localhost"]
 REMOTE = ["192.0.2.1", "::", "::1234", "::ffff:192.0.2.1", "127.example.com", "localhost.example.com"]
@@ -19,7 +20,7 @@ def test_every_check_agrees_on_what_is_loopback(host: str) -> None:
     expected = host in LOOPBACK
     assert is_loopback(host) is expected
     assert is_loopback_client(address_of((host, 6379))) is expected
-    assert (Access(Live(Config(bind=f"-{host}")), {}).warning() is None) is expected
+    assert (Access(Live(Config(bind=f"-{host}")), {}, stopped_clock()).warning() is None) is expected
 
 
 def test_an_ipv6_host_is_formatted_in_brackets() -> None:
