@@ -27,6 +27,7 @@ import redis
 from respkv.admin.client import parse_info
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.cluster.slots import slot_of
+from respkv.raft.messages import PREVOTE
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.sim import disk, seams
 from tests.sim.invariants import Broken
@@ -87,7 +88,8 @@ class Sim:
     def __exit__(self, *error: object) -> None:
         print(self.world.event_log.last(200, messages=False))  # pytest shows this if the test fails
         self._exit.close()
-        assert self.expects_internal_errors or not self.events("command_failed")
+        failures = [repr(logged) for logged in self.events("command_failed")]
+        assert self.expects_internal_errors or not failures, failures
 
     # -- inspection
 
@@ -190,6 +192,12 @@ class Sim:
 
         self.run_until(lambda: all(map(is_settled, world.shards)), "all replicas have applied the whole log")
 
+    def assert_replicas_equal(self) -> None:
+        self.settle()
+        for shard in self.world.shards:
+            digests = {replica.node: replica.digest() for replica in self.world.replicas_of(shard)}
+            assert len(set(digests.values())) == 1, f"the replicas of shard {shard} differ: {digests}"
+
     def act(self, name: str, action: Callable[[], _Result]) -> _Result:
         """Calls `action` in the node's process. Use it for internal calls that change state or need the event loop."""
         results: list[_Result] = []
@@ -264,12 +272,31 @@ class Sim:
 
         self.run_until(leads, f"{name} leads shard {shard}")
 
+    def elect(self, name: str, shard: int = 0) -> None:
+        """Waits until a node has replaced the shard's lost leader. No other node campaigns meanwhile."""
+        others = self.world.names.replace(name, "")
+        prevotes = self.hold(others, "", lambda message: message[:2] == [PREVOTE, shard])
+        self.run_until(lambda: self.replica(name, shard).group.readable, f"{name} leads shard {shard}")
+        prevotes.discard()
+
+    def trim_log(self, name: str, shard: int = 0) -> None:
+        """Writes until a node's log has lost all its present entries. This needs a small `journal_keep_bytes`."""
+        log, (key,) = self.replica(name, shard).group.log, self.keys_of_shard(shard, prefix="filler")
+        last_index = log.last_index
+
+        def is_trimmed() -> bool:
+            self.call(name, [b"SET", key.encode(), bytes(2000)])
+            self.run(0.25)
+            return log.base_index > last_index
+
+        self.run_until(is_trimmed, f"{name} has trimmed its log")
+
     # -- faults
 
     def kill(self, names: str, *, power: bool = False) -> None:
-        """Ends the nodes' processes as `kill -9` does. With `power`, their disks also lose unsynced data."""
+        """Ends the nodes' processes as `kill -9` does. With `power`, their disks also lose all unsynced data."""
         for name in names:
-            self[name].kill(power=power)
+            self[name].kill(power=power, keeps_some=False)
 
     def start(self, names: str) -> None:
         """Starts nodes, with their `options`, and does not wait."""
@@ -287,12 +314,29 @@ class Sim:
     def isolate(self, names: str, *, notice: bool = False) -> None:
         self.partition(names, "".join(name for name in self.world.names if name not in names), notice=notice)
 
+    def reset_link(self, one: str, other: str) -> None:
+        """Breaks the link between two nodes, which loses its messages in flight. They reconnect at once."""
+        self.world.network.unlink(one, other)
+        self.world.network.redial()
+
+    def slow_disk(self, name: str, seconds: float) -> None:
+        """Makes each later sync and worker job of a node take `seconds`."""
+        self[name].sync_s = (seconds, seconds)
+
+    def repair_disk(self, name: str) -> None:
+        self[name].sync_s = self.world.sync_s
+
+    def deliver(self, source: str, target: str, message: Any) -> None:
+        """Hands a node a peer's message now, and lets it finish that loop iteration."""
+        self.act(target, partial(self[target].deliver, source, message))
+        self.run(0.0)
+
     def heal(self) -> None:
         self.world.network.heal()
 
     def hold(self, sources: str = "", targets: str = "", where: Callable[[Any], object] = lambda _: True) -> Hold:
         """Holds back the messages between these nodes (by default all) that `where` selects. The links stay up.
 
-        A message is a list that starts with its kind and its shard.
+        A message is a list that starts with its kind and its shard. See `kind` and `raft` in `tests.sim.network`.
         """
         return self.world.network.hold(sources, targets, where)

@@ -160,9 +160,16 @@ class SimDisk(Disk):
         for fd in list(self._fds):
             self.close(fd)
 
-    def lose_power(self) -> None:
-        """Replaces the real files with what a power loss leaves. The process must have ended."""
+    def lose_power(self, *, keeps_some: bool = True) -> None:
+        """Replaces the real files with what a power loss leaves. The process must have ended.
+
+        With `keeps_some`, a random part of the unsynced changes survives.
+        """
         rng = self._rng
+        if not keeps_some:
+            self._changes = []
+            for file in self._durable_names.values():
+                file.pending = []
         kept = rng.choice((0, len(self._changes), rng.randint(0, len(self._changes))))
         self._persist_names(self._changes[:kept])
         self._changes = []

@@ -160,11 +160,9 @@ class InvariantChecker:
                 raise Broken(f"shard {shard}: {replica.node}, leader of term {term}, lacks the applied entry {index}")
 
     def _lease_holders(self, shard: int) -> list[SimReplica]:
-        """Returns the replicas with a valid lease. Leases guarantee nothing if clocks can freeze, so then none."""
-        if self._world.scenario.clocks_freeze:
-            return []
-        replicas = self._world.replicas_of(shard)
-        return [r for r in replicas if r.group.leader and r.group.lease_until > r.host.clock()]
+        """Returns the replicas with a valid lease. A lease guarantees nothing if its holder's clock can freeze."""
+        leaders = [r for r in self._world.replicas_of(shard) if r.group.leader and not r.host.clocks_freeze]
+        return [r for r in leaders if r.group.lease_until > r.host.clock()]
 
     def check_after_event(self, node: SimNode) -> None:
         """Checks the log, match index and lease invariants after an event on `node`."""

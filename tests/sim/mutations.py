@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
+import pytest
+
 from respkv import errors
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.keyspace.db import Db
@@ -68,131 +70,18 @@ from tests.sim import (  # noqa: F401 - they register bugs
     migration_mutations,
 )
 from tests.sim.planting import MUTATIONS, mutation
-from tests.sim.scenario import FAULTS, LARGE_VALUES, MISTAKES, Scenario
 from tests.sim.simulation import Result, run
 
 SEEDS_MAX = 500
 SEEDS = Path(__file__).with_name("mutation_seeds.txt")
 
-_FAULT_OF = {"half_deaf_leader": "half-deaf leader", "one_way_cut": "one-way cut"}
-
-
-def _only(**weights: float) -> dict[str, float]:
-    """Returns fault weights that enable only the given faults."""
-    named = {_FAULT_OF.get(name, name.replace("_", " ")): weight for name, weight in weights.items()}
-    return dict.fromkeys(FAULTS, 0.0) | named
-
-
-# Scenarios that stress particular rules.
-_SMALL: dict[str, Any] = {"nodes": 3, "replicas": 3, "shards": 1}
-_LOSSY: dict[str, Any] = {"drop": 0.1, "duplicate": 0.1, "reorder": 0.2}
-_SLOW_DISK: dict[str, Any] = {"sync_s": (0.01, 0.3)}
-_POWER: dict[str, Any] = {
-    **_SMALL, "steps": 30,
-    "faults": _only(power=5.0, power_everywhere=2.0, silent_cut=3.0, isolated_leader=2.0, kill=1.0, start=8.0,
-                    heal=4.0),
-}  # fmt: skip
-_CONTESTED_ELECTIONS: dict[str, Any] = {
-    "nodes": 5, "replicas": 5, "shards": 1, "clients": 1, "think_s": 1.0, "steps": 40, "step_s": 2.0,
-    "sync_s": Scenario.sync_s, "latency_s": (0.05, 0.2), "duplicate": 0.7, "drop": 0.0, "reorder": 0.0,
-    "faults": _only(isolated_leader=10.0, heal=8.0),
-}  # fmt: skip
-_DEAF: dict[str, Any] = {
-    **_SMALL, "clients": 1, "think_s": 1.0, "steps": 30, "step_s": 2.0, "drop": 0.0, "reorder": 0.0,
-    "faults": _only(deaf_follower=8.0, heal=8.0),
-}  # fmt: skip
-_HALF_DEAF: dict[str, Any] = {
-    **_SMALL, "clients": 1, "think_s": 1.0, "keys": 1, "kinds": ("string",), "steps": 30, "step_s": 2.0,
-    "reorder": 0.5, "late_s": 1.5, "drop": 0.0, "duplicate": 0.0, "latency_s": Scenario.latency_s,
-    "faults": _only(half_deaf_leader=12.0, heal=10.0),
-}  # fmt: skip
-_PROMPT: dict[str, Any] = {
-    **_HALF_DEAF, "reorder": 0.0, "latency_s": (0.0001, 0.0005), "sync_s": (0.0001, 0.0005), "return_after_s": 0.5,
-}  # fmt: skip
-_ISOLATED_LEADER: dict[str, Any] = {
-    **_SMALL, "clients": 6, "think_s": 0.01, "steps": 30, "step_s": 1.5, "keys": 1, "kinds": ("string", "counter"),
-    "faults": _only(isolated_leader=20.0, heal=14.0, nothing=1.0),
-}  # fmt: skip
-_PAUSES: dict[str, Any] = {**_SMALL, "steps": 30, "step_s": 1.5, "faults": _only(pause=10.0, nothing=1.0)}
-_FROZEN_CLOCKS: dict[str, Any] = {**_PAUSES, "clients": 6, "think_s": 0.01, "keys": 1, "clocks_freeze": True}
-_FULL_POWER_LOSS: dict[str, Any] = {
-    **_SMALL, "clients": 1, "think_s": 0.1, "sync_s": (0.3, 1.5), "steps": 40, "step_s": 1.5, "drop": 0.0,
-    "faults": _only(power_everywhere=5.0, start=12.0, nothing=1.0),
-}  # fmt: skip
-_UNEVEN_DISKS: dict[str, Any] = {
-    **_SMALL, "steps": 40, "step_s": 0.6, "read_mode": "lease", "sync_s": Scenario.sync_s,
-    "faults": _only(slow_disk=5.0, power=4.0, power_everywhere=4.0, start=9.0, silent_cut=1.0, heal=2.0),
-}  # fmt: skip
-_LEFT_BEHIND: dict[str, Any] = {
-    **_ISOLATED_LEADER, "clients": 8, "pipeline_max": 4, "step_s": 4.0, "steps": 16, "value_bytes": (1, 100, 1500),
-    "journal_keep_bytes": 0, "journal_segment_bytes": 4096, "return_after_s": 1e9,
-    "faults": _only(isolated_leader=10.0, heal=6.0),
-}  # fmt: skip
-_REFILLED: dict[str, Any] = {
-    **_LEFT_BEHIND, "clients": 4, "think_s": 0.02, "kinds": ("counter", "append"), "value_bytes": (100,), "steps": 8,
-    "step_s": 2.0,
-}  # fmt: skip
-_SHORT_TERMS: dict[str, Any] = {
-    "nodes": 5, "replicas": 5, "shards": 1, "clients": 4, "think_s": 0.1, "steps": 30, "step_s": 1.5,
-    "sync_s": (0.001, 0.08), "latency_s": (0.001, 0.04), "return_after_s": 1e9, "window_bytes": 1000,
-    "message_bytes": 1, "again": 4.0, "drop": 0.0, "reorder": 0.0, "duplicate": 0.0,
-    "faults": _only(short_terms=6.0, heal=3.0, nothing=3.0),
-}  # fmt: skip
-_LEADERS: dict[str, Any] = {
-    **_SMALL, "steps": 30, "faults": _only(transfer=6.0, kill=3.0, flaky_link=3.0, start=8.0, pause=3.0, heal=2.0),
-}  # fmt: skip
-_FAILING_DISKS: dict[str, Any] = {
-    **_SMALL, "clients": 4, "think_s": 0.02, "steps": 40, "step_s": 1.0, "sync_s": Scenario.sync_s,
-    "journal_keep_bytes": 0, "journal_segment_bytes": 4096, "segment_bytes": 1 << 16,
-    "faults": _only(disk_error=8.0, power=6.0, power_everywhere=2.0, start=14.0),
-}  # fmt: skip
-_EXPIRING: dict[str, Any] = {
-    **_SMALL, "clients": 8, "think_s": 0.005, "keys": 2, "kinds": ("expiring",), "pipeline_max": 1, "steps": 8,
-    "step_s": 0.5, "read_mode": "lease", "sync_s": (0.005, 0.03), "faults": _only(nothing=1.0),
-}  # fmt: skip
-_INTERRUPTED_CHUNKS: dict[str, Any] = {
-    **_SMALL, **LARGE_VALUES, "value_bytes": (1500, 4000), "steps": 30,
-    "faults": _only(kill=6.0, power=3.0, flaky_link=3.0, start=8.0, nothing=1.0),
-}  # fmt: skip
-_WRONG_CLOCKS: dict[str, Any] = {
-    **_SMALL, "steps": 20, "kinds": ("expiring",), "faults": _only(wall_clock=4.0, transfer=4.0, kill=2.0, start=6.0),
-}  # fmt: skip
-_LOST_REPLIES: dict[str, Any] = {
-    **_SMALL, **LARGE_VALUES, "value_bytes": (1, 30, 100), "clients": 6, "think_s": 0.01, "pipeline_max": 4, "keys": 2,
-    "kinds": ("append", "string"), "steps": 30, "step_s": 0.3, "latency_s": Scenario.latency_s,
-    "faults": _only(flaky_link=10.0, nothing=1.0),
-}  # fmt: skip
-_SHORT_TTLS: dict[str, Any] = {
-    **_SMALL, "clients": 3, "pipeline_max": 2, "keys": 8, "kinds": ("expiring",), "timeout_ms": 300, "steps": 8,
-    "step_s": 0.2, "return_after_s": 0.5, "faults": _only(transfer=1.0),
-}  # fmt: skip
-_BAD_DISK: dict[str, Any] = {
-    **_SMALL, "cache_bytes": 0, "steps": 30, "faults": _only(corruption=10.0, kill=2.0, start=8.0, transfer=2.0),
-}  # fmt: skip
-_BUSY: dict[str, Any] = {"clients": 8, "think_s": 0.005}
-_WAITING: dict[str, Any] = {
-    **_ISOLATED_LEADER, "nodes": 5, "kinds": ("list",), "keys": 3, "pipeline_max": 2, "think_s": 0.02,
-    "timeout_ms": 300,
-    "steps": 12, "step_s": 0.6, "page_items": 4, "sync_s": Scenario.sync_s, "latency_s": Scenario.latency_s,
-    "read_mode": "lease", "faults": _only(flaky_link=6.0, transfer=4.0, isolated_leader=2.0, heal=3.0),
-}  # fmt: skip
-_UNEQUAL_CLOCKS: dict[str, Any] = {
-    **_SMALL, "clients": 1, "think_s": 0.02, "pipeline_max": 1, "keys": 1, "kinds": ("expiring",), "wall_skew_s": 0.49,
-    "drift": 0.0, "read_mode": "lease", "timeout_ms": 300, "steps": 30, "step_s": 0.05, "return_after_s": 1e9,
-    "latency_s": Scenario.latency_s, "sync_s": Scenario.sync_s, "drop": 0.0, "duplicate": 0.0, "reorder": 0.0,
-    "faults": _only(transfer=1.0),
-}  # fmt: skip
-_WATCHING: dict[str, Any] = {
-    **_SMALL, **_BUSY, "kinds": ("transaction", "counter"), "keys": 1, "watch_delay_s": 0.3, "steps": 30,
-    "pipeline_max": 1,
-    "faults": _only(transfer=8.0, flaky_link=2.0, nothing=2.0),
-}  # fmt: skip
+_LEGACY: dict[str, Any] = {"nodes": 3, "replicas": 3, "shards": 1, "inherits": True, "steps": 0}
 
 
 # --- Raft ---
 
 
-@mutation("an acknowledgement from an earlier term is counted", **_SHORT_TERMS)
+@mutation("an acknowledgement from an earlier term is counted")
 def acks_of_any_term(replace: Callable[..., None]) -> None:
     original = group_module._RECEIVERS[ACK]
 
@@ -202,7 +91,7 @@ def acks_of_any_term(replace: Callable[..., None]) -> None:
     replace(group_module._RECEIVERS, ACK, on_ack)
 
 
-@mutation("a follower acknowledges before its fdatasync", **_POWER, **_SLOW_DISK)
+@mutation("a follower acknowledges before its fdatasync")
 def ack_before_sync(replace: Callable[..., None]) -> None:
     original = Follower.acknowledge
 
@@ -216,7 +105,7 @@ def ack_before_sync(replace: Callable[..., None]) -> None:
     replace(Follower, "acknowledge", acknowledge)
 
 
-@mutation("the leader counts its own entries before they are synced", **_UNEVEN_DISKS)
+@mutation("the leader counts its own entries before they are synced")
 def own_vote_before_sync(replace: Callable[..., None]) -> None:
     original = PySyncObjAdapter.move_commit
 
@@ -228,7 +117,7 @@ def own_vote_before_sync(replace: Callable[..., None]) -> None:
     replace(PySyncObjAdapter, "move_commit", move_commit)
 
 
-@mutation("votes are sent before the term and vote are durable", **_FULL_POWER_LOSS)
+@mutation("votes are sent before the term and vote are durable")
 def state_not_synced(replace: Callable[..., None]) -> None:
     original = ShardLog.setCurrentTerm
 
@@ -239,12 +128,12 @@ def state_not_synced(replace: Callable[..., None]) -> None:
     replace(ShardLog, "setCurrentTerm", set_current_term)
 
 
-@mutation("a matching APPEND truncates the entries after it", **_LOSSY, **_BUSY)
+@mutation("a matching APPEND truncates the entries after it")
 def truncates_a_matching_tail(replace: Callable[..., None]) -> None:
     replace(Follower, "_new_entries", lambda self, entries: entries)
 
 
-@mutation("an APPEND that does not match moves the commit index", **_ISOLATED_LEADER)
+@mutation("an APPEND that does not match moves the commit index")
 def commit_by_unverified_append(replace: Callable[..., None]) -> None:
     take, on_append = PySyncObjAdapter.take, Follower.on_append
 
@@ -261,12 +150,12 @@ def commit_by_unverified_append(replace: Callable[..., None]) -> None:
     replace(PySyncObjAdapter, "take", pass_on)
 
 
-@mutation("entries not verified against the leader's log are acknowledged", **_SHORT_TERMS)
+@mutation("entries not verified against the leader's log are acknowledged")
 def acks_of_unverified_entries(replace: Callable[..., None]) -> None:
     replace(Follower, "verified", property(lambda self: 1 << 60, lambda self, value: None))
 
 
-@mutation("a stale rejection rewinds replication", **_SHORT_TERMS)
+@mutation("a stale rejection rewinds replication")
 def stale_rejections(replace: Callable[..., None]) -> None:
     original = Replicator.acknowledged
 
@@ -276,7 +165,7 @@ def stale_rejections(replace: Callable[..., None]) -> None:
     replace(Replicator, "acknowledged", acknowledged)
 
 
-@mutation("elections start without a PreVote", leader_stays=True)
+@mutation("elections start without a PreVote")
 def no_prevote(replace: Callable[..., None]) -> None:
     def tick(self: Elections, now: float) -> None:
         if self._core.election_deadline <= now:
@@ -285,12 +174,12 @@ def no_prevote(replace: Callable[..., None]) -> None:
     replace(Elections, "tick", tick)
 
 
-@mutation("votes are granted while a leader is alive", **_DEAF, read_mode="lease")
+@mutation("votes are granted while a leader is alive")
 def no_stickiness(replace: Callable[..., None]) -> None:
     replace(Elections, "_sticky", property(lambda self: False))
 
 
-@mutation("a duplicated vote counts twice", **_CONTESTED_ELECTIONS)
+@mutation("a duplicated vote counts twice")
 def votes_count_twice(replace: Callable[..., None]) -> None:
     original = Elections.on_voted
 
@@ -301,39 +190,39 @@ def votes_count_twice(replace: Callable[..., None]) -> None:
     replace(Elections, "on_voted", on_voted)
 
 
-@mutation("a lease outlasts the time for which followers withhold votes", **_HALF_DEAF, read_mode="lease")
+@mutation("a lease outlasts the time for which followers withhold votes")
 def lease_too_long(replace: Callable[..., None]) -> None:
     replace(lease_module, "DRIFT", 2.0)
 
 
-@mutation("a lease has no margin for clock drift", **_PROMPT, read_mode="lease", drift=0.04)
+@mutation("a lease has no margin for clock drift")
 def lease_without_margin(replace: Callable[..., None]) -> None:
     replace(lease_module, "DRIFT", 1.0)
 
 
-@mutation("a lease starts when the acknowledgement is received", **_PAUSES, read_mode="lease")
+@mutation("a lease starts when the acknowledgement is received")
 def lease_from_receive_time(replace: Callable[..., None]) -> None:
     original = Lease.record_ack
     replace(Lease, "record_ack", lambda self, name, sent: original(self, name, Clock.now()))
 
 
-@mutation("a lease is trusted although a paused machine freezes its clocks", **_FROZEN_CLOCKS, read_mode="readindex")
+@mutation("a lease is trusted although a paused machine freezes its clocks")
 def lease_in_a_paused_machine(replace: Callable[..., None]) -> None:
     original = Lease.__init__
     replace(Lease, "__init__", lambda self, others, lasts_s, used: original(self, others, lasts_s, used=True))
 
 
-@mutation("a leader keeps its lease during a leadership transfer", **_LEADERS, read_mode="lease")
+@mutation("a leader keeps its lease during a leadership transfer")
 def lease_kept_in_transfer(replace: Callable[..., None]) -> None:
     replace(Group, "_give_up_lease", lambda self: None)
 
 
-@mutation("a new leader serves reads before its first entry is applied", **_LEADERS, **_SLOW_DISK)
+@mutation("a new leader serves reads before its first entry is applied")
 def reads_before_first_entry(replace: Callable[..., None]) -> None:
     replace(PySyncObjAdapter, "readable", property(lambda self: self.leader))
 
 
-@mutation("acknowledged writes are applied later without suspending the lease", **_SMALL)
+@mutation("acknowledged writes are applied later without suspending the lease")
 def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
     def promise(group: Group, index: int) -> None:
         group.replicator.promised = index
@@ -346,21 +235,17 @@ def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
     replace(LeaderRole, "apply_acknowledged", apply_acknowledged)
 
 
-@mutation(
-    "reads in readindex mode do not confirm leadership",
-    **{**_HALF_DEAF, "clients": 6, "think_s": 0.02},
-    read_mode="readindex",
-)
+@mutation("reads in readindex mode do not confirm leadership")
 def reads_without_majority(replace: Callable[..., None]) -> None:
     original = Read.__init__
 
-    def init(self: Read, part: Any, token: int, args: list[bytes], asked_at: float, deadline: float) -> None:
-        original(self, part, token, args, float("-inf"), deadline)
+    def init(self: Read, part: Any, token: int, args: list[bytes], asked_at: float, *rest: Any) -> None:
+        original(self, part, token, args, float("-inf"), *rest)
 
     replace(Read, "__init__", init)
 
 
-@mutation("the log is not reset when a snapshot is installed", **_LEFT_BEHIND)
+@mutation("the log is not reset when a snapshot is installed")
 def log_not_reset(replace: Callable[..., None]) -> None:
     def installed(self: Group, index: int, term: int, _committed: object) -> None:
         self.core.jump_to(index)
@@ -372,13 +257,13 @@ def log_not_reset(replace: Callable[..., None]) -> None:
 # --- shard handle and server ---
 
 
-@mutation("a read does not wait for earlier writes of its pipeline", pipeline_max=8)
+@mutation("a read does not wait for earlier writes of its pipeline")
 def own_writes_unseen(replace: Callable[..., None]) -> None:
     for module in (general, batched):
         replace(module, "has_writes_in_flight", lambda connection, batch, handle: False)
 
 
-@mutation("a read is answered without a lease", **_ISOLATED_LEADER, pipeline_max=1, read_mode="lease")
+@mutation("a read is answered without a lease")
 def answered_without_lease(replace: Callable[..., None]) -> None:
     answer = batched.BatchedRoute.read
 
@@ -399,17 +284,17 @@ def answered_without_lease(replace: Callable[..., None]) -> None:
     replace(batched.BatchedRoute, "read", without)
 
 
-@mutation("a cached value is not invalidated", **_SMALL, **_BUSY, pipeline_max=1, kinds=("string",), keys=1)
+@mutation("a cached value is not invalidated")
 def cache_not_invalidated(replace: Callable[..., None]) -> None:
     replace(ReadCache, "changed", lambda self, keys, written: None)
 
 
-@mutation("a pending read is overtaken by its client's later writes", **_LEADERS, **_BUSY, pipeline_max=8)
+@mutation("a pending read is overtaken by its client's later writes")
 def reads_left_behind(replace: Callable[..., None]) -> None:
     replace(Reads, "join_pending_reads", lambda self, batch: None)
 
 
-@mutation("a request sent to a lost leader is proposed again", **_LEADERS, **_BUSY, kinds=("counter", "append"))
+@mutation("a request sent to a lost leader is proposed again")
 def proposes_twice(replace: Callable[..., None]) -> None:
     original = ShardHandle.link_lost
 
@@ -422,18 +307,18 @@ def proposes_twice(replace: Callable[..., None]) -> None:
     replace(ShardHandle, "link_lost", link_lost)
 
 
-@mutation("a forwarded batch is accepted in any term", **_LEADERS, **_BUSY, latency_s=(0.001, 0.2))
+@mutation("a forwarded batch is accepted in any term")
 def forwards_of_any_term(replace: Callable[..., None]) -> None:
     replace(LeaderHint, "leads_in", lambda self, term: self._group is not None and self._group.leader)
     replace(InFlightBatches, "refuse_stale", lambda self, leads_in: None)
 
 
-@mutation("a read expires keys by a time that no entry has recorded", **_EXPIRING)
+@mutation("a read expires keys by a time that no entry has recorded")
 def expiry_by_one_clock(replace: Callable[..., None]) -> None:
     replace(Machine, "check_expiry_applied", lambda self, args: None)
 
 
-@mutation("expiry counts from each replica's own clock", kinds=("expiring",), wall_skew_s=1000.0)
+@mutation("expiry counts from each replica's own clock")
 def own_clock(replace: Callable[..., None]) -> None:
     original = Machine.apply
 
@@ -443,14 +328,12 @@ def own_clock(replace: Callable[..., None]) -> None:
     replace(Machine, "apply", apply)
 
 
-@mutation("an entry from a clock that was ahead stops its shard's time", **_WRONG_CLOCKS, wall_skew_s=1000.0)
+@mutation("an entry from a clock that was ahead stops its shard's time")
 def time_waits_for_clocks(replace: Callable[..., None]) -> None:
     replace(ShardTime, "now_ms", lambda self: max(self._engine.clock_ms, self._unix_ms()))
 
 
-@mutation(
-    "a leader trusts only its own wall clock", **_WRONG_CLOCKS, wall_skew_s=1000.0, one_wrong_clock=True, drift=0.0
-)
+@mutation("a leader trusts only its own wall clock")
 def one_clock_is_believed(replace: Callable[..., None]) -> None:
     replace(TimeOfDay, "on_peer_time", lambda self, peer, unix_ms: None)
 
@@ -458,7 +341,7 @@ def one_clock_is_believed(replace: Callable[..., None]) -> None:
 # --- journal and storage engine ---
 
 
-@mutation("the applied index lags the data after a restart", kinds=("counter", "append"), **_POWER)
+@mutation("the applied index lags the data after a restart")
 def index_behind_data(replace: Callable[..., None]) -> None:
     original = Bitcask._start
 
@@ -470,7 +353,7 @@ def index_behind_data(replace: Callable[..., None]) -> None:
     replace(Bitcask, "_start", start)
 
 
-@mutation("the journal is trimmed beyond the synced data", **_POWER, journal_keep_bytes=0, segment_bytes=1 << 16)
+@mutation("the journal is trimmed beyond the synced data")
 def trimmed_too_far(replace: Callable[..., None]) -> None:
     original = ReplicaMaintenance._trim
 
@@ -482,7 +365,7 @@ def trimmed_too_far(replace: Callable[..., None]) -> None:
     replace(ReplicaMaintenance, "_trim", trim)
 
 
-@mutation("a torn tail of the journal is accepted as intact", **_POWER, **_BUSY, value_bytes=(1, 1, 100, 1500))
+@mutation("a torn tail of the journal is accepted as intact")
 def torn_tail_accepted(replace: Callable[..., None]) -> None:
     def read_frame(path: Any, data: Any, stamp: segment.FrameKey, at: int) -> segment.Frame | None:
         header = data[at : at + segment.FRAME.size]
@@ -495,7 +378,7 @@ def torn_tail_accepted(replace: Callable[..., None]) -> None:
     replace(segment, "_read_frame", read_frame)
 
 
-@mutation("large commands are validated against entries that their leader lacks", **_INTERRUPTED_CHUNKS)
+@mutation("large commands are validated against entries that their leader lacks")
 def chunks_of_unmatched_append(replace: Callable[..., None]) -> None:
     original = validation.check_append
 
@@ -505,18 +388,18 @@ def chunks_of_unmatched_append(replace: Callable[..., None]) -> None:
     replace(replica_module, "check_append", check)
 
 
-@mutation("a failed fdatasync counts as successful", **_SMALL, faults=_only(disk_error=8.0, power=5.0, start=9.0))
+@mutation("a failed fdatasync counts as successful")
 def sync_error_ignored(replace: Callable[..., None]) -> None:
     original = Journal.sync_done
     replace(Journal, "sync_done", lambda self, sequence, error=None: original(self, sequence))
 
 
-@mutation("the page cache is trusted after a failed fdatasync", **_FAILING_DISKS)
+@mutation("the page cache is trusted after a failed fdatasync")
 def tail_not_written_again(replace: Callable[..., None]) -> None:
     replace(Recovery, "_rewrite_unsynced", lambda self, file: None)
 
 
-@mutation("a record is returned without verifying its checksum", **_BAD_DISK, kinds=("string",))
+@mutation("a record is returned without verifying its checksum")
 def checksum_not_verified(replace: Callable[..., None]) -> None:
     replace(reading, "crc32", lambda data: reading._CRC_RESIDUE)
 
@@ -524,12 +407,12 @@ def checksum_not_verified(replace: Callable[..., None]) -> None:
 # --- execution on the leader and replication of its writes ---
 
 
-@mutation("commands are executed while an entry is in flight", **_SMALL, **_BUSY, kinds=("counter",), keys=1)
+@mutation("commands are executed while an entry is in flight")
 def runs_ahead(replace: Callable[..., None]) -> None:
     replace(LeaderRole, "_may_run", property(lambda self: self._group.readable))
 
 
-@mutation("a leader executes commands before an entry of its term is applied", **_LEADERS, **_BUSY, kinds=("counter",))
+@mutation("a leader executes commands before an entry of its term is applied")
 def runs_before_first_entry(replace: Callable[..., None]) -> None:
     may_run = LeaderRole._may_run.fget
     assert may_run is not None
@@ -540,7 +423,7 @@ def runs_before_first_entry(replace: Callable[..., None]) -> None:
     replace(LeaderRole, "_may_run", property(runs))
 
 
-@mutation("reads see executed but uncommitted writes", **_SMALL, **_BUSY, kinds=("group", "long"), keys=1)
+@mutation("reads see executed but uncommitted writes")
 def reads_uncommitted_writes(replace: Callable[..., None]) -> None:
     run_all, read = Executor.run, Machine.read
     newest: WeakKeyDictionary[Executor, tuple[int, Any]] = WeakKeyDictionary()
@@ -563,7 +446,7 @@ def reads_uncommitted_writes(replace: Callable[..., None]) -> None:
     replace(Machine, "read", read_early)
 
 
-@mutation("an abandoned execution leaves changed strings in memory", **_SMALL, **_BUSY, kinds=("long",), keys=1)
+@mutation("an abandoned execution leaves changed strings in memory")
 def dropped_run_leaves_strings(replace: Callable[..., None]) -> None:
     original = Db.end
 
@@ -577,7 +460,7 @@ def dropped_run_leaves_strings(replace: Callable[..., None]) -> None:
     replace(Db, "end", end)
 
 
-@mutation("only the node that executed a command tracks its key's expiry", **_SHORT_TTLS)
+@mutation("only the node that executed a command tracks its key's expiry")
 def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
     original = Bitcask.append
 
@@ -590,7 +473,7 @@ def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
     replace(Bitcask, "append", append)
 
 
-@mutation("a write that changes nothing gets no entry", **_UNEQUAL_CLOCKS)
+@mutation("a write that changes nothing gets no entry")
 def no_entry_for_nothing(replace: Callable[..., None]) -> None:
     original = LeaderRole._run
 
@@ -605,7 +488,7 @@ def no_entry_for_nothing(replace: Callable[..., None]) -> None:
     replace(LeaderRole, "_run", run_batches)
 
 
-@mutation("replies are sent after execution instead of after commit", **_ISOLATED_LEADER)
+@mutation("replies are sent after execution instead of after commit")
 def replies_before_commit(replace: Callable[..., None]) -> None:
     original = LeaderRole._propose
 
@@ -617,12 +500,12 @@ def replies_before_commit(replace: Callable[..., None]) -> None:
     replace(LeaderRole, "_propose", propose)
 
 
-@mutation("an entry is mistaken for another term's proposal at the same index", **_ISOLATED_LEADER)
+@mutation("an entry is mistaken for another term's proposal at the same index")
 def proposals_of_any_term(replace: Callable[..., None]) -> None:
     replace(InFlightBatches, "proposal_at", lambda self, index, term: self.proposals.pop(index, None))
 
 
-@mutation("a node takes replies from an entry of another request", **_BUSY, kinds=("counter",))
+@mutation("a node takes replies from an entry of another request")
 def replies_to_another_request(replace: Callable[..., None]) -> None:
     original = Applier._applied
 
@@ -638,7 +521,7 @@ def replies_to_another_request(replace: Callable[..., None]) -> None:
     replace(Applier, "_applied", applied)
 
 
-@mutation("a forwarded request is split across entries", **_LEADERS, **_BUSY, kinds=("counter",), pipeline_max=8)
+@mutation("a forwarded request is split across entries")
 def requests_divided(replace: Callable[..., None]) -> None:
     original = LeaderRole._take
 
@@ -661,9 +544,7 @@ def requests_divided(replace: Callable[..., None]) -> None:
     replace(LeaderRole, "_origins", origins)
 
 
-@mutation(
-    "a node does not recognize its forwarded requests in the log", **_LEADERS, **_BUSY, kinds=("counter", "append")
-)
+@mutation("a node does not recognize its forwarded requests in the log")
 def log_not_searched(replace: Callable[..., None]) -> None:
     def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         if proposal is not None:
@@ -672,7 +553,7 @@ def log_not_searched(replace: Callable[..., None]) -> None:
     replace(Applier, "_applied", applied)
 
 
-@mutation("a request whose replies were too large for its entry is executed again", **_LOST_REPLIES)
+@mutation("a request whose replies were too large for its entry is executed again")
 def large_replies_executed_again(replace: Callable[..., None]) -> None:
     original = InFlightBatches.complete_forwarded
 
@@ -685,7 +566,7 @@ def large_replies_executed_again(replace: Callable[..., None]) -> None:
     replace(InFlightBatches, "complete_forwarded", complete)
 
 
-@mutation("requests in flight are retried after a snapshot that may contain them", **_REFILLED)
+@mutation("requests in flight are retried after a snapshot that may contain them")
 def snapshot_without_requests(replace: Callable[..., None]) -> None:
     def installed(self: InFlightBatches) -> None:
         proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
@@ -697,7 +578,7 @@ def snapshot_without_requests(replace: Callable[..., None]) -> None:
     replace(InFlightBatches, "installed", installed)
 
 
-@mutation("a request that was certainly not applied is failed instead of retried", **_LEADERS, **_BUSY)
+@mutation("a request that was certainly not applied is failed instead of retried")
 def gives_up_early(replace: Callable[..., None]) -> None:
     def requeue(self: InFlightBatches, batches: list[ClientBatch]) -> None:
         for batch in batches:
@@ -709,12 +590,12 @@ def gives_up_early(replace: Callable[..., None]) -> None:
     replace(InFlightBatches, "requeue", requeue)
 
 
-@mutation("EXEC ignores the watched keys", **_SMALL, **_BUSY, kinds=("transaction",), keys=2)
+@mutation("EXEC ignores the watched keys")
 def watched_keys_ignored(replace: Callable[..., None]) -> None:
     replace(Executor, "_is_unchanged_since_watch", lambda self, watched: True)
 
 
-@mutation("watched keys are compared by value", **_WATCHING)
+@mutation("watched keys are compared by value")
 def watched_by_value(replace: Callable[..., None]) -> None:
     def is_the_same(self: Executor, watched: Watched) -> bool:
         return not self._db.has_written(watched.key) and self._db.fingerprint(watched.key) == watched.fingerprint
@@ -722,7 +603,7 @@ def watched_by_value(replace: Callable[..., None]) -> None:
     replace(Executor, "_is_unchanged_since_watch", is_the_same)
 
 
-@mutation("two leaders can give a watched key the same version", **_WATCHING)
+@mutation("two leaders can give a watched key the same version")
 def versions_of_another_leader(replace: Callable[..., None]) -> None:
     original = Watches.clear
 
@@ -733,7 +614,7 @@ def versions_of_another_leader(replace: Callable[..., None]) -> None:
     replace(Watches, "clear", clear)
 
 
-@mutation("entries of version 0.1.0 check watched keys by a leader's versions", **_SMALL, inherits=True)
+@mutation("entries of version 0.1.0 check watched keys by a leader's versions", **_LEGACY)
 def old_entries_by_versions(replace: Callable[..., None]) -> None:
     original = Executor.run
 
@@ -743,7 +624,7 @@ def old_entries_by_versions(replace: Callable[..., None]) -> None:
     replace(Executor, "run", run_by_stamps)
 
 
-@mutation("entries of version 0.1.0 are skipped", **_SMALL, inherits=True)
+@mutation("entries of version 0.1.0 are skipped", **_LEGACY)
 def old_entries_passed_over(replace: Callable[..., None]) -> None:
     replace(legacy, "apply", lambda machine, index, term, content: machine.apply_noop(index, term))
 
@@ -751,29 +632,52 @@ def old_entries_passed_over(replace: Callable[..., None]) -> None:
 # --- blocked clients ---
 
 
-@mutation("a leader does not check which waiters earlier leaders have served", **_WAITING)
+@mutation("a leader does not check which waiters earlier leaders have served")
 def served_by_two_leaders(replace: Callable[..., None]) -> None:
     replace(WaitQueues, "_reply_to", lambda self, name, known: None)
 
 
-@mutation("waiters are not registered again with a new leader", **_WAITING)
+@mutation("waiters are not registered again with a new leader")
 def waiters_not_registered_again(replace: Callable[..., None]) -> None:
     replace(BlockedClients, "register_again", lambda self: None)
 
 
-_MISTAKES: dict[str, Any] = {
-    **_SMALL, "mistakes": True, "steps": 30, "step_s": 1.0, "faults": _only(start=6.0, nothing=2.0) | MISTAKES,
-}  # fmt: skip
+# --- directories ---
 
 
-@mutation("a directory is accepted although it lacks a run that a peer remembers", **_MISTAKES)
+@mutation("a directory is accepted although it lacks a run that a peer remembers")
 def old_copies_accepted(replace: Any) -> None:
     replace(Claim, "includes", lambda self, run: run.directory == self.directory)
 
 
-@mutation("a node takes part with the directory of another node", **_MISTAKES)
+@mutation("a node takes part with the directory of another node")
 def owner_ignored(replace: Any) -> None:
     replace(Vetting, "state", State.MEMBER)
+
+
+def finds(*names: str) -> Callable[[Callable[[], None]], Any]:
+    """Makes a scenario a test that must pass as it is, and must fail with each of these bugs planted."""
+
+    def decorate(scenario: Callable[[], None]) -> Any:
+        @pytest.mark.parametrize("bug", ["no bug", *names])
+        def test(bug: str) -> None:
+            if bug == "no bug":
+                scenario()
+                return
+            with MUTATIONS[bug].planted(), pytest.raises((AssertionError, TimeoutError)) as failure:
+                scenario()
+            _check_fits(bug, str(failure.value))
+            print("found:", failure.value)
+
+        return test
+
+    return decorate
+
+
+def _check_fits(name: str, failure: str) -> None:
+    """Raises AssertionError if a patch no longer fits the code, which would otherwise look like a detection."""
+    if any(error.__name__ in failure for error in (TypeError, AttributeError, NameError)):
+        raise AssertionError(f"{name} does not fit the code: {failure}")
 
 
 _passed: list[tuple[int, dict[str, Any]]] = []  # many mutations share a scenario and a seed
@@ -800,11 +704,15 @@ def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:
         with chosen.planted():
             result = run(seed, chosen.bias, events=60)
         if result.failure:
-            if any(f"fails: {error.__name__}" in result.failure for error in (TypeError, AttributeError, NameError)):
-                raise AssertionError(f"{name} does not fit the code: {result.failure}")
+            _check_fits(name, result.failure)
             _check_passes(seed, chosen.bias)
             return count, result
     return count, None
+
+
+def scripted() -> list[str]:
+    """Returns the bugs that `find` searches for. The others are named by a `finds`."""
+    return [name for name, mutation in MUTATIONS.items() if mutation.bias]
 
 
 def recorded_seeds() -> dict[str, int]:
@@ -815,7 +723,7 @@ def recorded_seeds() -> dict[str, int]:
 
 def _record(name: str, seed: int) -> None:
     heading, seeds = SEEDS.read_text().splitlines()[0], recorded_seeds() | {name: seed}
-    SEEDS.write_text("\n".join([heading, *(f"{each} {seeds[each]}" for each in MUTATIONS if each in seeds), ""]))
+    SEEDS.write_text("\n".join([heading, *(f"{each} {seeds[each]}" for each in scripted() if each in seeds), ""]))
 
 
 def search(names: list[str], starts: dict[str, int] | None = None, *, records: bool = False) -> int:
@@ -825,7 +733,7 @@ def search(names: list[str], starts: dict[str, int] | None = None, *, records: b
     it finds replace them.
     """
     missed = 0
-    for name in names or MUTATIONS:
+    for name in names or scripted():
         started, start = time.monotonic(), (starts or {}).get(name, 0)
         count, result = find(name, range(start, start + SEEDS_MAX))
         took = f"{time.monotonic() - started:6.1f} s"

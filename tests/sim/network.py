@@ -25,6 +25,16 @@ REPLAY_MAX = 100  # how many past messages of a link can be replayed
 REDIAL_S = 0.3
 
 
+def kind(*kinds: int) -> Callable[[Any], bool]:
+    """Returns a filter that selects the messages of these kinds."""
+    return lambda message: message[0] in kinds
+
+
+def raft(message: Any) -> bool:
+    """Selects Raft's messages. Only these may be lost on a link that stays up."""
+    return message[0] <= REPLICA_KIND_MAX
+
+
 class Hold:
     """The messages that `Network.hold` keeps from arriving.
 
@@ -89,7 +99,7 @@ class Network:
         self._last_arrival[source, target] = arrival
         for message in messages:
             payload = encode(message)
-            if not lossy or message[0] > REPLICA_KIND_MAX:  # only Raft must tolerate faults that TCP does not have
+            if not lossy or not raft(message):  # only Raft must tolerate faults that TCP does not have
                 self._send(arrival, source, target, link, payload)
                 continue
             for _ in range(1 + (rng.random() < self.duplicate)):

@@ -278,6 +278,7 @@ class SimNode:
         self.deferred: list[Callable[[], None]] = []
         self.clock_rate, self.clock_offset = 1.0, 0.0
         self.wall_offset_s = 0.0
+        self.clocks_freeze = world.scenario.clocks_freeze
         self.sync_s = world.sync_s
         self.replicas: dict[int, SimReplica] = {}
         self.casks: list[Bitcask] = []
@@ -300,7 +301,11 @@ class SimNode:
 
     def _frozen_s(self) -> float:
         """Returns how long the node's clocks have been frozen in the current pause."""
-        return self.world.now - self.paused_since if self.is_paused and self.world.scenario.clocks_freeze else 0.0
+        return self.world.now - self.paused_since if self.is_paused and self.clocks_freeze else 0.0
+
+    def set_clock_rate(self, rate: float) -> None:
+        self.clock_offset += self.world.now * (self.clock_rate - rate)
+        self.clock_rate = rate
 
     # -- lifecycle
 
@@ -450,8 +455,8 @@ class SimNode:
         """Whether the node is up and knows the ACL users. Until then it would refuse every command."""
         return self.up and self.core.server.access.known
 
-    def kill(self, *, power: bool = False) -> None:
-        """Ends the process immediately. With `power`, the disk also loses unsynced data."""
+    def kill(self, *, power: bool = False, keeps_some: bool = True) -> None:
+        """Ends the process immediately. With `power`, the disk also loses unsynced data; see `lose_power`."""
         power = power and self.world.scenario.power_fails
         self.up = False
         self.incarnation += 1
@@ -476,10 +481,12 @@ class SimNode:
         self.replicas = {}
         self.journal = None
         if power:
-            self.disk.lose_power()
+            self.disk.lose_power(keeps_some=keeps_some)
         self.world.ended(self)
 
-    def pause(self, seconds: float) -> None:
+    def pause(self, seconds: float, *, freezes_clocks: bool = False) -> None:
+        """Stops the process for a while. With `freezes_clocks`, it is paused like a virtual machine."""
+        self.clocks_freeze |= freezes_clocks
         self.world.event_log.record(self.name, "is paused", f"for {seconds:.3f} s")
         if not self.is_paused:
             self.is_paused, self.paused_since = True, self.world.now

@@ -42,7 +42,8 @@ def _stopped_image(node: SimNode) -> Image:
     return node.disk.image()
 
 
-def _misplace(node: SimNode, own: Image, wrong: Image) -> None:
+def misplace(node: SimNode, own: Image, wrong: Image) -> None:
+    """Starts a stopped node, whose files are `own`, with the files `wrong`."""
     node.own_directory = own
     node.disk.install(wrong)
     node.start()
@@ -68,7 +69,7 @@ def stale_restore(world: World, rng: random.Random) -> None:
             sum(bool(run and run.directory == directory and run.number > number) for run in runs)
             == len(world.names) - 1
         ):
-            _misplace(node, _stopped_image(node), image)
+            misplace(node, _stopped_image(node), image)
             return
 
 
@@ -76,8 +77,8 @@ def swap_directories(world: World, rng: random.Random) -> None:
     nodes = _candidates(world, rng)
     if len(nodes) >= 2:
         first, second = _stopped_image(nodes[0]), _stopped_image(nodes[1])
-        _misplace(nodes[0], first, second)
-        _misplace(nodes[1], second, first)
+        misplace(nodes[0], first, second)
+        misplace(nodes[1], second, first)
 
 
 def copy_directory(world: World, rng: random.Random) -> None:
@@ -85,7 +86,7 @@ def copy_directory(world: World, rng: random.Random) -> None:
     nodes = _candidates(world, rng)
     if nodes and len(nodes) == len(world.names):
         source = _stopped_image(nodes[0])
-        _misplace(nodes[1], _stopped_image(nodes[1]), source)
+        misplace(nodes[1], _stopped_image(nodes[1]), source)
         nodes[0].start()
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim.loop import Worker
-from tests.sim.mutations import MUTATIONS
+from tests.sim.mutations import scripted
 from tests.sim.scenario import (
     CHANGES_FROM,
     CROSS_SHARD_FROM,
@@ -120,7 +120,7 @@ def test_a_failing_seed_prints_its_event_log() -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("part", range(MUTATION_PARTS))
 def test_every_planted_bug_is_found(part: int) -> None:
-    names = [name for index, name in enumerate(MUTATIONS) if index * MUTATION_PARTS // len(MUTATIONS) == part]
+    names = [name for index, name in enumerate(scripted()) if index * MUTATION_PARTS // len(scripted()) == part]
     result = simulate("mutations", "known", *names)
     assert result.returncode == 0, result.stdout + result.stderr
     assert "NOT FOUND" not in result.stdout

@@ -1,0 +1,63 @@
+"""Keys expire by the time in the shard's log, whatever the nodes' wall clocks say."""
+
+from __future__ import annotations
+
+from respkv.raft.messages import ACK
+from tests.sim.cluster import Sim
+from tests.sim.mutations import finds
+from tests.sim.network import kind
+
+
+@finds("expiry_by_one_clock", "no_entry_for_nothing")
+def test_an_expiry_is_reported_only_when_an_entry_has_recorded_its_time():
+    """A new leader whose clock is behind would otherwise bring the key back."""
+    for command, reply in (("GET key", None), ("SET key other XX", None)):
+        with Sim() as sim:
+            client = sim.connect("a")
+            client("DEBUG PAUSE-CRON 1")  # no removal of expired keys
+            client("SET key value PX 100")
+            sim.run(0.2)
+            acks = sim.hold("", "a", kind(ACK))
+            client.send(command)
+            assert not client.socket.wait(0.1)
+            acks.release()
+            assert client.reply() == reply
+
+
+@finds("own_clock")
+def test_replicas_apply_an_entry_at_the_time_that_it_holds():
+    with Sim() as sim:
+        sim.call("a", "SET key value EX 100")
+        sim.assert_replicas_equal()
+
+
+@finds("deadlines_of_own_runs")
+def test_a_new_leader_removes_the_keys_that_the_old_one_gave_an_expiry():
+    with Sim() as sim:
+        sim.call("a", "SET key value PX 500 NX")
+        sim.transfer(0, "b")
+        assert b"key" in sim.replica("b").engine.expires
+        sim.run(1)
+        assert b"key" not in sim.replica("b").engine.expires
+
+
+@finds("time_waits_for_clocks")
+def test_keys_expire_after_the_wall_clock_was_set_back():
+    with Sim(nodes=1) as sim:
+        sim.call("a", "SET other value")
+        sim["a"].wall_offset_s -= 1000
+        sim.restart("a")
+        assert sim.call(sim.leader(), "SET key value PX 500") == b"OK"
+        sim.run(1)
+        assert sim.call("a", "GET key") is None
+
+
+@finds("one_clock_is_believed")
+def test_a_leader_whose_wall_clock_is_ahead_expires_nothing_early():
+    with Sim() as sim:
+        sim.call("a", "SET key value EX 500")
+        sim["a"].wall_offset_s += 1000
+        sim.restart("a")
+        sim.run(2)
+        sim.transfer(0, "a")
+        assert sim.call("a", "GET key") == b"value"
