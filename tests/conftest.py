@@ -17,8 +17,6 @@ import structlog
 from hypothesis import HealthCheck, settings
 from structlog._config import BoundLoggerLazyProxy
 
-from respkv.raft import journal_files
-
 settings.register_profile("default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("thorough", deadline=None, max_examples=2000, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
@@ -72,12 +70,6 @@ def _restore_garbage_collector() -> Iterator[None]:
     yield
     gc.set_threshold(*threshold)
     gc.unfreeze()
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _pages_as_short_as_journals() -> None:
-    """Shrinks the journal's page size so that stale data in small, reused segments survives the next write."""
-    journal_files.PAGESIZE = 64
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -18,16 +18,16 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 LASTS_S = 2.5
-WEIGHTS = {"promotion appended": 5.0, "removal appended": 5.0, "non-voters appended": 2.0, "map proposed": 0.4}
+WEIGHTS = {"promotion_appended": 5.0, "removal_appended": 5.0, "non_voters_appended": 2.0, "map_proposed": 0.4}
 DELAYS_S = (0.0, 0.001, 0.005, 0.05)  # from before the step is sent until after it is committed
 ROUND_STEPS = (
-    "round begun", "prepare proposed", "prepare committed", "decision proposed", "decision committed",
-    "settle proposed", "settle committed",
+    "round_begun", "prepare_proposed", "prepare_committed", "decision_proposed", "decision_committed",
+    "settle_proposed", "settle_committed",
 )  # fmt: skip
-RECOVERY_STEPS = ("outcome requested", "abort proposed", "settle proposed")
+RECOVERY_STEPS = ("outcome_requested", "abort_proposed", "settle_proposed")
 MIGRATION_STEPS = (
-    "import proposed", "part proposed", "gate closed", "release proposed", "acquire proposed", "handover proposed",
-    "handover applied", "drop proposed", "end of drop proposed", "cancel proposed",
+    "import_proposed", "part_proposed", "gate_closed", "release_proposed", "acquire_proposed", "handover_proposed",
+    "handover_applied", "drop_proposed", "drop_end_proposed", "cancel_proposed",
 )  # fmt: skip
 
 
@@ -59,7 +59,7 @@ def miss_the_gate(world: World, rng: random.Random) -> None:
             world.at(world.now, None, partial(world.network.cut_off, coordinator.name, name, notice=True))
             world.at(world.now + seconds, None, world.network.heal)
 
-    _await_migration_step(world, "gate closed", disconnect)  # the coordinator closes its own gate first
+    _await_migration_step(world, "gate_closed", disconnect)  # the coordinator closes its own gate first
 
 
 def _await_migration_step(world: World, step: str, strike: Callable[[SimNode, str], None]) -> None:
@@ -109,7 +109,8 @@ class AimedFaults:
     def on_step(self, node: SimNode, kind: str) -> None:
         """Follows a step of a membership change with a fault, with the probability `Scenario.aimed`."""
         world, rng = self._world, self._rng
-        world.event_log.record(node.name, kind)
+        if kind != "map_proposed":  # the node logs that itself
+            world.event_log.record(node.name, kind)
         if rng.random() < world.scenario.aimed * WEIGHTS.get(kind, 1.0):
             world.at(world.now + rng.choice(DELAYS_S) * rng.random(), None, partial(self._strike, node, kind))
 

@@ -20,6 +20,7 @@ from respkv.cluster.planner import Decision, Request
 from respkv.reply import RespError
 from tests.sim import data_loss
 from tests.sim.invariants import Broken
+from tests.sim.scenario import MIGRATION_SLOTS
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -48,7 +49,7 @@ class Operator:
             "address": self._set_address,
             "add shard": self._add_shard,
             "remove shard": self._remove_shard,
-            "rebalance": lambda _seen: shard_planner.rebalance,
+            "rebalance": lambda _seen: partial(shard_planner.rebalance, slots_max=MIGRATION_SLOTS),
             "cancel": lambda _seen: partial(planner.cancel, rolls_back=self._rng.random() < 0.6),
         }
 
@@ -130,12 +131,14 @@ class Operator:
     def _add_shard(self, seen: ClusterMap) -> Request:
         if len(seen.topology.live_shards) >= max(SHARDS_MAX, self._world.scenario.shards + 1):
             return self._remove_shard(seen)
-        return partial(shard_planner.add, shard=len(seen.topology.shards))
+        return partial(shard_planner.add, shard=len(seen.topology.shards), slots_max=MIGRATION_SLOTS)
 
     def _remove_shard(self, seen: ClusterMap) -> Request:
         if len(seen.topology.live_shards) == 1:
             return self._add_shard(seen)
-        return partial(shard_planner.remove, shard=self._rng.choice(seen.topology.live_shards[1:]).id)
+        return partial(
+            shard_planner.remove, shard=self._rng.choice(seen.topology.live_shards[1:]).id, slots_max=MIGRATION_SLOTS
+        )
 
     def _set_address(self, seen: ClusterMap) -> Request:
         node = self._rng.choice(seen.topology.nodes)

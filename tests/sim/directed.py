@@ -201,7 +201,7 @@ def run(world: World, operator: Operator) -> None:
 def shrink_in_a_partition(stage: Stage) -> None:
     """The leader is cut off as it starts to remove both other voters, which elect a leader and overwrite its entry."""
     stage.change_to("bcd")
-    stage.change_until("b", "removal appended", lambda: stage.isolate("b"))
+    stage.change_until("b", "removal_appended", lambda: stage.isolate("b"))
     stage.wait_for_leader("cd")
 
 
@@ -209,7 +209,7 @@ def shrink_in_a_partition(stage: Stage) -> None:
 def two_leaders_remove_each_other(stage: Stage) -> None:
     """Only b has its removal of e. Then e leads and reaches only c, and finally b campaigns with d."""
     stage.change_to("bcde")
-    stage.change_until("cd", "removal appended", lambda: stage.isolate("b"))
+    stage.change_until("cd", "removal_appended", lambda: stage.isolate("b"))
     stage.drop("cd", ALL, PREVOTE)
     stage.drop("e", "d", APPEND)
     stage.wait_for_leader("e")
@@ -229,7 +229,7 @@ def power_loss_after_growing(stage: Stage) -> None:
         if world.scenario.appendfsync == "always":
             node.sync_s = (1.0, 1.0)
 
-    stage.change_until("bcd", "promotion appended", slow_down)
+    stage.change_until("bcd", "promotion_appended", slow_down)
     world.run(0.1)
     node.kill(power=True)
     stage.isolate("b")
@@ -251,7 +251,7 @@ def power_loss_on_a_follower(stage: Stage) -> None:
 @script
 def pause_after_growing(stage: Stage) -> None:
     """The only voter promotes two others and is paused before it hears from them. They must elect a leader."""
-    stage.change_until("bcd", "promotion appended", lambda: stage.drop(ALL, "b", ACK))
+    stage.change_until("bcd", "promotion_appended", lambda: stage.drop(ALL, "b", ACK))
     stage.world.run(0.2)
     stage.world.nodes["b"].pause(WAIT_S)
     stage.wait_for_leader("cd")
@@ -386,7 +386,7 @@ def half_of_the_voters_with_a_non_voter(stage: Stage) -> None:
 def election_needs_a_new_voter(stage: Stage) -> None:
     """The leader fails when only c knows that d is promoted. Without the vote of d, c cannot be elected."""
     stage.change_to("bc")
-    stage.change_until("bcd", "promotion appended", lambda: stage.drop("b", "d"))
+    stage.change_until("bcd", "promotion_appended", lambda: stage.drop("b", "d"))
     stage.wait_for_voters("bcd")
     stage.isolate("b")
     stage.wait_for_leader("c")

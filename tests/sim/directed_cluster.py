@@ -85,7 +85,7 @@ def power_loss_after_a_new_map(stage: Stage) -> None:
             node.kill(power=True)
 
     def on_step(_node: object, kind: str) -> None:
-        if kind == "map published":
+        if kind == "map_published":
             world.at(world.now, None, lose_power)
 
     world.change_step = on_step

@@ -165,7 +165,7 @@ def delayed_end_of_a_drop(controls: Migrations) -> None:
         args for _, args in controls.requests if args[0] == SLOTS_OP and type(decode_request(args[1])) is FinishDrop
     ]
     controls.copy("t", 1)
-    controls.run_until_step("handover proposed", partial(controls.repeat, 2, end))
+    controls.run_until_step("handover_proposed", partial(controls.repeat, 2, end))
 
 
 # -- the handover
@@ -178,7 +178,7 @@ def cancellation_before_the_handover(controls: Migrations) -> None:
     controls.copy()
     controls.withhold_maps("bc")
     controls.hold("da", GateDrained)
-    controls.run_until_step("gate closed")
+    controls.run_until_step("gate_closed")
     controls.slow_disk("a", 0.2)
     controls.submit(partial(planner.cancel, rolls_back=False))
     controls.world.run(STEP_S)
@@ -191,7 +191,7 @@ def cancellation_before_the_handover(controls: Migrations) -> None:
 def write_during_a_slow_handover(controls: Migrations) -> None:
     """Shard 0 is the source, and the gate times out while it syncs the handover."""
     controls.copy("z")
-    controls.run_until_step("acquire proposed", partial(controls.slow_disk, "a", GATE_TIMEOUT_S + 0.2))
+    controls.run_until_step("acquire_proposed", partial(controls.slow_disk, "a", GATE_TIMEOUT_S + 0.2))
     controls.world.run(GATE_TIMEOUT_S)
     controls.repair_disk("a")
     controls.begin("a", "SET s{z} 1")
@@ -242,7 +242,7 @@ def target_loses_power(controls: Migrations) -> None:
     target = controls.world.nodes["c"]
     controls.call("d", *_MANY_SETS)
     controls.copy()
-    controls.run_until_step("handover proposed", lambda: target.kill(power=True))
+    controls.run_until_step("handover_proposed", lambda: target.kill(power=True))
     target.start()
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from respkv.cluster.timeofday import wall_ms
 from respkv.server import server
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait
@@ -236,10 +236,10 @@ def rerouted_only_at_the_gate(replace: Replace) -> None:
 @found_in(scripts.blocked_clients_register_late, "a rerouted client gets a new arrival time")
 def rerouting_resets_arrival_time(replace: Replace) -> None:
     def resubmit(self: BlockedCall) -> None:
-        self._arrived_ms = wall_ms()
+        self._arrived_ms = next(later_ms)
         original(self)
 
-    original = BlockedCall._resubmit
+    original, later_ms = BlockedCall._resubmit, itertools.count(1 << 45)
     replace(BlockedCall, "_resubmit", resubmit)
 
 

@@ -20,6 +20,7 @@ from respkv.shard.protocol.runs import LargePut, Ops, Puts
 from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
 from respkv.shard.replica.repair import open_journal
 from respkv.storage.record import STRING, Record, encode_puts, fingerprint_of
+from respkv.system.clock import Clock
 from tests.sim import model
 from tests.sim.seams import few_slots
 
@@ -41,9 +42,9 @@ class _Entry:
         self._content = _encode((now_ms, 1, [("a", 7, 0, 0)], runs))
         self._value = value
 
-    def add_to(self, log: ShardLog) -> None:
+    def add_to(self, log: ShardLog, chunk_bytes: int) -> None:
         if self._value:
-            ChunkedAppend(Body([len(self._value)], [self._value]), self._content).finish(log, 1)
+            ChunkedAppend(Body([len(self._value)], [self._value]), self._content, chunk_bytes).finish(log, 1)
         else:
             log.add(b"\0" + self._content, log.last_index + 1, 1)
 
@@ -64,13 +65,14 @@ def write_legacy_journals(world: World) -> None:
 
 
 def _write(node: SimNode, entries: dict[int, list[_Entry]]) -> None:
-    journal = open_journal(node.config(), node.world.topology.shards_of(node.name), node.disk)
+    shards, tunables = node.world.topology.shards_of(node.name), node.world.tunables
+    journal = open_journal(node.config(), shards, node.disk, clock=Clock(node.clock, node.wall_s), tunables=tunables)
     for shard, log in journal.logs.items():
         log.set_voter_status(VoterStatus.VOTER)
         log.setCurrentTerm(1, node.world.topology.shards[shard].replicas[0])
         log.add(NO_OP, log.last_index + 1, 1)
         for entry in entries[shard]:
-            entry.add_to(log)
+            entry.add_to(log, tunables.log_chunk_bytes)
     journal.flush_and_wait()
     journal.close()
 

@@ -196,7 +196,7 @@ class Migrations(Controls):
 
     def begin_slow_handover(self, seconds: float = 0.2) -> None:
         """Starts a handover that takes `seconds` to commit. Returns when all gates are closed and drained."""
-        self.run_until_step("release proposed", partial(self.slow_disk, "a", seconds))
+        self.run_until_step("release_proposed", partial(self.slow_disk, "a", seconds))
         self.world.run(STEP_S)
         self.repair_disk("a")
 
@@ -204,7 +204,7 @@ class Migrations(Controls):
 
     def kill_coordinator_during_handover(self) -> None:
         """Shard 0's followers `b` and `c` store the handover, but do not learn that it has committed."""
-        self.run_until_step("handover proposed", lambda: [self.hold(link) for link in ("ba", "ca")])
+        self.run_until_step("handover_proposed", lambda: [self.hold(link) for link in ("ba", "ca")])
         self.world.run(STEP_S)
         self.world.nodes["a"].kill()
         self.drop_held("ba")

@@ -24,7 +24,6 @@ from respkv.node.vetting import Vetting
 from respkv.raft import group as group_module
 from respkv.raft import lease as lease_module
 from respkv.raft import segment
-from respkv.raft.clock import Clock
 from respkv.raft.elections import Elections
 from respkv.raft.follower import Follower
 from respkv.raft.group import Group
@@ -60,6 +59,7 @@ from respkv.storage.bitcask import reading
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.cache import ReadCache
+from respkv.storage.errors import Damaged
 from tests.sim import (  # noqa: F401 - they register bugs
     cluster_mutations,
     cross_shard_mutations,
@@ -203,13 +203,13 @@ def lease_without_margin(replace: Callable[..., None]) -> None:
 @mutation("a lease starts when the acknowledgement is received")
 def lease_from_receive_time(replace: Callable[..., None]) -> None:
     original = Lease.record_ack
-    replace(Lease, "record_ack", lambda self, name, sent: original(self, name, Clock.now()))
+    replace(Lease, "record_ack", lambda self, name, sent: original(self, name, self._now()))
 
 
 @mutation("a lease is trusted although a paused machine freezes its clocks")
 def lease_in_a_paused_machine(replace: Callable[..., None]) -> None:
     original = Lease.__init__
-    replace(Lease, "__init__", lambda self, others, lasts_s, used: original(self, others, lasts_s, used=True))
+    replace(Lease, "__init__", lambda self, *args, **options: original(self, *args, **options | {"used": True}))
 
 
 @mutation("a leader keeps its lease during a leadership transfer")
@@ -664,7 +664,7 @@ def finds(*names: str) -> Callable[[Callable[[], None]], Any]:
             if bug == "no bug":
                 scenario()
                 return
-            with MUTATIONS[bug].planted(), pytest.raises((AssertionError, TimeoutError)) as failure:
+            with MUTATIONS[bug].planted(), pytest.raises((AssertionError, TimeoutError, Damaged)) as failure:
                 scenario()
             _check_fits(bug, str(failure.value))
             print("found:", failure.value)

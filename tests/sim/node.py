@@ -64,10 +64,6 @@ class SimReplica(Replica):
         self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
         host.replicas[self.shard.id] = self
 
-    def place_leader(self, **options: Any) -> None:
-        world = self.host.world
-        super().place_leader(*(() if world.scenario.is_scripted else (world.return_after_s,)), **options)
-
     def _engine_opened(self, engine: Any) -> None:
         super()._engine_opened(engine)
         self.host.casks.append(engine)
@@ -81,7 +77,7 @@ class SimReplica(Replica):
         world.invariants.applied(self, index, term, command, self.engine.applied)
         super()._apply_configuration(index, term, command)
         if self.group.leader:
-            world.change_step(self.host, "configuration committed")
+            world.change_step(self.host, "configuration_committed")
 
     def close(self) -> None:
         super().close()
@@ -326,8 +322,6 @@ class SimNode:
             cluster_timeout_ms=world.timeout_ms,
             cluster=Cluster(shards=len(world.topology.shards), replicas=len(world.topology.shards[0].replicas)),
         )
-        if not world.scenario.is_scripted:  # both measure real time
-            config = replace(config, slowlog_slower_than_us=-1, verify_interval_s=0)
         return replace(config, **self.options)
 
     @property
@@ -392,7 +386,7 @@ class SimNode:
         configured = world.topology
         if not self._is_listed:
             configured = Topology.build([address_of(self.name)], len(configured.shards), 1, cluster_id="sim")
-        clock, tunables = Clock(self.clock, self.wall_s), world.scenario.tunables
+        clock, tunables = Clock(self.clock, self.wall_s), world.tunables
         try:
             startup.must_join(config)  # refuses data that has no map
             directory = DataDirectory.open(config, configured, self.disk, joined, clock=clock, tunables=tunables)

@@ -123,7 +123,13 @@ def _fork_a_copy(node: SimNode, alone: Topology) -> None:
     assert stored is not None
     manifest.write(root, manifest.assigned(stored, alone, node.name), node.disk)
     shards = [shard.id for shard in node.world.topology.shards_of(node.name)]
-    journal = Journal.open(root / "journal", shards, segment_bytes=node.world.journal_segment_bytes, disk=node.disk)
+    journal = Journal.open(
+        root / "journal",
+        shards,
+        segment_bytes=node.world.journal_segment_bytes,
+        disk=node.disk,
+        tunables=node.world.tunables,
+    )
     for log in journal.logs.values():
         log.setCurrentTerm(log.term + 1, node.name)
         ShardLog.add(log, NO_OP, log.last_index + 1, log.term)  # bypasses the invariant checker

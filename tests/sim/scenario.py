@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from respkv.config import Config
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import Tunables
 
 # The possible faults and their relative weights.
 FAULTS = {
@@ -58,6 +58,7 @@ LARGE_CLUSTER_FROM = 390_000_000  # the first of those seeds with `LARGE_CLUSTER
 LARGE_CLUSTER_NODES = 30
 DEGRADED_FROM = 400_000_000  # the first seed with degraded nodes
 SLOTS = 64  # a small keyspace makes scans of all slots cheap
+MIGRATION_SLOTS = SLOTS // 4
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -133,10 +134,42 @@ class Scenario:
     script: str = ""  # a directed scenario (`tests.sim.directed`), which replaces the random faults and requests
     is_scripted: bool = False  # a `Sim` drives it, on all 16,384 slots
     options: dict[str, Any] = field(default_factory=dict)  # further fields of every node's `Config`
-    tunables: Tunables = DEFAULT_TUNABLES
+    tunables: Tunables | None = None  # by default `small_tunables`
     steps: int = 24
     step_s: float = 0.5
     faults: dict[str, float] = field(default_factory=lambda: dict(FAULTS))
+
+
+def small_tunables(scenario: Scenario) -> Tunables:
+    """Returns limits and intervals that a few keys and a few simulated seconds reach."""
+    mib = scenario.mib
+    return Tunables(
+        append_slice_bytes=8 * mib,
+        value_chunk_bytes=mib,
+        log_chunk_bytes=mib,
+        large_value_bytes=mib,
+        entry_replies_bytes_max=min(mib, Tunables().entry_replies_bytes_max),
+        page_items_max=scenario.page_items,
+        replication_message_bytes=scenario.message_bytes,
+        replication_window_bytes=scenario.window_bytes,
+        journal_page_bytes=64,  # segments are as small as 4 KiB
+        journal_idle_segment_bytes=2048,
+        journal_idle_after_s=0.4 if scenario.journal_idles else math.inf,
+        journal_idle_bytes=2048,
+        members_connected_s=0.4,
+        clock_jump_accepted_after_s=1.5,
+        placement_busy_per_s=scenario.busy_per_s,
+        placement_sample_every_s=0.3,
+        placement_quiet_s=scenario.return_after_s,
+        placement_backoff_s=scenario.return_after_s,
+        placement_tenure_min_s=scenario.return_after_s,
+        slot_scan_step_keys=8,
+        migration_slots_max=MIGRATION_SLOTS,
+        migration_part_rows=scenario.part_rows,
+        migration_large_key_bytes=1000,
+        migration_probed_pages_max=4,
+        migration_delete_keys=4,
+    )
 
 
 def scripted(nodes: int, shards: int, replicas: int, tunables: Tunables, options: dict[str, Any]) -> Scenario:

@@ -1,17 +1,17 @@
-"""The patches that replace what `Environment` does not inject: global clocks, randomness, tasks and size limits.
+"""The patches for what `Environment` does not inject: probes for the invariants, randomness, and the number of slots.
 
 `installed(world)` points respkv's modules at a world for the duration of a `with` block. Patching a name that does not
-exist fails immediately, so that no real clock or thread remains in the simulation unnoticed.
+exist fails immediately, so that a rename cannot disable a probe unnoticed.
 """
 
 from __future__ import annotations
 
 import itertools
 import logging
-import math
+import os
 import random
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -22,67 +22,37 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.cluster import map as map_module
 from respkv.cluster import ring as ring_module
 from respkv.cluster import slot_plans
-from respkv.cluster import timeofday as timeofday_module
 from respkv.cluster import topology as topology_module
 from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Topology
-from respkv.keyspace import slots as slots_module
 from respkv.keyspace.collections import memory as memory_module
-from respkv.keyspace.collections import pages as pages_module
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
 from respkv.keyspace.write_txn import WriteTxn
-from respkv.node import idle_journal as idle_module
 from respkv.node import manifest as manifest_module
-from respkv.raft import chunking as chunking_module
-from respkv.raft import clock as clock_module
-from respkv.raft import group as group_module
 from respkv.raft import identity as identity_module
 from respkv.raft import journal as journal_module
-from respkv.raft import journal_files, journal_resizer
-from respkv.raft import replication as sending_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
-from respkv.server.membership.record import MapRecord
-from respkv.server.migration.gate import Gate
-from respkv.shard.cross_shard.coordinator import Coordinator
-from respkv.shard.cross_shard.participant import Participant, Phase
-from respkv.shard.migration import copy as copy_module
-from respkv.shard.migration import dropper as dropper_module
-from respkv.shard.migration import handover as handover_module
 from respkv.shard.migration.sender import Sender
-from respkv.shard.pipeline import batcher as batches_module
-from respkv.shard.pipeline import leader as leader_module
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.reads import Attempt, Read, Reads
-from respkv.shard.protocol import entry as entry_module
-from respkv.shard.protocol import large_values as large_values_module
-from respkv.shard.protocol import migration as requests
-from respkv.shard.replica import maintenance as maintenance_module
-from respkv.shard.replica import placement as placement_module
-from respkv.shard.replica import repair as repair_module
 from respkv.shard.replica import replica as replica_module
 from respkv.shard.replica import store as store_module
-from respkv.shard.state import executor as executor_module
 from respkv.shard.state import machine as machine_module
-from respkv.shard.state.migration import MigrationOps
 from respkv.shard.state.script_calls import Script
-from respkv.storage import record as record_module
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
-from respkv.storage.bitcask import reading as reading_module
-from tests.sim.scenario import SLOTS, Scenario
+from tests.sim.scenario import SLOTS
 
 if TYPE_CHECKING:
     from respkv.reply import RespError
     from tests.sim.world import World
 
 
-JUMP_ACCEPTED_AFTER_S = 1.5
-KNOWN_SEEDS = 1000  # the recorded seeds are below this, and must keep their behaviour
-PAGES_BYTES = 5000  # the page cache of collections, in every third seed above KNOWN_SEEDS
+PAGES_BYTES = 5000  # the page cache of collections, in every third seed
 _uncached_tokens = ring_module.tokens.__wrapped__
 
 
@@ -121,7 +91,6 @@ def slot_table_seams(*, migrates: bool) -> list[tuple[Any, str, Any]]:
     if migrates:
         return [
             *((module, "SLOTS", SLOTS) for module in (ring_module, topology_module, map_module, slot_plans)),
-            (slot_plans, "MIGRATION_SLOTS_MAX", SLOTS // 4),
             (ring_module, "tokens", _uncached_tokens),
         ]
     return [(ring_module, "owners", _stripes), (Topology, "_ranges", property(_stripe_ranges))]
@@ -145,8 +114,8 @@ class SortedNodes(set[LibraryNode]):
 
 def _kind_of_entry(before: Configuration, after: Configuration) -> str:
     if len(after.voters) != len(before.voters):
-        return "promotion appended" if len(after.voters) > len(before.voters) else "removal appended"
-    return "epoch appended" if after.non_voters == before.non_voters else "non-voters appended"
+        return "promotion_appended" if len(after.voters) > len(before.voters) else "removal_appended"
+    return "epoch_appended" if after.non_voters == before.non_voters else "non_voters_appended"
 
 
 def _machine_class(world: World) -> type[machine_module.Machine]:
@@ -166,8 +135,8 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
             self._context.rng = rng = random.Random(world.rng.getrandbits(32))
             if not world.scenario.is_scripted:
                 self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
-            if world.seed > KNOWN_SEEDS and not world.scenario.is_scripted and world.seed % 3 == 0:
-                self.db.pages.limit(PAGES_BYTES)
+                if world.seed % 3 == 2:
+                    self.db.pages.limit(PAGES_BYTES)
 
         def next_timestamp_ms(self) -> int:
             now_ms = super().next_timestamp_ms()
@@ -234,136 +203,10 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         """Replaces the module `os` with one whose `urandom` depends on the seed."""
 
         def __getattr__(self, name: str) -> Any:
-            return getattr(_os, name)
+            return getattr(os, name)
 
         def urandom(self, count: int) -> bytes:
             return world.rng.randbytes(count)
-
-    class SimTime:
-        """Replaces the module `time` in the modules that read the wall clock."""
-
-        def time(self) -> float:
-            return world.wall_s()
-
-        def time_ns(self) -> int:
-            return int(world.wall_s() * 1e9)
-
-    _os = bitcask_module.os
-    return [
-        (clock_module.Clock, "now", staticmethod(world.clock)),
-        (journal_module, "ShardLog", SimLog),
-        (timeofday_module, "time", SimTime()),
-        (executor_module, "SLOW_RUN_S", math.inf),  # it is measured in real time
-        (replica_module, "Machine", _machine_class(world)),
-        (reads_module, "Read", SimRead),
-        (Reads, "_answer", answer),
-        (InFlightBatches, "fail", fail),
-        *_map_writes(world),
-        *_round_steps(world),
-        *(_migration_seams(world) if world.scenario.migrates else ()),
-        (live_module, "locations", live_locations),
-        (cask_maintenance_module, "locations", live_locations),
-        (memory_module, "os", SimOs()),
-        (bitcask_module, "os", SimOs()),
-        (identity_module, "os", SimOs()),
-        (manifest_module, "os", SimOs()),
-        (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ from run to run
-        (repair_module, "time", SimTime()),
-        *(() if world.scenario.is_scripted else [(Script, "check", lambda self: None), (Script, "call", call)]),
-        *(() if world.scenario.is_scripted else _small_limits(world)),
-    ]
-
-
-def _small_limits(world: World) -> list[tuple[Any, str, Any]]:
-    seams: list[tuple[Any, str, Any]] = [
-        (module, name, few)
-        for name, real, few in (("slot_of", slot_of, few_slots), ("bucket_of", bucket_of, few_buckets))
-        for module_name, module in sorted(sys.modules.items())
-        if module_name.startswith("respkv.") and module.__dict__.get(name) is real
-    ]
-    return [
-        *seams,
-        (journal_files, "PAGESIZE", 64),  # segments are as small as 4 KiB
-        (journal_resizer, "IDLE_SEGMENT_BYTES", 2048),
-        (idle_module, "IDLE_S", 0.4 if world.scenario.journal_idles else math.inf),
-        (idle_module, "IDLE_BYTES", 2048),
-        (maintenance_module, "MEMBERS_CONNECTED_S", 0.4),
-        (timeofday_module, "JUMP_ACCEPTED_AFTER_S", JUMP_ACCEPTED_AFTER_S),
-        (placement_module, "BUSY_PER_S", world.scenario.busy_per_s),
-        (placement_module, "SAMPLE_EVERY_S", 0.3),
-        (placement_module, "QUIET_S", world.return_after_s),
-        (placement_module, "BACKOFF_S", world.return_after_s),
-        (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
-        *_large_value_limits(world.scenario.mib),
-        (sending_module, "MESSAGE_BYTES", world.scenario.message_bytes),
-        (sending_module, "WINDOW_BYTES", world.scenario.window_bytes),
-        *slot_table_seams(migrates=world.scenario.migrates),
-        (pages_module, "PAGE_ITEMS_MAX", world.scenario.page_items),
-        (pages_module, "_JOINED_ITEMS", min(64, world.scenario.page_items // 2)),
-        (copy_module, "PART_ROWS", world.scenario.part_rows),
-        (copy_module, "LARGE_BYTES", 1000),
-        (copy_module, "PROBED_PAGES_MAX", 4),
-        (slots_module, "SCAN_STEP_KEYS", 8),
-        (dropper_module, "DROP_KEYS", 4),
-    ]
-
-
-def _map_writes(world: World) -> list[tuple[Any, str, Any]]:
-    """Returns the patch that reports each proposal of a map as a step of a change."""
-
-    def write(self: MapRecord, *args: Any) -> None:
-        write_map(self, *args)
-        assert world.current is not None
-        world.change_step(world.current, "map proposed")
-
-    write_map = MapRecord.write
-    return [(MapRecord, "write", write)]
-
-
-def _round_steps(world: World) -> list[tuple[Any, str, Any]]:
-    """Returns the patches that report the steps of cross-shard rounds (`tests.sim.aimed_faults.ROUND_STEPS`)."""
-
-    def reporting(place: type, name: str, step_of: Callable[..., str | None]) -> tuple[Any, str, Any]:
-        def method(*args: Any) -> Any:
-            step, result = step_of(*args), original(*args)
-            if step is not None and world.current is not None:
-                world.event_log.record(world.current.name, step, f"shard {getattr(args[0], '_shard', 0)}")
-                world.round_step(world.current, step)
-            return result
-
-        original = getattr(place, name)
-        return place, name, method
-
-    committed = {Phase.PREPARING: "prepare committed", Phase.SETTLING: "settle committed"}
-    return [
-        reporting(Participant, "_begin", lambda _self: "round begun"),
-        reporting(Participant, "_run", lambda *_: "prepare proposed"),
-        reporting(Participant, "_continue", lambda _self, part: committed.get(part.phase)),
-        reporting(
-            Participant, "_settle", lambda _self, part: "settle proposed" if part.is_committed else "abort proposed"
-        ),
-        reporting(Participant, "_ask", lambda _self, part: None if part.is_asking else "outcome requested"),
-        reporting(Coordinator, "decide", lambda self, _db: "decision proposed" if self._round else None),
-        reporting(Coordinator, "_on_committed", lambda *_: "decision committed"),
-    ]
-
-
-def _migration_seams(world: World) -> list[tuple[Any, str, Any]]:
-    """Returns the patches that shrink a migration's limits, and report its steps (`aimed_faults.MIGRATION_STEPS`)."""
-
-    def reporting(place: Any, name: str, step_of: Callable[..., str]) -> tuple[Any, str, Any]:
-        def function(*args: Any) -> Any:
-            result = original(*args)
-            world.took_migration_step(step_of(*args))
-            return result
-
-        original = getattr(place, name)
-        return place, name, function
-
-    steps = {
-        requests.Import: "import", requests.Release: "release", requests.Acquire: "acquire", requests.Cancel: "cancel",
-        requests.DropKeys: "drop", requests.FinishDrop: "end of drop",
-    }  # fmt: skip
 
     def masking(self: WriteTxn, keys: Sequence[bytes]) -> Any:
         if any(key in self.engine or key in self.written.changes for key in keys):
@@ -371,40 +214,40 @@ def _migration_seams(world: World) -> list[tuple[Any, str, Any]]:
         return mask(self, keys)
 
     is_ready, mask = vars(Sender)["is_ready"].fget, WriteTxn.masking
-    return [
+    seams: list[tuple[Any, str, Any]] = [
+        (journal_module, "ShardLog", SimLog),
+        (replica_module, "Machine", _machine_class(world)),
+        (reads_module, "Read", SimRead),
+        (Reads, "_answer", answer),
+        (InFlightBatches, "fail", fail),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
-        reporting(MigrationOps, "run", lambda _self, data: f"{steps[type(requests.decode_request(data))]} proposed"),
-        reporting(MigrationOps, "stage", lambda *_: "part proposed"),
-        reporting(Gate, "_close", lambda *_: "gate closed"),
-        reporting(handover_module, "_execute", lambda *_: "handover proposed"),
+        *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),
+        *((module, "os", SimOs()) for module in (memory_module, bitcask_module, identity_module, manifest_module)),
+        (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ from run to run
     ]
+    if not world.scenario.is_scripted:
+        seams += [(Script, "check", lambda self: None), (Script, "call", call), *_few_slots_seams(world)]
+    return seams
 
 
-def _large_value_limits(mib: int) -> list[tuple[Any, str, Any]]:
-    """Returns patches that scale every MiB-sized limit on the path of a large value down to `mib` bytes."""
-    if mib == Scenario.mib:
-        return []
+def _few_slots_seams(world: World) -> list[tuple[Any, str, Any]]:
+    """Returns the patches that put all keys into `SLOTS` slots."""
     return [
-        (chunking_module, "PIECE_BYTES", mib),
-        (group_module, "PIECE_BYTES", mib),
-        (chunking_module, "APPEND_BYTES", 4 * mib),
-        (chunking_module, "UNCOMMITTED_MAX", 16 * mib),
-        (large_values_module, "LARGE_BYTES", mib),
-        (batches_module, "LARGE_BYTES", mib),
-        (machine_module, "LARGE_READ_BYTES", 4 * mib),
-        (record_module, "SLICE_BYTES", 8 * mib),
-        (record_module, "PART_BYTES", mib),
-        (leader_module, "LARGE_BYTES", mib),
-        (entry_module, "REPLIES_BYTES_MAX", mib),
-        (reading_module, "_PIECE_BYTES", mib),
+        *(
+            (module, name, few)
+            for name, real, few in (("slot_of", slot_of, few_slots), ("bucket_of", bucket_of, few_buckets))
+            for module_name, module in sorted(sys.modules.items())
+            if module_name.startswith("respkv.") and module.__dict__.get(name) is real
+        ),
+        (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
+        *slot_table_seams(migrates=world.scenario.migrates),
     ]
 
 
 @contextmanager
 def patched(seams: list[tuple[Any, str, Any]]) -> Iterator[None]:
     """Sets the named attribute of each module or class for the duration of the block."""
-    seams = [seam for seam in seams if seam[1] in vars(seam[0])]
     saved = [(place, name, place.__dict__[name]) for place, name, _ in seams]
     for place, name, value in seams:
         setattr(place, name, value)
@@ -435,6 +278,3 @@ def installed(world: World) -> Iterator[None]:
             yield
     finally:
         structlog.configure(**configuration)
-
-
-__all__ = ["SortedNodes", "installed"]

@@ -58,7 +58,7 @@ class SlotOwnership:
             shard.record = record
         if shard.record.epoch != before.epoch:
             self._hand_over(number, gained=before.importing - record.hidden, lost=record.dropping - before.dropping)
-            self._world.took_migration_step("handover applied")
+            self._world.logged("handover_applied", "debug", {"shard": number})
         is_staging = SLOT_RECORD_KEY in columns.keys and record.epoch == before.epoch
         for key in columns.keys[columns.fields[:1] == [CLEAR_FIELD] :]:
             slot = slot_of_stored(key)

@@ -64,7 +64,7 @@ def test_membership_changes_complete_and_violate_no_invariant() -> None:
 def test_cross_shard_histories_are_strictly_serializable() -> None:
     result = simulate("seeds", str(CROSS_SHARD_SEEDS.start), str(CROSS_SHARD_SEEDS.stop))
     assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("fault after prepare", "fault after decision", "fault after settle", "abort proposed"):
+    for event in ("fault after prepare", "fault after decision", "fault after settle", "abort_proposed"):
         assert event in last_line(result)
 
 
@@ -111,9 +111,9 @@ def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
 
 @pytest.mark.timeout(600)
 def test_a_failing_seed_prints_its_event_log() -> None:
-    result = simulate("planted", "own_clock")
+    result = simulate("planted", "old_entries_passed_over")
     assert result.returncode == 0, result.stdout + result.stderr
-    for word in ("Scenario(nodes=3", "APPEND shard 0", "the replicas differ", "fault"):
+    for word in ("Scenario(nodes=3", "APPEND shard 0", "found in"):
         assert word in result.stdout
 
 

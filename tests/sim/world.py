@@ -19,13 +19,14 @@ from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
+from tests.sim.aimed_faults import MIGRATION_STEPS, RECOVERY_STEPS, ROUND_STEPS
 from tests.sim.disk import ProcessDied
 from tests.sim.event_log import EventLog
 from tests.sim.invariants import UNIX_S, Broken, InvariantChecker
 from tests.sim.linearizable import History, Operation
 from tests.sim.network import Network
 from tests.sim.node import SimNode, SimReplica, address_of
-from tests.sim.scenario import Scenario
+from tests.sim.scenario import Scenario, small_tunables
 from tests.sim.seams import patched, slot_table_seams
 from tests.sim.slot_ownership import SlotOwnership
 from tests.sim.watch_check import WatchedExec
@@ -71,7 +72,7 @@ class World:
         self.journal_segment_bytes = scenario.journal_segment_bytes
         self.journal_keep_bytes = scenario.journal_keep_bytes
         self.timeout_ms = scenario.timeout_ms
-        self.return_after_s = scenario.return_after_s
+        self.tunables = scenario.tunables or small_tunables(scenario)
         self.sync_s = scenario.sync_s
         self.inline_sync = scenario.inline_sync
         self.names = string.ascii_letters[: scenario.nodes]
@@ -267,6 +268,14 @@ class World:
             raise Broken(f"{self.current.name if self.current else ''} refuses a peer's own directory: {values}")
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
         self.event_log.record(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
+        if event == "map_proposed":
+            self.change_step(self.current, event)
+        elif event in ROUND_STEPS + RECOVERY_STEPS:
+            self.round_step(self.current, event)
+        elif event in MIGRATION_STEPS:
+            if event == "import_proposed":
+                self._copy_began_at = self.now
+            self.migration_step(self.current, event)
 
     def adopted(self, node: SimNode, cluster_map: ClusterMap) -> None:
         """Notes the map with which a node starts, and each one that it adopts."""
@@ -280,15 +289,7 @@ class World:
                 if (ended := cluster_map.last_change) != before and ended is not None:
                     outcome = "cancelled" if ended.is_cancelled else "completed"
                     self.event_log.record("", f"{outcome}: {' '.join(ended.title.split()[:2])}", ended.title)
-                self.change_step(node, "map published")
-
-    def took_migration_step(self, kind: str) -> None:
-        """Notes that the running process has taken one of `tests.sim.aimed_faults.MIGRATION_STEPS`."""
-        assert self.current is not None
-        self.event_log.record(self.current.name, kind)
-        if kind == "import proposed":
-            self._copy_began_at = self.now
-        self.migration_step(self.current, kind)
+                self.change_step(node, "map_published")
 
     @property
     def allows_handover(self) -> bool:
