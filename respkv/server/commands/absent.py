@@ -7,6 +7,7 @@ enough for tools that only probe, for example with MODULE LIST or REPLICAOF NO O
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from respkv import errors
 from respkv.commands.core.table import KeySpec, command
@@ -30,23 +31,21 @@ def _name(word: bytes) -> str:
 
 _PRIMARY = "(args: (host-port: host port:integer) | (no-one: NO ONE))"
 
+_replication = partial(command, kind="server", group="server")
 
-@command(
+
+@_replication(
     "REPLICAOF",
-    kind="server",
     arity=3,
     flags="admin noscript stale no_async_loading",
-    group="server",
     since="5.0.0",
     summary="Accept only `NO ONE`: shards are replicated by Raft",
     syntax=_PRIMARY,
 )
-@command(
+@_replication(
     "SLAVEOF",
-    kind="server",
     arity=3,
     flags="admin noscript stale no_async_loading",
-    group="server",
     since="1.0.0",
     summary="Accept only `NO ONE`: shards are replicated by Raft",
     syntax=_PRIMARY,
@@ -61,33 +60,27 @@ def replicaof(call: Call) -> Reply:
     raise errors.generic(f"{_name(call.args[0])} is not supported: {_RAFT}; {_IMPORT}")
 
 
-@command(
+@_replication(
     "SYNC",
-    kind="server",
     arity=1,
     flags="admin noscript no_async_loading no_multi",
-    group="server",
     since="1.0.0",
     summary="Refused: shards are replicated by Raft",
     complexity="",
 )
-@command(
+@_replication(
     "PSYNC",
-    kind="server",
     arity=-3,
     flags="admin noscript no_async_loading no_multi",
-    group="server",
     since="2.8.0",
     summary="Refused: shards are replicated by Raft",
     complexity="",
     syntax="replicationid offset:integer",
 )
-@command(
+@_replication(
     "REPLCONF",
-    kind="server",
     arity=-1,
     flags="admin noscript loading stale allow_busy",
-    group="server",
     since="3.0.0",
     summary="Refused: shards are replicated by Raft",
     doc_flags="syscmd",
@@ -143,14 +136,13 @@ def migrate(call: Call) -> Reply:
 
 container("MODULE", group="server", since="4.0.0", summary="Inspect modules, which respkv does not support")
 
+_module = partial(command, kind="server", group="server", since="4.0.0")
 
-@command(
+
+@_module(
     "MODULE|LIST",
-    kind="server",
     arity=2,
     flags="admin noscript",
-    group="server",
-    since="4.0.0",
     tips="nondeterministic_output_order",
     summary="List the loaded modules (always empty)",
     complexity="O(N) for N modules",
@@ -159,33 +151,25 @@ def module_list(call: Call) -> Reply:
     return []
 
 
-@command(
+@_module(
     "MODULE|LOAD",
-    kind="server",
     arity=-3,
     flags="admin noscript no_async_loading",
-    group="server",
-    since="4.0.0",
     summary="Refused: there are no modules",
     syntax="path [arg...]",
 )
-@command(
+@_module(
     "MODULE|LOADEX",
-    kind="server",
     arity=-3,
     flags="admin noscript no_async_loading",
-    group="server",
     since="7.0.0",
     summary="Refused: there are no modules",
     syntax="path [CONFIG (configs: name value)]... [ARGS (args: arg)...]",
 )
-@command(
+@_module(
     "MODULE|UNLOAD",
-    kind="server",
     arity=3,
     flags="admin noscript no_async_loading",
-    group="server",
-    since="4.0.0",
     summary="Refused: there are no modules",
     syntax="name",
 )

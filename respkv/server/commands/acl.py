@@ -8,6 +8,7 @@ SAVE use this node's `aclfile`, and LOAD applies its users to all nodes. ACL LOG
 from __future__ import annotations
 
 import secrets
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -33,32 +34,22 @@ log = structlog.get_logger()
 
 _BITS_MAX = 4096
 _DEFAULT_LOG_COUNT = 10
-_ADMIN_FLAGS = "admin noscript loading stale"
+
+_acl = partial(command, kind="server", flags="noscript loading stale", group="server", since="6.0.0")
+_acl_admin = partial(command, kind="server", flags="admin noscript loading stale", group="server", since="6.0.0")
 
 
 container("ACL", group="server", since="6.0.0", summary="Manage users and their permissions")
 
 
-@command(
-    "ACL|WHOAMI",
-    kind="server",
-    arity=2,
-    flags="noscript loading stale",
-    group="server",
-    since="6.0.0",
-    summary="Return the user of this connection",
-)
+@_acl("ACL|WHOAMI", arity=2, summary="Return the user of this connection")
 def acl_whoami(call: Call) -> Reply:
     return call.session.user.name
 
 
-@command(
+@_acl(
     "ACL|CAT",
-    kind="server",
     arity=-2,
-    flags="noscript loading stale",
-    group="server",
-    since="6.0.0",
     summary="List the ACL categories, or the commands in one",
     complexity="O(1), as the set of commands is fixed",
     syntax="[categoryname]",
@@ -74,16 +65,7 @@ def acl_cat(call: Call) -> Reply:
     return [spec.name.encode() for spec in known_specs() if category in spec.categories]
 
 
-@command(
-    "ACL|GENPASS",
-    kind="server",
-    arity=-2,
-    flags="noscript loading stale",
-    group="server",
-    since="6.0.0",
-    summary="Generate a random password",
-    syntax="[bits:integer]",
-)
+@_acl("ACL|GENPASS", arity=-2, summary="Generate a random password", syntax="[bits:integer]")
 def acl_genpass(call: Call) -> Reply:
     at_most(call, 3)
     bits = integer(call.args[2]) if len(call.args) == 3 else 256
@@ -99,41 +81,19 @@ def acl_genpass(call: Call) -> Reply:
 # --- queries ---
 
 
-@command(
-    "ACL|USERS",
-    kind="server",
-    arity=2,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
-    summary="List the names of the users",
-    complexity="O(N) for N users",
-)
+@_acl_admin("ACL|USERS", arity=2, summary="List the names of the users", complexity="O(N) for N users")
 def acl_users(call: Call, access: Access) -> Reply:
     return list(access.users)
 
 
-@command(
-    "ACL|LIST",
-    kind="server",
-    arity=2,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
-    summary="Show all users as lines of an ACL file",
-    complexity="O(N) for N users",
-)
+@_acl_admin("ACL|LIST", arity=2, summary="Show all users as lines of an ACL file", complexity="O(N) for N users")
 def acl_list(call: Call, access: Access) -> Reply:
     return list(access.users.lines())
 
 
-@command(
+@_acl_admin(
     "ACL|GETUSER",
-    kind="server",
     arity=3,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
     summary="Show the rules of a user",
     complexity="O(N) for N rules",
     syntax="username",
@@ -159,12 +119,9 @@ def _describe_selector(selector: Selector) -> dict[bytes, Reply]:
     return found
 
 
-@command(
+@_acl_admin(
     "ACL|DRYRUN",
-    kind="server",
     arity=-4,
-    flags=_ADMIN_FLAGS,
-    group="server",
     since="7.0.0",
     summary="Check whether a user may run a command",
     syntax="username command [arg...]",
@@ -194,13 +151,9 @@ def acl_dryrun(call: Call, access: Access, renamed: RenamedCommands) -> Reply:
 # --- changes ---
 
 
-@command(
+@_acl_admin(
     "ACL|SETUSER",
-    kind="server",
     arity=-3,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
     summary="Create a user or change its rules",
     complexity="O(N) for N rules",
     syntax="username [rule...]",
@@ -217,13 +170,9 @@ def acl_setuser(call: Call, access: Access, shared_users: SharedUsers) -> Later:
     return LATER
 
 
-@command(
+@_acl_admin(
     "ACL|DELUSER",
-    kind="server",
     arity=-3,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
     summary="Delete users and close their connections",
     complexity="O(1) for each user",
     syntax="username...",
@@ -250,16 +199,7 @@ def _file(live: Live) -> Path:
     return file
 
 
-@command(
-    "ACL|LOAD",
-    kind="server",
-    arity=2,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
-    summary="Replace the users with those in the ACL file",
-    complexity="O(N) for N users",
-)
+@_acl_admin("ACL|LOAD", arity=2, summary="Replace the users with those in the ACL file", complexity="O(N) for N users")
 def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) -> Later:
     """Replaces all users from the ACL file. As in Redis, clients of all previous users except `default` are closed."""
     try:
@@ -277,16 +217,7 @@ def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) 
     return LATER
 
 
-@command(
-    "ACL|SAVE",
-    kind="server",
-    arity=2,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
-    summary="Write the users to the ACL file",
-    complexity="O(N) for N users",
-)
+@_acl_admin("ACL|SAVE", arity=2, summary="Write the users to the ACL file", complexity="O(N) for N users")
 def acl_save(call: Call, live: Live, access: Access) -> Reply:
     file = _file(live)
     try:
@@ -303,13 +234,9 @@ def acl_save(call: Call, live: Live, access: Access) -> Reply:
 # --- the denial log ---
 
 
-@command(
+@_acl_admin(
     "ACL|LOG",
-    kind="server",
     arity=-2,
-    flags=_ADMIN_FLAGS,
-    group="server",
-    since="6.0.0",
     summary="Show or clear the log of recently denied requests",
     complexity="O(N) for N entries",
     syntax="[operation: count:integer | RESET]",

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from respkv import errors
 from respkv.cluster.peers import Peers
@@ -135,14 +136,13 @@ def shutdown(call: Call, live: Live, control: NodeControl) -> Reply | Later:
 
 # --- saving ---
 
+_persistence = partial(command, kind="server", group="server", since="1.0.0")
 
-@command(
+
+@_persistence(
     "SAVE",
-    kind="server",
     arity=1,
     flags="admin noscript no_async_loading no_multi",
-    group="server",
-    since="1.0.0",
     summary="Sync this node's journal to disk",
     complexity="O(N) for N bytes not yet synced",
 )
@@ -166,13 +166,10 @@ async def _reply_when_synced(journal: Journal, sequence: int, answer: Callable[[
     answer(OK)
 
 
-@command(
+@_persistence(
     "BGSAVE",
-    kind="server",
     arity=-1,
     flags="admin noscript no_async_loading",
-    group="server",
-    since="1.0.0",
     summary="Start syncing this node's journal to disk",
     syntax="[SCHEDULE@3.2.2]",
     history=("3.2.2 Takes `SCHEDULE`",),
@@ -184,13 +181,10 @@ def bgsave(call: Call, control: NodeControl) -> Reply:
     return Simple(b"Background saving started")
 
 
-@command(
+@_persistence(
     "BGREWRITEAOF",
-    kind="server",
     arity=1,
     flags="admin noscript no_async_loading",
-    group="server",
-    since="1.0.0",
     summary="Start merging this node's data files to reclaim disk space",
 )
 def bgrewriteaof(call: Call, replicas: LocalReplicas) -> Reply:
@@ -199,13 +193,10 @@ def bgrewriteaof(call: Call, replicas: LocalReplicas) -> Reply:
     return Simple(b"Background append only file rewriting started")
 
 
-@command(
+@_persistence(
     "LASTSAVE",
-    kind="server",
     arity=1,
     flags="fast loading stale",
-    group="server",
-    since="1.0.0",
     categories="admin dangerous",
     summary="Return the time up to which all writes are on this node's disk",
     tips="nondeterministic_output",

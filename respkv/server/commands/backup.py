@@ -12,6 +12,7 @@ continue meanwhile. The user needs read access to all keys, and CUT and CLAIM al
 from __future__ import annotations
 
 import os
+from functools import partial
 
 from respkv import errors
 from respkv.commands.core.args import integer
@@ -32,6 +33,8 @@ from respkv.system import platform
 PIECE_BYTES = 256 << 10
 AHEAD_BYTES = 2 << 20  # prefetched, so that reading the next chunks does not block the event loop
 
+_backup = partial(command, kind="server", flags="admin noscript no_multi", group="server", since="7.4.0")
+
 
 class BackupSnapshots(dict[int, Snapshot]):
     """The open snapshots of a node, by client ID."""
@@ -48,26 +51,14 @@ class BackupSnapshots(dict[int, Snapshot]):
             self.pop(client).close()
 
 
-@command(
-    "BACKUP",
-    kind="server",
-    arity=-2,
-    flags="admin noscript no_multi",
-    group="server",
-    since="7.4.0",
-    summary="Read a point-in-time snapshot of a shard's data files",
-)
+@_backup("BACKUP", arity=-2, summary="Read a point-in-time snapshot of a shard's data files")
 def backup(call: Call) -> Reply:
     raise errors.unknown_subcommand(call.args[0], call.args[1])
 
 
-@command(
+@_backup(
     "BACKUP|BEGIN",
-    kind="server",
     arity=3,
-    flags="admin noscript no_multi",
-    group="server",
-    since="7.4.0",
     summary="Take a snapshot of a shard and list its files with their lengths",
     syntax="shard:integer",
 )
@@ -113,13 +104,9 @@ def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapsho
         return errors.generic(f"the files cannot be opened: {error.strerror}")
 
 
-@command(
+@_backup(
     "BACKUP|CUT",
-    kind="server",
     arity=2,
-    flags="admin noscript no_multi",
-    group="server",
-    since="7.4.0",
     summary="Take snapshots of all shards at one point in time and list the node, token and shard of each",
 )
 def backup_cut(call: Call, route: CrossShardRoute) -> Later:
@@ -136,13 +123,9 @@ def backup_cut(call: Call, route: CrossShardRoute) -> Later:
     return LATER
 
 
-@command(
+@_backup(
     "BACKUP|CLAIM",
-    kind="server",
     arity=4,
-    flags="admin noscript no_multi",
-    group="server",
-    since="7.4.0",
     summary="Claim a snapshot that BACKUP CUT has taken and list its files with their lengths",
     syntax="shard:integer token:integer",
 )
@@ -154,16 +137,7 @@ def backup_claim(call: Call, cuts: Cuts, snapshots: BackupSnapshots) -> Reply:
     return snapshots.assign(call.session.id, snapshot)
 
 
-@command(
-    "BACKUP|READ",
-    kind="server",
-    arity=4,
-    flags="admin noscript no_multi",
-    group="server",
-    since="7.4.0",
-    summary="Read a chunk of a snapshot file",
-    syntax="file:integer offset:integer",
-)
+@_backup("BACKUP|READ", arity=4, summary="Read a chunk of a snapshot file", syntax="file:integer offset:integer")
 def backup_read(call: Call, snapshots: BackupSnapshots) -> Reply:
     snapshot, number, offset = snapshots.get(call.session.id), integer(call.args[2]), integer(call.args[3])
     if snapshot is None:
@@ -180,15 +154,7 @@ def backup_read(call: Call, snapshots: BackupSnapshots) -> Reply:
         raise errors.generic(f"the file cannot be read: {error.strerror}") from None
 
 
-@command(
-    "BACKUP|END",
-    kind="server",
-    arity=2,
-    flags="admin noscript no_multi",
-    group="server",
-    since="7.4.0",
-    summary="Release the snapshot",
-)
+@_backup("BACKUP|END", arity=2, summary="Release the snapshot")
 def backup_end(call: Call, snapshots: BackupSnapshots) -> Reply:
     snapshots.release(call.session.id)
     return OK

@@ -30,8 +30,10 @@ from respkv.server.limits.pause import Pause
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import REPLY_OFF, REPLY_ON, REPLY_SKIP, command_name
 
-_ADMIN = "admin loading stale noscript"
 _MORE_FILTERS = "9.0.0 Takes more filters, and the `NOT-` prefix to negate one"
+
+_client = partial(command, kind="server", flags="loading stale noscript", group="connection")
+_client_admin = partial(command, kind="server", flags="admin loading stale noscript", group="connection")
 
 
 container(
@@ -39,53 +41,25 @@ container(
 )
 
 
-@command(
-    "CLIENT|ID",
-    kind="server",
-    arity=2,
-    flags="loading stale noscript",
-    group="connection",
-    since="5.0.0",
-    summary="Return the ID of this connection",
-)
+@_client("CLIENT|ID", arity=2, since="5.0.0", summary="Return the ID of this connection")
 def client_id(call: Call) -> Reply:
     return call.session.id
 
 
-@command(
-    "CLIENT|GETNAME",
-    kind="server",
-    arity=2,
-    flags="loading stale noscript",
-    group="connection",
-    since="2.6.9",
-    summary="Return the name of this connection",
-)
+@_client("CLIENT|GETNAME", arity=2, since="2.6.9", summary="Return the name of this connection")
 def client_getname(call: Call) -> Reply:
     return call.session.name or None
 
 
-@command(
-    "CLIENT|SETNAME",
-    kind="server",
-    arity=3,
-    flags="loading stale noscript",
-    group="connection",
-    since="2.6.9",
-    summary="Name this connection",
-    syntax="connection-name",
-)
+@_client("CLIENT|SETNAME", arity=3, since="2.6.9", summary="Name this connection", syntax="connection-name")
 def client_setname(call: Call) -> Reply:
     set_name(call, call.args[2])
     return OK
 
 
-@command(
+@_client(
     "CLIENT|SETINFO",
-    kind="server",
     arity=4,
-    flags="loading stale noscript",
-    group="connection",
     since="7.2.0",
     summary="Set the name or version of the client library",
     syntax="(attr: LIB-NAME libname | LIB-VER libver)",
@@ -103,12 +77,9 @@ def client_setinfo(call: Call) -> Reply:
     return OK
 
 
-@command(
+@_client(
     "CLIENT|CAPA",
-    kind="server",
     arity=-3,
-    flags="loading stale noscript",
-    group="connection",
     since="8.0.0",
     summary="Declare client capabilities, which are ignored",
     syntax="capability...",
@@ -118,12 +89,9 @@ def client_capa(call: Call) -> Reply:
     return OK
 
 
-@command(
+@_client_admin(
     "CLIENT|NO-EVICT",
-    kind="server",
     arity=3,
-    flags="admin loading stale noscript",
-    group="connection",
     since="7.0.0",
     summary="Choose whether this connection may be closed to free memory",
     syntax="(enabled: ON | OFF)",
@@ -133,26 +101,14 @@ def client_no_evict(call: Call) -> Reply:
     return OK
 
 
-@command(
-    "CLIENT|INFO",
-    kind="server",
-    arity=2,
-    flags="loading stale noscript",
-    group="connection",
-    since="6.2.0",
-    summary="Describe this connection",
-    tips="nondeterministic_output",
-)
+@_client("CLIENT|INFO", arity=2, since="6.2.0", summary="Describe this connection", tips="nondeterministic_output")
 def client_info(call: Call, router: SlotRouter, clients: ClientRegistry) -> Reply:
     return _listing(call, router, clients, [call.connection])
 
 
-@command(
+@_client_admin(
     "CLIENT|LIST",
-    kind="server",
     arity=-2,
-    flags="admin loading stale noscript",
-    group="connection",
     since="2.4.0",
     summary="Describe the connections to this node",
     tips="nondeterministic_output",
@@ -201,12 +157,9 @@ def _with_current_command(call: Call, held: Buffers) -> Buffers:
     )
 
 
-@command(
+@_client_admin(
     "CLIENT|KILL",
-    kind="server",
     arity=-3,
-    flags="admin loading stale noscript",
-    group="connection",
     since="2.4.0",
     summary="Close connections",
     complexity="O(N) for N connections",
@@ -247,12 +200,9 @@ def _kill(call: Call, connection: Connection) -> None:
         connection.abort()
 
 
-@command(
+@_client_admin(
     "CLIENT|PAUSE",
-    kind="server",
     arity=-3,
-    flags=_ADMIN,
-    group="connection",
     since="2.9.50",
     summary="Pause client commands for a given time",
     syntax="timeout:integer [mode: WRITE | ALL]@6.2.0",
@@ -273,15 +223,8 @@ def client_pause(call: Call, messaging: Messaging, pause: Pause) -> Reply | Late
     return _pause_peers(call, messaging, pause, milliseconds or 1, everything=mode == b"ALL")
 
 
-@command(
-    "CLIENT|UNPAUSE",
-    kind="server",
-    arity=2,
-    flags=_ADMIN,
-    group="connection",
-    since="6.2.0",
-    summary="End CLIENT PAUSE",
-    complexity="O(N) for N paused clients",
+@_client_admin(
+    "CLIENT|UNPAUSE", arity=2, since="6.2.0", summary="End CLIENT PAUSE", complexity="O(N) for N paused clients"
 )
 def client_unpause(call: Call, messaging: Messaging, pause: Pause) -> Reply | Later:
     pause.end()
@@ -298,12 +241,9 @@ def _pause_peers(
     return LATER
 
 
-@command(
+@_client(
     "CLIENT|REPLY",
-    kind="server",
     arity=3,
-    flags="loading stale noscript",
-    group="connection",
     since="3.2.0",
     summary="Choose whether this connection gets replies",
     syntax="(on_off_skip: ON | OFF | SKIP)",
@@ -322,12 +262,9 @@ def client_reply(call: Call) -> Reply | Later:
     return OK if mode == b"ON" else LATER
 
 
-@command(
+@_client_admin(
     "CLIENT|UNBLOCK",
-    kind="server",
     arity=-3,
-    flags=_ADMIN,
-    group="connection",
     since="5.0.0",
     summary="Unblock a blocked client",
     complexity="O(log N) for N connections",
@@ -346,12 +283,9 @@ def client_unblock(call: Call, clients: ClientRegistry) -> Reply:
     return 1
 
 
-@command(
+@_client(
     "CLIENT|NO-TOUCH",
-    kind="server",
     arity=3,
-    flags="loading stale noscript",
-    group="connection",
     since="7.2.0",
     summary="Set the no-touch flag, which only affects CLIENT LIST",
     syntax="(enabled: ON | OFF)",
@@ -369,7 +303,7 @@ def client_no_touch(call: Call) -> Reply:
     "MONITOR",
     kind="server",
     arity=1,
-    flags=_ADMIN,
+    flags="admin loading stale noscript",
     group="server",
     since="1.0.0",
     summary="Show the commands of this node's clients as they run",

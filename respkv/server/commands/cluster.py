@@ -15,6 +15,7 @@ respkv assigns slots and nodes itself, so the subcommands that would change them
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from respkv import errors
@@ -30,6 +31,9 @@ from respkv.server.host.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 
 ONLINE: Final = b"online"
+
+_cluster = partial(command, kind="server", flags="stale", group="cluster")
+_cluster_admin = partial(command, kind="server", flags="admin stale", group="cluster", tips="nondeterministic_output")
 
 
 container("CLUSTER", group="cluster", since="3.0.0", summary="Describe the cluster")
@@ -49,12 +53,9 @@ def _ranges(router: SlotRouter, shards: list[Shard]) -> list[tuple[int, int]]:
     return joined
 
 
-@command(
+@_cluster(
     "CLUSTER|SLOTS",
-    kind="server",
     arity=2,
-    flags="stale",
-    group="cluster",
     since="3.0.0",
     summary="List ranges of slots with the nodes that serve them",
     tips="nondeterministic_output",
@@ -80,12 +81,9 @@ def _slot_node(call: Call, router: SlotRouter, endpoints: Endpoints, name: str) 
     return [preferred, endpoint.port, router.topology.redis_id(name).encode(), endpoint.others]
 
 
-@command(
+@_cluster(
     "CLUSTER|SHARDS",
-    kind="server",
     arity=2,
-    flags="stale",
-    group="cluster",
     since="7.0.0",
     summary="List the shards with their slots and nodes",
     tips="nondeterministic_output",
@@ -144,12 +142,9 @@ def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
     return 0 if lag is None else group.log.last_index - lag
 
 
-@command(
+@_cluster(
     "CLUSTER|NODES",
-    kind="server",
     arity=2,
-    flags="stale",
-    group="cluster",
     since="3.0.0",
     summary="List the nodes and their slots",
     tips="nondeterministic_output",
@@ -189,26 +184,12 @@ def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node,
     return " ".join(fields + [str(first) if first == last else f"{first}-{last}" for first, last in ranges])
 
 
-@command(
-    "CLUSTER|REPLICAS",
-    kind="server",
-    arity=3,
-    flags="admin stale",
-    group="cluster",
-    since="5.0.0",
-    summary="List the replicas of a master",
-    tips="nondeterministic_output",
-    syntax="node-id",
-)
-@command(
+@_cluster_admin("CLUSTER|REPLICAS", arity=3, since="5.0.0", summary="List the replicas of a master", syntax="node-id")
+@_cluster_admin(
     "CLUSTER|SLAVES",
-    kind="server",
     arity=3,
-    flags="admin stale",
-    group="cluster",
     since="3.0.0",
     summary="List the replicas of a master",
-    tips="nondeterministic_output",
     syntax="node-id",
     deprecated="5.0.0 `CLUSTER REPLICAS`",
 )
@@ -230,15 +211,11 @@ def _known_node(call: Call, router: SlotRouter) -> str:
     return name
 
 
-@command(
+@_cluster_admin(
     "CLUSTER|COUNT-FAILURE-REPORTS",
-    kind="server",
     arity=3,
-    flags="admin stale",
-    group="cluster",
     since="3.0.0",
     summary="Return 1 if the given node is unreachable from this node, else 0",
-    tips="nondeterministic_output",
     syntax="node-id",
 )
 def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
@@ -246,15 +223,8 @@ def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
     return int(not router.is_reachable(_known_node(call, router)))
 
 
-@command(
-    "CLUSTER|INFO",
-    kind="server",
-    arity=2,
-    flags="stale",
-    group="cluster",
-    since="3.0.0",
-    summary="Summarize the state of the cluster",
-    tips="nondeterministic_output",
+@_cluster(
+    "CLUSTER|INFO", arity=2, since="3.0.0", summary="Summarize the state of the cluster", tips="nondeterministic_output"
 )
 def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
     topology = router.topology
@@ -287,25 +257,14 @@ def _messages(which: str, count: int, pings: int) -> dict[str, int]:
     return {**by_kind, f"cluster_stats_messages_{which}": count}
 
 
-@command(
-    "CLUSTER|MYID",
-    kind="server",
-    arity=2,
-    flags="stale",
-    group="cluster",
-    since="3.0.0",
-    summary="Return the ID of this node",
-)
+@_cluster("CLUSTER|MYID", arity=2, since="3.0.0", summary="Return the ID of this node")
 def cluster_myid(call: Call, router: SlotRouter) -> Reply:
     return router.topology.redis_id(router.node).encode()
 
 
-@command(
+@_cluster(
     "CLUSTER|MYSHARDID",
-    kind="server",
     arity=2,
-    flags="stale",
-    group="cluster",
     since="7.2.0",
     summary="Return the ID of this node's master, or its own ID if it is a master",
 )
@@ -314,12 +273,9 @@ def cluster_myshardid(call: Call, router: SlotRouter) -> Reply:
     return router.topology.redis_id(router.master_of(router.node) or router.node).encode()
 
 
-@command(
+@_cluster(
     "CLUSTER|LINKS",
-    kind="server",
     arity=2,
-    flags="stale",
-    group="cluster",
     since="7.0.0",
     summary="List the connections between this node and others",
     tips="nondeterministic_output",
@@ -386,14 +342,12 @@ def _refuse(name: str, arity: int, since: str, syntax: str, reason: str) -> None
 for _name, _declared in REFUSED.items():
     _refuse(_name, *_declared)
 
+_cluster_config = partial(command, kind="server", flags="admin stale no_async_loading", group="cluster", since="3.0.0")
 
-@command(
+
+@_cluster_config(
     "CLUSTER|BUMPEPOCH",
-    kind="server",
     arity=2,
-    flags="admin stale no_async_loading",
-    group="cluster",
-    since="3.0.0",
     summary="Return the topology epoch without changing it",
     tips="nondeterministic_output",
 )
@@ -401,15 +355,7 @@ def cluster_bumpepoch(call: Call, router: SlotRouter) -> Reply:
     return Simple(b"STILL %d" % router.topology.epoch)
 
 
-@command(
-    "CLUSTER|SAVECONFIG",
-    kind="server",
-    arity=2,
-    flags="admin stale no_async_loading",
-    group="cluster",
-    since="3.0.0",
-    summary="Do nothing, as the topology is already on disk",
-)
+@_cluster_config("CLUSTER|SAVECONFIG", arity=2, summary="Do nothing, as the topology is already on disk")
 def cluster_saveconfig(call: Call) -> Reply:
     return OK
 

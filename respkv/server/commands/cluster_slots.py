@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -16,29 +17,19 @@ from respkv.server.dispatch.call import Call
 from respkv.server.routing import SlotRouter
 from respkv.shard.state.machine import Machine
 
+_cluster = partial(command, kind="server", flags="stale", group="cluster", since="3.0.0")
 
-@command(
-    "CLUSTER|KEYSLOT",
-    kind="server",
-    arity=3,
-    flags="stale",
-    group="cluster",
-    since="3.0.0",
-    summary="Return the slot of a key",
-    complexity="O(N) for N bytes",
-    syntax="key:string",
+
+@_cluster(
+    "CLUSTER|KEYSLOT", arity=3, summary="Return the slot of a key", complexity="O(N) for N bytes", syntax="key:string"
 )
 def cluster_keyslot(call: Call) -> Reply:
     return slot_of(call.args[2])
 
 
-@command(
+@_cluster(
     "CLUSTER|COUNTKEYSINSLOT",
-    kind="server",
     arity=3,
-    flags="stale",
-    group="cluster",
-    since="3.0.0",
     summary="Count the keys of a slot in this node's replica",
     syntax="slot:integer",
     complexity="O(1) in database 0, otherwise O(N) for N keys in the slot",
@@ -51,13 +42,9 @@ def cluster_countkeysinslot(call: Call, router: SlotRouter) -> Reply:
     return 0 if keys is None else keys.count_in_slot(slot)
 
 
-@command(
+@_cluster(
     "CLUSTER|GETKEYSINSLOT",
-    kind="server",
     arity=4,
-    flags="stale",
-    group="cluster",
-    since="3.0.0",
     summary="List keys of a slot in this node's replica",
     tips="nondeterministic_output",
     complexity="O(N) for N keys returned",

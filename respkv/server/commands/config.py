@@ -8,6 +8,7 @@ shown by CONFIG GET, and accepted by CONFIG SET unless the value promises behavi
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 
 import structlog
 
@@ -30,17 +31,15 @@ from respkv.server.metrics.sources import MetricSources
 
 log = structlog.get_logger()
 
+_config = partial(command, kind="server", flags="admin loading stale noscript", group="server", since="2.0.0")
+
 
 container("CONFIG", group="server", since="2.0.0", summary="Read and change the configuration of this node")
 
 
-@command(
+@_config(
     "CONFIG|GET",
-    kind="server",
     arity=-3,
-    flags="admin loading stale noscript",
-    group="server",
-    since="2.0.0",
     summary="Show parameters and their values",
     complexity="O(N) for N patterns",
     syntax="(parameter: parameter)...",
@@ -64,13 +63,9 @@ def config_get(call: Call, live: Live, access: Access) -> Reply:
     return dict(found)
 
 
-@command(
+@_config(
     "CONFIG|SET",
-    kind="server",
     arity=-4,
-    flags="admin loading stale noscript",
-    group="server",
-    since="2.0.0",
     summary="Change parameters while the node runs",
     complexity="O(N) for N parameters",
     tips="request_policy:all_nodes response_policy:all_succeeded",
@@ -132,28 +127,14 @@ def _bytes(value: str) -> bytes:
     return value.encode(errors="surrogateescape")
 
 
-@command(
-    "CONFIG|RESETSTAT",
-    kind="server",
-    arity=2,
-    flags="admin loading stale noscript",
-    group="server",
-    since="2.0.0",
-    summary="Reset the statistics reported by INFO",
-)
+@_config("CONFIG|RESETSTAT", arity=2, summary="Reset the statistics reported by INFO")
 def config_resetstat(call: Call, sources: MetricSources) -> Reply:
     sources.reset_stats()
     return OK
 
 
-@command(
-    "CONFIG|REWRITE",
-    kind="server",
-    arity=2,
-    flags="admin loading stale noscript",
-    group="server",
-    since="2.8.0",
-    summary="Write the changes made by CONFIG SET to the configuration file",
+@_config(
+    "CONFIG|REWRITE", arity=2, since="2.8.0", summary="Write the changes made by CONFIG SET to the configuration file"
 )
 def config_rewrite(call: Call, live: Live) -> Reply:
     """Writes the changes made by CONFIG SET to the configuration file, preserving its other content."""

@@ -5,6 +5,8 @@ Credentials are checked by `respkv.server.auth.access`.
 
 from __future__ import annotations
 
+from functools import partial
+
 from respkv import errors
 from respkv.acl.user import DEFAULT
 from respkv.commands.core.args import integer
@@ -21,14 +23,13 @@ from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.version import REDIS_VERSION
 
+_connection = partial(command, kind="server", group="connection", since="1.0.0")
 
-@command(
+
+@_connection(
     "PING",
-    kind="server",
     arity=-1,
     flags="fast",
-    group="connection",
-    since="1.0.0",
     summary="Check that the server responds",
     tips="request_policy:all_shards response_policy:all_succeeded",
     syntax="[message]",
@@ -42,26 +43,15 @@ def ping(call: Call) -> Reply:
     return args[1] if len(args) == 2 else PONG
 
 
-@command(
-    "ECHO",
-    kind="server",
-    arity=2,
-    flags="fast loading stale",
-    group="connection",
-    since="1.0.0",
-    summary="Return the given message",
-    syntax="message",
-)
+@_connection("ECHO", arity=2, flags="fast loading stale", summary="Return the given message", syntax="message")
 def echo(call: Call) -> Reply:
     return call.args[1]
 
 
-@command(
+@_connection(
     "HELLO",
-    kind="server",
     arity=-1,
     flags="fast loading stale noscript no_auth allow_busy",
-    group="connection",
     since="6.0.0",
     summary="Select the protocol version, and optionally authenticate and set a name",
     syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
@@ -113,13 +103,10 @@ def parse_protocol(text: bytes) -> int:
     return protocol
 
 
-@command(
+@_connection(
     "AUTH",
-    kind="server",
     arity=-2,
     flags="fast loading stale noscript no_auth allow_busy",
-    group="connection",
-    since="1.0.0",
     summary="Authenticate this connection",
     complexity="O(N) for N passwords of the user",
     syntax="[username@6.0.0] password",
@@ -147,13 +134,10 @@ def is_printable(text: bytes) -> bool:
     return all(0x21 <= byte <= 0x7E for byte in text)
 
 
-@command(
+@_connection(
     "SELECT",
-    kind="server",
     arity=2,
     flags="fast loading stale",
-    group="connection",
-    since="1.0.0",
     summary="Select the database of this connection",
     syntax="index:integer",
 )
@@ -163,26 +147,16 @@ def select(call: Call, live: Live) -> Reply:
     return OK
 
 
-@command(
-    "QUIT",
-    kind="server",
-    arity=-1,
-    flags="fast loading stale noscript no_auth allow_busy",
-    group="connection",
-    since="1.0.0",
-    summary="Close this connection",
-)
+@_connection("QUIT", arity=-1, flags="fast loading stale noscript no_auth allow_busy", summary="Close this connection")
 def quit_(call: Call) -> Reply:
     call.connection.close_after_replies()
     return OK
 
 
-@command(
+@_connection(
     "RESET",
-    kind="server",
     arity=1,
     flags="fast loading stale noscript no_auth allow_busy",
-    group="connection",
     since="6.2.0",
     summary="Reset this connection to its initial state",
 )
@@ -194,43 +168,20 @@ def reset(call: Call, outbox: Outbox) -> Reply:
 
 # --- connection modes of Redis Cluster clients ---
 
+_cluster_connection = partial(command, kind="server", group="cluster", categories="connection", since="3.0.0")
 
-@command(
-    "READONLY",
-    kind="server",
-    arity=1,
-    flags="fast loading stale",
-    group="cluster",
-    since="3.0.0",
-    categories="connection",
-    summary="Allow reads from this node's local replica",
+
+@_cluster_connection(
+    "READONLY", arity=1, flags="fast loading stale", summary="Allow reads from this node's local replica"
 )
-@command(
-    "READWRITE",
-    kind="server",
-    arity=1,
-    flags="fast loading stale",
-    group="cluster",
-    since="3.0.0",
-    categories="connection",
-    summary="End READONLY",
-)
+@_cluster_connection("READWRITE", arity=1, flags="fast loading stale", summary="End READONLY")
 def readonly(call: Call) -> Reply:
     _only_in_cluster_view(call)
     call.session.readonly = call.spec.name == "readonly"
     return OK
 
 
-@command(
-    "ASKING",
-    kind="server",
-    arity=1,
-    flags="fast",
-    group="cluster",
-    since="3.0.0",
-    categories="connection",
-    summary="Do nothing, as respkv never redirects with `-ASK`",
-)
+@_cluster_connection("ASKING", arity=1, flags="fast", summary="Do nothing, as respkv never redirects with `-ASK`")
 def asking(call: Call) -> Reply:
     _only_in_cluster_view(call)
     return OK

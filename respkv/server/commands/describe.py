@@ -6,7 +6,7 @@ As in Redis, a command renamed by `rename-command` is looked up by its new name 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 
 from respkv import errors
 from respkv.commands.access import keys_and_access
@@ -22,52 +22,31 @@ from respkv.server.dispatch.call import Call
 
 _ORDER = "nondeterministic_output_order"
 
+_introspection = partial(
+    command, kind="server", flags="loading stale", group="server", categories="connection", since="2.8.13"
+)
+
 
 @cache  # bounded by the table's size; cluster clients request the whole table when they connect
 def _encoded_info(spec: Spec, protocol: int) -> Encoded:
     return Encoded(encode(describe.info(spec), protocol))
 
 
-@command(
-    "COMMAND",
-    kind="server",
-    arity=-1,
-    flags="loading stale",
-    group="server",
-    since="2.8.13",
-    categories="connection",
-    summary="Describe all commands",
-    complexity="O(N) for N commands",
-    tips=_ORDER,
-)
+@_introspection("COMMAND", arity=-1, summary="Describe all commands", complexity="O(N) for N commands", tips=_ORDER)
 def command_(call: Call, renamed: RenamedCommands) -> Reply:
     if call.in_transaction:  # a script cannot convert an encoded reply
         return [describe.info(spec) for spec in callable_specs(renamed)]
     return [_encoded_info(spec, call.session.protocol) for spec in callable_specs(renamed)]
 
 
-@command(
-    "COMMAND|COUNT",
-    kind="server",
-    arity=2,
-    flags="loading stale",
-    group="server",
-    since="2.8.13",
-    categories="connection",
-    summary="Count the commands",
-)
+@_introspection("COMMAND|COUNT", arity=2, summary="Count the commands")
 def command_count(call: Call, renamed: RenamedCommands) -> Reply:
     return len(callable_specs(renamed))
 
 
-@command(
+@_introspection(
     "COMMAND|INFO",
-    kind="server",
     arity=-2,
-    flags="loading stale",
-    group="server",
-    since="2.8.13",
-    categories="connection",
     complexity="O(N) for N commands",
     tips=_ORDER,
     summary="Describe the given commands, or all",
@@ -85,14 +64,10 @@ def command_info(call: Call, renamed: RenamedCommands) -> Reply:
     return [infos[specs[name]] for name in names]
 
 
-@command(
+@_introspection(
     "COMMAND|DOCS",
-    kind="server",
     arity=-2,
-    flags="loading stale",
-    group="server",
     since="7.0.0",
-    categories="connection",
     summary="Return the documentation of commands",
     complexity="O(N) for N commands",
     tips=_ORDER,
@@ -104,14 +79,10 @@ def command_docs(call: Call, renamed: RenamedCommands) -> Reply:
     return {spec.name.encode(): describe.docs(spec) for spec in dict.fromkeys(specs) if spec is not None}
 
 
-@command(
+@_introspection(
     "COMMAND|LIST",
-    kind="server",
     arity=-2,
-    flags="loading stale",
-    group="server",
     since="7.0.0",
-    categories="connection",
     summary="List the names of commands",
     complexity="O(N) for N commands",
     tips=_ORDER,
@@ -162,16 +133,8 @@ def _no_keys(spec: Spec) -> Reply:
     return [] if "no_mandatory_keys" in spec.flags else errors.generic("Invalid arguments specified for command")
 
 
-@command(
-    "COMMAND|GETKEYS",
-    kind="server",
-    arity=-4,
-    flags="loading stale",
-    group="server",
-    since="2.8.13",
-    categories="connection",
-    summary="Extract the keys from a command",
-    complexity="O(N) for N arguments",
+@_introspection(
+    "COMMAND|GETKEYS", arity=-4, summary="Extract the keys from a command", complexity="O(N) for N arguments"
 )
 def command_getkeys(call: Call, renamed: RenamedCommands) -> Reply:
     args = call.args[2:]
@@ -179,14 +142,10 @@ def command_getkeys(call: Call, renamed: RenamedCommands) -> Reply:
     return list(spec_keys(spec, args)) or _no_keys(spec)
 
 
-@command(
+@_introspection(
     "COMMAND|GETKEYSANDFLAGS",
-    kind="server",
     arity=-4,
-    flags="loading stale",
-    group="server",
     since="7.0.0",
-    categories="connection",
     summary="Extract the keys and their access flags from a command",
     complexity="O(N) for N arguments",
 )

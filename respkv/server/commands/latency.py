@@ -5,6 +5,8 @@ The data comes from `respkv.server.metrics`.
 
 from __future__ import annotations
 
+from functools import partial
+
 from respkv import errors
 from respkv.commands.core.args import at_least
 from respkv.commands.core.table import Spec, command, find
@@ -18,55 +20,33 @@ from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.system.clock import Clock
 
 _DEFAULT_SLOWLOG_COUNT = 10
-_FLAGS = "admin noscript loading stale"
-_TIPS = "nondeterministic_output request_policy:all_nodes response_policy:special"
 
 
 container("LATENCY", group="server", since="2.8.13", summary="Inspect the latency spikes of this node")
 
-
-@command(
-    "LATENCY|LATEST",
+_latency = partial(
+    command,
     kind="server",
-    arity=2,
-    flags=_FLAGS,
+    flags="admin noscript loading stale",
     group="server",
     since="2.8.13",
-    tips=_TIPS,
-    summary="Show the last latency spike of each event",
+    tips="nondeterministic_output request_policy:all_nodes response_policy:special",
 )
+
+
+@_latency("LATENCY|LATEST", arity=2, summary="Show the last latency spike of each event")
 def latency_latest(call: Call, timekeeper: Timekeeper) -> Reply:
     events = timekeeper.latency.events.items()
     return [[name.encode(), e.samples[-1].at_s, e.samples[-1].millis, e.max_ms] for name, e in events]
 
 
-@command(
-    "LATENCY|HISTORY",
-    kind="server",
-    arity=3,
-    flags=_FLAGS,
-    group="server",
-    since="2.8.13",
-    tips=_TIPS,
-    summary="List the latency spikes of one event",
-    syntax="event",
-)
+@_latency("LATENCY|HISTORY", arity=3, summary="List the latency spikes of one event", syntax="event")
 def latency_history(call: Call, timekeeper: Timekeeper) -> Reply:
     event = timekeeper.latency.events.get(_text(call.args[2]))
     return [list(sample) for sample in event.samples] if event else []
 
 
-@command(
-    "LATENCY|GRAPH",
-    kind="server",
-    arity=3,
-    flags=_FLAGS,
-    group="server",
-    since="2.8.13",
-    tips=_TIPS,
-    summary="Draw the latency spikes of one event",
-    syntax="event",
-)
+@_latency("LATENCY|GRAPH", arity=3, summary="Draw the latency spikes of one event", syntax="event")
 def latency_graph(call: Call, timekeeper: Timekeeper, clock: Clock) -> Reply:
     name = _text(call.args[2])
     event = timekeeper.latency.events.get(name)
@@ -75,13 +55,9 @@ def latency_graph(call: Call, timekeeper: Timekeeper, clock: Clock) -> Reply:
     return Verbatim(graph(name, event, int(clock.unix_s())).encode())
 
 
-@command(
+@_latency(
     "LATENCY|RESET",
-    kind="server",
     arity=-2,
-    flags=_FLAGS,
-    group="server",
-    since="2.8.13",
     tips="request_policy:all_nodes response_policy:all_succeeded",
     summary="Clear the latency spikes of some events, or of all",
     syntax="[event...]",
@@ -90,29 +66,16 @@ def latency_reset(call: Call, timekeeper: Timekeeper) -> Reply:
     return timekeeper.latency.reset(list(map(_text, call.args[2:])))
 
 
-@command(
-    "LATENCY|DOCTOR",
-    kind="server",
-    arity=2,
-    flags=_FLAGS,
-    group="server",
-    since="2.8.13",
-    tips=_TIPS,
-    summary="Explain latency spikes and what to do about them",
-)
+@_latency("LATENCY|DOCTOR", arity=2, summary="Explain latency spikes and what to do about them")
 def latency_doctor(call: Call, live: Live, timekeeper: Timekeeper) -> Reply:
     slower_than_us = live.config.slowlog_slower_than_us
     return Verbatim(report(timekeeper.latency, slower_than_us).encode())
 
 
-@command(
+@_latency(
     "LATENCY|HISTOGRAM",
-    kind="server",
     arity=-2,
-    flags=_FLAGS,
-    group="server",
     since="7.0.0",
-    tips=_TIPS,
     complexity="O(N) for N commands",
     summary="Show latency histograms of commands",
     syntax="[command...]",
@@ -153,14 +116,12 @@ def _text(name: bytes) -> str:
 
 container("SLOWLOG", group="server", since="2.2.12", summary="Inspect the slow log")
 
+_slowlog = partial(command, kind="server", flags="admin loading stale", group="server", since="2.2.12")
 
-@command(
+
+@_slowlog(
     "SLOWLOG|GET",
-    kind="server",
     arity=-2,
-    flags="admin loading stale",
-    group="server",
-    since="2.2.12",
     tips="request_policy:all_nodes nondeterministic_output",
     complexity="O(N) for N entries",
     summary="Show the newest entries of the slow log",
@@ -176,13 +137,9 @@ def slowlog_get(call: Call, timekeeper: Timekeeper) -> Reply:
     return [[e.id, e.at_s, e.micros, e.args, e.address, e.name] for e in entries]
 
 
-@command(
+@_slowlog(
     "SLOWLOG|LEN",
-    kind="server",
     arity=2,
-    flags="admin loading stale",
-    group="server",
-    since="2.2.12",
     tips="request_policy:all_nodes response_policy:agg_sum nondeterministic_output",
     summary="Count the entries of the slow log",
 )
@@ -190,13 +147,9 @@ def slowlog_len(call: Call, timekeeper: Timekeeper) -> Reply:
     return len(timekeeper.slowlog)
 
 
-@command(
+@_slowlog(
     "SLOWLOG|RESET",
-    kind="server",
     arity=2,
-    flags="admin loading stale",
-    group="server",
-    since="2.2.12",
     complexity="O(N) for N entries",
     tips="request_policy:all_nodes response_policy:all_succeeded",
     summary="Empty the slow log",

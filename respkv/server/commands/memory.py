@@ -7,6 +7,7 @@ allocator is the C library's, so the allocator fields only repeat what the opera
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from respkv.cluster.peers import Peers
@@ -22,22 +23,20 @@ from respkv.server.host.process import ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.system import platform
 
-_TIPS: Final = "nondeterministic_output request_policy:all_shards response_policy:special"
 _PEAK_RATIO: Final = 1.5
 _CLIENT_BYTES: Final = 200 << 10
 _NO_ISSUE: Final = b"No memory problems were found.\n"
 
-
-@command(
-    "MEMORY|STATS",
+_memory = partial(
+    command,
     kind="server",
-    arity=2,
     group="server",
     since="4.0.0",
-    complexity="O(1)",
-    tips=_TIPS,
-    summary="Show a breakdown of memory usage",
+    tips="nondeterministic_output request_policy:all_shards response_policy:special",
 )
+
+
+@_memory("MEMORY|STATS", arity=2, summary="Show a breakdown of memory usage")
 def memory_stats(
     call: Call, replicas: LocalReplicas, clients: ClientRegistry, peers: Peers, process: ProcessInfo
 ) -> Reply:
@@ -103,15 +102,7 @@ def _databases(replicas: LocalReplicas) -> dict[bytes, Reply]:
     return found
 
 
-@command(
-    "MEMORY|DOCTOR",
-    kind="server",
-    arity=2,
-    group="server",
-    since="4.0.0",
-    tips=_TIPS,
-    summary="Report memory problems",
-)
+@_memory("MEMORY|DOCTOR", arity=2, summary="Report memory problems")
 def memory_doctor(call: Call, clients: ClientRegistry) -> Reply:
     buffers, memory = clients.buffers(), process_memory()
     found = []
@@ -134,13 +125,9 @@ def memory_doctor(call: Call, clients: ClientRegistry) -> Reply:
 _ALLOCATOR_COMPLEXITY = "At worst proportional to the allocated memory"
 
 
-@command(
+@_memory(
     "MEMORY|MALLOC-STATS",
-    kind="server",
     arity=2,
-    group="server",
-    since="4.0.0",
-    tips=_TIPS,
     summary="Report that allocator statistics are not supported",
     complexity=_ALLOCATOR_COMPLEXITY,
 )
@@ -149,12 +136,9 @@ def memory_malloc_stats(call: Call) -> Reply:
     return b"Stats not supported for the current allocator"
 
 
-@command(
+@_memory(
     "MEMORY|PURGE",
-    kind="server",
     arity=2,
-    group="server",
-    since="4.0.0",
     summary="Release free memory to the operating system",
     tips="request_policy:all_shards response_policy:all_succeeded",
     complexity=_ALLOCATOR_COMPLEXITY,

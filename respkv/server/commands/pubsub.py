@@ -8,6 +8,7 @@ to that master's replicas.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from respkv import errors
@@ -28,9 +29,11 @@ _KINDS: Final = {
     "subscribe": CHANNEL, "psubscribe": PATTERN, "ssubscribe": SHARD_CHANNEL,
     "unsubscribe": CHANNEL, "punsubscribe": PATTERN, "sunsubscribe": SHARD_CHANNEL,
 }  # fmt: skip
-_FLAGS: Final = "pubsub noscript loading stale"
-_QUERY_FLAGS: Final = "pubsub loading stale"
 _SHARD_CHANNELS: Final = (KeySpec(1, -1, 1, ("not_key",)),)
+
+_subscription = partial(command, kind="server", flags="pubsub noscript loading stale", group="pubsub")
+_publication = partial(command, kind="server", flags="pubsub loading stale fast", group="pubsub")
+_pubsub = partial(command, kind="server", flags="pubsub loading stale", group="pubsub")
 
 
 def _confirmation(call: Call, kind: int, verb: bytes, name: bytes | None) -> bytes:
@@ -53,36 +56,27 @@ def _reply_with_confirmations(call: Call, outbox: Outbox, confirmations: list[by
     return LATER
 
 
-@command(
+@_subscription(
     "SUBSCRIBE",
-    kind="server",
     arity=-2,
-    flags=_FLAGS,
-    group="pubsub",
     since="2.0.0",
     summary="Subscribe to channels",
     complexity="O(N) for N channels",
     syntax="channel...",
 )
-@command(
+@_subscription(
     "PSUBSCRIBE",
-    kind="server",
     arity=-2,
-    flags=_FLAGS,
-    group="pubsub",
     since="2.0.0",
     summary="Subscribe to all channels that match patterns",
     complexity="O(N) for N patterns of the client",
     syntax="(pattern: pattern)...",
 )
-@command(
+@_subscription(
     "SSUBSCRIBE",
-    kind="server",
     arity=-2,
-    flags=_FLAGS,
     keys=(1, -1, 1),
     key_specs=_SHARD_CHANNELS,
-    group="pubsub",
     since="7.0.0",
     summary="Subscribe to shard channels",
     complexity="O(N) for N shard channels",
@@ -99,36 +93,27 @@ def subscribe(call: Call, router: SlotRouter, channels: Channels, outbox: Outbox
     return _reply_with_confirmations(call, outbox, confirmations)
 
 
-@command(
+@_subscription(
     "UNSUBSCRIBE",
-    kind="server",
     arity=-1,
-    flags=_FLAGS,
-    group="pubsub",
     since="2.0.0",
     summary="Unsubscribe from channels",
     complexity="O(N) for N subscribers",
     syntax="[channel...]",
 )
-@command(
+@_subscription(
     "PUNSUBSCRIBE",
-    kind="server",
     arity=-1,
-    flags=_FLAGS,
-    group="pubsub",
     since="2.0.0",
     summary="Unsubscribe from patterns",
     complexity="O(N+M) for N patterns of the client and M of all clients",
     syntax="[pattern...]",
 )
-@command(
+@_subscription(
     "SUNSUBSCRIBE",
-    kind="server",
     arity=-1,
-    flags=_FLAGS,
     keys=(1, -1, 1),
     key_specs=_SHARD_CHANNELS,
-    group="pubsub",
     since="7.0.0",
     summary="Unsubscribe from shard channels",
     complexity="O(N) for N subscribers",
@@ -171,25 +156,19 @@ def _own_messages(call: Call, outbox: Outbox) -> bytes:
     return outbox.take(call.connection)
 
 
-@command(
+@_publication(
     "PUBLISH",
-    kind="server",
     arity=3,
-    flags="pubsub loading stale fast",
-    group="pubsub",
     since="2.0.0",
     summary="Send a message to the subscribers of a channel",
     complexity="O(N+M) for N subscribers of the channel and M patterns of all clients",
     syntax="channel message",
 )
-@command(
+@_publication(
     "SPUBLISH",
-    kind="server",
     arity=3,
-    flags="pubsub loading stale fast",
     keys=(1, 1, 1),
     access="not_key",
-    group="pubsub",
     since="7.0.0",
     summary="Send a message to the subscribers of a shard channel",
     complexity="O(N) for N subscribers",
@@ -240,23 +219,17 @@ def _names(
     return LATER
 
 
-@command(
+@_pubsub(
     "PUBSUB|CHANNELS",
-    kind="server",
     arity=-2,
-    flags=_QUERY_FLAGS,
-    group="pubsub",
     since="2.8.0",
     summary="List the channels that have subscribers",
     complexity="O(N) for N channels",
     syntax="[pattern]",
 )
-@command(
+@_pubsub(
     "PUBSUB|SHARDCHANNELS",
-    kind="server",
     arity=-2,
-    flags=_QUERY_FLAGS,
-    group="pubsub",
     since="7.0.0",
     summary="List the shard channels that have subscribers",
     complexity="O(N) for N shard channels",
@@ -266,36 +239,22 @@ def pubsub_channels(call: Call, channels: Channels, messaging: Messaging) -> Rep
     return _names(call, channels, messaging, _requested_kind(call))
 
 
-@command(
-    "PUBSUB|NUMPAT",
-    kind="server",
-    arity=2,
-    flags=_QUERY_FLAGS,
-    group="pubsub",
-    since="2.8.0",
-    summary="Count the patterns that have subscribers",
-)
+@_pubsub("PUBSUB|NUMPAT", arity=2, since="2.8.0", summary="Count the patterns that have subscribers")
 def pubsub_numpat(call: Call, channels: Channels, messaging: Messaging) -> Reply | Later:
     return _names(call, channels, messaging, PATTERN, len)
 
 
-@command(
+@_pubsub(
     "PUBSUB|NUMSUB",
-    kind="server",
     arity=-2,
-    flags=_QUERY_FLAGS,
-    group="pubsub",
     since="2.8.0",
     summary="Count the subscribers of channels",
     complexity="O(N) for N channels",
     syntax="[channel...]",
 )
-@command(
+@_pubsub(
     "PUBSUB|SHARDNUMSUB",
-    kind="server",
     arity=-2,
-    flags=_QUERY_FLAGS,
-    group="pubsub",
     since="7.0.0",
     summary="Count the subscribers of shard channels",
     complexity="O(N) for N shard channels",

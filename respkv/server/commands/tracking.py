@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from respkv import errors
 from respkv.commands.core.args import integer
@@ -14,16 +15,12 @@ from respkv.server.events.changes import Feed
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.subscriptions import TrackingState
 
-_FLAGS = "loading stale noscript"
+_client = partial(command, kind="server", flags="loading stale noscript", group="connection", since="6.0.0")
 
 
-@command(
+@_client(
     "CLIENT|TRACKING",
-    kind="server",
     arity=-3,
-    flags=_FLAGS,
-    group="connection",
-    since="6.0.0",
     summary="Enable or disable client-side caching",
     complexity="O(1) without prefixes",
     syntax="(status: ON | OFF) [REDIRECT client-id:integer] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
@@ -115,13 +112,9 @@ def _check_overlap(prefix: bytes, others: Iterable[bytes], what: str) -> None:
             )
 
 
-@command(
+@_client(
     "CLIENT|CACHING",
-    kind="server",
     arity=3,
-    flags=_FLAGS,
-    group="connection",
-    since="6.0.0",
     summary="Choose whether the keys of the next command are tracked",
     syntax="(mode: YES | NO)",
 )
@@ -140,29 +133,15 @@ def client_caching(call: Call) -> Reply:
     return OK
 
 
-@command(
-    "CLIENT|GETREDIR",
-    kind="server",
-    arity=2,
-    flags=_FLAGS,
-    group="connection",
-    since="6.0.0",
-    summary="Return the ID of the client that receives this connection's invalidations",
+@_client(
+    "CLIENT|GETREDIR", arity=2, summary="Return the ID of the client that receives this connection's invalidations"
 )
 def client_getredir(call: Call) -> Reply:
     tracker = call.session.tracker
     return -1 if tracker is None else tracker.redirect
 
 
-@command(
-    "CLIENT|TRACKINGINFO",
-    kind="server",
-    arity=2,
-    flags=_FLAGS,
-    group="connection",
-    since="6.2.0",
-    summary="Show the tracking settings of this connection",
-)
+@_client("CLIENT|TRACKINGINFO", arity=2, since="6.2.0", summary="Show the tracking settings of this connection")
 def client_trackinginfo(call: Call) -> Reply:
     tracker = call.session.tracker
     if tracker is None:

@@ -7,6 +7,7 @@ are atomic, and `respkv.shard.state.watches` decides when EXEC returns null.
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
 from respkv import errors
@@ -32,12 +33,11 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.transaction import WATCH_OP, Watched
 
 WATCHED_MAX: Final = 16_384
-_FLAGS: Final = "noscript loading stale fast allow_busy"
+
+_transaction = partial(command, kind="server", flags="noscript loading stale fast allow_busy", group="transactions")
 
 
-@command(
-    "MULTI", kind="server", arity=1, flags=_FLAGS, group="transactions", since="1.2.0", summary="Begin a transaction"
-)
+@_transaction("MULTI", arity=1, since="1.2.0", summary="Begin a transaction")
 def multi(call: Call) -> Reply:
     if call.session.transaction is not None:
         raise errors.multi_nested()
@@ -46,12 +46,9 @@ def multi(call: Call) -> Reply:
     return OK
 
 
-@command(
+@_transaction(
     "DISCARD",
-    kind="server",
     arity=1,
-    flags=_FLAGS,
-    group="transactions",
     since="2.0.0",
     summary="Discard the commands queued since MULTI",
     complexity="O(N) for N commands",
@@ -141,14 +138,11 @@ def _batch(call: Call) -> PipelineBatch:
     return cast("PipelineBatch", call.batch)
 
 
-@command(
+@_transaction(
     "WATCH",
-    kind="server",
     arity=-2,
-    flags=_FLAGS,
     keys=(1, -1, 1),
     access="RO",
-    group="transactions",
     since="2.2.0",
     complexity="O(1) for each key",
     summary="Watch keys, so that EXEC aborts if any of them changes",
@@ -212,15 +206,7 @@ class Watching(MultiStepCall):
         return OK
 
 
-@command(
-    "UNWATCH",
-    kind="server",
-    arity=1,
-    flags=_FLAGS,
-    group="transactions",
-    since="2.2.0",
-    summary="Stop watching all keys",
-)
+@_transaction("UNWATCH", arity=1, since="2.2.0", summary="Stop watching all keys")
 def unwatch(call: Call) -> Reply:
     call.session.watched = {}
     return OK

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from respkv import errors
@@ -29,17 +30,21 @@ from respkv.shard.handle import ShardHandle
 
 _FOREVER = float("inf")
 
-
-@command(
-    "WAIT",
+_durability = partial(
+    command,
     kind="server",
-    arity=3,
     flags="noscript",
     group="generic",
     group_category=False,
-    since="3.0.0",
     categories="connection",
     tips="request_policy:all_shards response_policy:agg_min",
+)
+
+
+@_durability(
+    "WAIT",
+    arity=3,
+    since="3.0.0",
     summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )
@@ -47,16 +52,10 @@ def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegist
     return _start(call, router, view, clients, acks, integer(call.args[1]), call.args[2], lambda count: count)
 
 
-@command(
+@_durability(
     "WAITAOF",
-    kind="server",
     arity=4,
-    flags="noscript",
-    group="generic",
-    group_category=False,
     since="7.2.0",
-    categories="connection",
-    tips="request_policy:all_shards response_policy:agg_min",
     summary="Wait until leaders and replicas have this connection's writes on disk",
     syntax="numlocal:integer numreplicas:integer timeout:integer",
 )
