@@ -15,6 +15,7 @@ from respkv.keyspace.db import Db
 from respkv.reply import RespError
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.engines import open_test_engine
+from tests.support.fault_disk import FaultDisk
 
 NOW_MS = 1_700_000_000_000
 
@@ -34,7 +35,9 @@ class OneShard:
     """A `Db` over a real data directory. Its clock stays at `NOW_MS` until a test changes it."""
 
     def __init__(self, directory: Path, engine: str | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> None:
-        self.engine = open_test_engine(directory, engine, segment_bytes=8 << 20, cache_bytes=100_000, tunables=tunables)
+        self.engine = open_test_engine(
+            directory, engine, segment_bytes=8 << 20, cache_bytes=100_000, disk=FaultDisk(), tunables=tunables
+        )
         self.db = Db(self.engine)
         self.db.now_ms = NOW_MS
         self.context = Context(seed=1)

@@ -74,6 +74,7 @@ commands = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=15))
 def test_several_shards_reply_like_one(three: ThreeShards, one: OneShard, script: list[list[bytes]]) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from respkv.resp import strict
 from respkv.resp.encoder import encode_commands
-from respkv.resp.parser import Limits, Parser, ProtocolError
+from respkv.resp.parser import _DECLARED_MAX, Limits, Parser, ProtocolError
 from respkv.resp.strict import StrictParser
 
 Outcome = tuple[list[list[bytes]], str | None]
@@ -301,7 +301,7 @@ def test_large_values_are_assembled_in_twice_their_size(chunk_bytes: int) -> Non
 
 
 def test_a_command_of_many_arguments() -> None:
-    command = [b"MSET", *(b"%d" % n for n in range(200_000))]
+    command = [b"MSET", *(b"%d" % n for n in range(_DECLARED_MAX + 2))]
     data = encode_commands([command, command])
     for chunk_bytes in (len(data), 65_536):
         chunks = [data[at : at + chunk_bytes] for at in range(0, len(data), chunk_bytes)]

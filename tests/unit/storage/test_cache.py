@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from respkv.storage import Bitcask
 from respkv.storage.record import STRING, Record, encode_puts
+from tests.support.fault_disk import FaultDisk
 
 KEYS = [b"a", b"b", b"c", b"d"]
 
@@ -33,8 +34,8 @@ def test_cached_and_uncached_reads_agree(
 ) -> None:
     directory: Path = tmp_path_factory.mktemp("cache")
     with (
-        Bitcask(directory / "with", buckets=1, cache_bytes=cache_bytes) as cached,
-        Bitcask(directory / "without", buckets=1) as plain,
+        Bitcask(directory / "with", buckets=1, disk=FaultDisk(), cache_bytes=cache_bytes) as cached,
+        Bitcask(directory / "without", buckets=1, disk=FaultDisk()) as plain,
     ):
         for action, key, value in steps:
             for cask in (cached, plain):

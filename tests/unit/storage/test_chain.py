@@ -411,7 +411,6 @@ def test_a_chain_may_change_at_any_moment_of_a_merge(tmp_path: Path, tunables: T
     assert step > 10
 
 
-@with_tunables(delta_cost_bytes=0)
 def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask) -> None:
     cask.segment_bytes = 4 << 20
     roll_over(cask)
@@ -419,10 +418,8 @@ def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask) -> None
     for key in keys:
         cask.put(key, LARGE)
     for number in range(60):
-        changes = cask.batch()
-        for key in keys:
-            changes.patch(key).write(number, b"x")
-        cask.commit(changes, cask.applied + 1, 1, 1)
+        value = delta_format.encode(len(LARGE), [(number, b"x")])
+        deltas(cask, *((key, delta_format.flagged(0), value) for key in keys))
     roll_over(cask)
     parts = list(live.locations(cask.buckets))
     assert max(map(len, parts)) < live.SLICE_KEYS + 100 < sum(map(len, parts)) / 2
@@ -505,6 +502,7 @@ def log_with_chains(path: Path) -> tuple[dict[int, dict[bytes, Record | None]], 
     return states, ends
 
 
+@pytest.mark.slow
 def test_a_log_with_chains_truncated_at_any_byte_recovers_its_last_complete_batch(tmp_path: Path) -> None:
     states, ends = log_with_chains(tmp_path)
     file = tmp_path / "000001.0.data"

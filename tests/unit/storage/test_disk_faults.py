@@ -60,6 +60,7 @@ def each_call(tmp_path: Path, scenario: Callable[[Path, Disk], Any]) -> Iterator
 # --- data files ---
 
 
+@pytest.mark.slow
 def test_a_failed_call_loses_no_synced_bitcask_data(tmp_path: Path) -> None:
     """The scenario covers opening, rollover, sealing, hints, merges, a clear, a snapshot installation and closing."""
     refused = 0

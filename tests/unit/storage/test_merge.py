@@ -188,11 +188,12 @@ def test_a_merge_that_runs_out_of_space_is_undone_and_retried_later(
     tmp_path: Path, tunables: Tunables, suffix: str, room: int, code: int, large: bool
 ) -> None:
     disk, full = full_disk(suffix, room, code)
-    with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk, tunables=tunables) as cask:
+    segment_bytes = 4 * LARGE_BYTES if large else 128 << 10
+    with Bitcask(tmp_path, segment_bytes=segment_bytes, disk=disk, tunables=tunables) as cask:
         for number in range(4):
             cask.put(b"kept:%d" % number, b"1" * (LARGE_BYTES if large and not number else 1000))
-        for number in range(1000):
-            cask.put(b"key:%d" % (number % 20), b"%010d" % number * 1000)
+        for number in range(200):
+            cask.put(b"key:%d" % (number % 4), b"%010d" % number * (segment_bytes // 800))
         before = contents(cask)
         keep_up(cask)
         assert full.hits == 1
@@ -323,8 +324,8 @@ def test_a_corrupt_file_is_skipped_and_the_others_are_maintained(
             keep_up(cask)
             assert [file.path for file in cask.files if file.sealed and not file.hinted] == [path]
             assert len(cask.files) <= 4
-            for number in range(3000):
-                cask.put(b"%d:%d" % (start % 2, number % 20), bytes(1000))
+            for number in range(300):
+                cask.put(b"%d:%d" % (start % 2, number % 20), bytes(10_000))
         assert path.exists()
 
 

@@ -147,6 +147,7 @@ def sealed_log(path: Path) -> State:
 
 
 @pytest.mark.parametrize("with_hints", [True, False])
+@pytest.mark.slow
 def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_returned(tmp_path: Path, with_hints: bool) -> None:
     state = sealed_log(tmp_path)
     if not with_hints:

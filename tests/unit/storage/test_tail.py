@@ -5,8 +5,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from respkv.storage import Bitcask
 from respkv.storage.bitcask.keydir import locate
@@ -92,12 +90,12 @@ def test_nothing_is_in_memory_without_a_cache_or_after_opening(tmp_path: Path, d
         assert reads_of(cask, disk, b"a", b"1") == 1
 
 
-@given(st.randoms(use_true_random=False))
-def test_every_read_is_what_was_written(tmp_path_factory: pytest.TempPathFactory, random: Random) -> None:
+@pytest.mark.parametrize("seed", range(20))
+def test_every_read_is_what_was_written(tmp_path: Path, seed: int) -> None:
     model: dict[bytes, bytes] = {}
-    directory = tmp_path_factory.mktemp("tail")
-    with Bitcask(directory, buckets=1, segment_bytes=30_000, cache_bytes=3 * SIZE, merge_dead_ratio=0.2) as cask:
-        for _ in range(random.randint(1, 80)):
+    random, sizes = Random(seed), {"segment_bytes": 30_000, "cache_bytes": 3 * SIZE}
+    with Bitcask(tmp_path, buckets=1, disk=FaultDisk(), **sizes, merge_dead_ratio=0.2) as cask:
+        for _ in range(80):
             for key in [b"%d" % random.randrange(20) for _ in range(random.randint(1, 8))]:
                 model[key] = random.randbytes(random.choice((0, 10, 300, 900)))
                 put(cask, (key, model[key]))
