@@ -7,14 +7,12 @@ from respkv.shard.replica.leader_transfer import LeaderTransfers
 from tests.sim.membership_mutations import Replace
 from tests.sim.planting import mutation
 
-_BIAS = {"degrades": True, "nodes": 3, "replicas": 3, "shards": 1, "steps": 0, "clients": 1, "leader_stays": False}
 
-
-@mutation("a degraded leader keeps its role", **_BIAS)
+@mutation("a degraded leader keeps its role")
 def degraded_leader_stays(replace: Replace) -> None:
     replace(LeaderTransfers, "leave_degraded_node", lambda _self, _cause: None)
 
 
-@mutation("a degraded follower rejects the writes of its clients", **_BIAS)
+@mutation("a degraded follower rejects the writes of its clients")
 def restrictions_never_waived(replace: Replace) -> None:
     replace(ShardHandle, "waive", lambda _self, _is_waived: None)

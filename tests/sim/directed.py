@@ -10,7 +10,6 @@ but the shard must be safe with any sequence of targets.
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -395,17 +394,17 @@ def election_needs_a_new_voter(stage: Stage) -> None:
 @script
 def wait_with_a_non_voter(stage: Stage) -> None:
     """A write reaches one of two followers and a non-voter. `WAIT 2` would claim that every voter has it."""
-    node, counts = stage.world.nodes["b"], []
+    node = stage.world.nodes["b"]
     stage.change_to("bcd")
     _add_non_voters(stage, "bcd", "e")
     stage.drop("b", "d", APPEND)
     stage.write("b")
     leader = stage.replica("b").group
     stage.wait(lambda: leader.matched("e") == leader.log.last_index, "the non-voter has the write")
-    # The count for a local leader needs no I/O and no timer, so a real event loop keeps the run deterministic.
-    stage.world.act(node, lambda: counts.append(asyncio.run(node.server.acks.followers([SHARD], 2, lambda: True))))
-    if counts != [1]:
-        raise Broken(f"WAIT counts {counts[0]} replicas, but only one voter besides the leader has the write")
+    counted = node.loop.create_task(node.server.acks.followers([SHARD], 2, lambda: True))
+    stage.wait(counted.done, "the followers are counted")
+    if counted.result() != 1:
+        raise Broken(f"WAIT counts {counted.result()} replicas, but only one voter besides the leader has the write")
 
 
 # -- leadership transfer

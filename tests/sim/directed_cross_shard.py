@@ -18,8 +18,9 @@ from tests.sim.clients import Client, encoded
 from tests.sim.cross_shard_workload import key_on
 from tests.sim.invariants import Broken
 from tests.sim.linearizable import Operation
+from tests.sim.network import Hold
 from tests.sim.scenario import Scenario
-from tests.sim.sockets import Transport
+from tests.sim.sockets import Socket
 from tests.sim.world import World
 
 SCENARIO: dict[str, Any] = directed.SCENARIO | {
@@ -38,9 +39,7 @@ class Controls:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self._held: dict[str, list[Any]] = {}
-        self._hold_from: dict[str, int] = {}  # by link: the kind of the first message to hold
-        world.network.passes = self._passes
+        self._holds: dict[str, Hold] = {}  # by link
 
     # -- clients
 
@@ -68,55 +67,43 @@ class Controls:
 
     def send_unrecorded(self, through: str, *args: bytes) -> bytearray:
         """Sends a command that the model does not have. Returns the buffer that receives the encoded reply."""
-        node, reply = self.world.nodes[through], bytearray()
-
-        def arrive() -> None:
-            connection = node.server.connect(cluster_view=False)
-            connection.connection_made(Transport(reply.extend))  # type: ignore[arg-type]
-            connection.data_received(encoded(args))
-
-        self.world.at(self.world.now, node, arrive)
+        node = self.world.nodes[through]
+        socket = Socket(node, partial(node.server.connect, cluster_view=False))
+        socket.sendall(encoded(args))
         self.world.run(STEP_S)
-        return reply
+        return socket.received
 
     # -- faults
 
-    def _passes(self, source: str, target: str, message: Any) -> bool:
-        link = source + target
-        if self._hold_from.get(link) == message[0]:
-            del self._hold_from[link]
-            self.hold(link)
-        if link in self._held:
-            self._held[link].append(message)
-        return link not in self._held
-
     def hold(self, link: str, starting_with: Any = None) -> None:
         """Delays all messages on `link` until `release`: from now on, or from the next message of the given type."""
-        if starting_with is None:
-            self._held.setdefault(link, [])
-        else:
-            self._hold_from[link] = starting_with.__struct_config__.tag
+        has_begun = starting_with is None
+
+        def is_held(message: Any) -> bool:
+            nonlocal has_begun
+            has_begun = has_begun or message[0] == starting_with.__struct_config__.tag
+            return has_begun
+
+        assert link not in self._holds
+        self._holds[link] = self.world.network.hold(*link, is_held)
 
     def held(self, link: str) -> list[Any]:
-        return list(self._held[link])
+        return [message for _, _, message in self._holds[link].messages]
 
     def release(self, link: str) -> None:
-        """Delivers the held messages in order, within one loop iteration of the receiver."""
-        node = self.world.nodes[link[1]]
-        for message in self._held.pop(link):
-            self.world.at(self.world.now, node, partial(node.deliver, link[0], message))
+        self._holds.pop(link).release()
 
     def release_all(self) -> None:
-        self._hold_from.clear()
-        for link in list(self._held):
+        for link in list(self._holds):
             self.release(link)
 
     def drop_held(self, link: str) -> None:
-        del self._held[link]
+        self._holds.pop(link).discard()
 
     def reconnect(self, link: str) -> None:
         """Resets the connection, which loses its held messages. Later ones are still held."""
-        self._held.get(link, []).clear()
+        if link in self._holds:
+            self._holds[link].messages.clear()
         self.world.network.unlink(*link)
         self.world.network.redial()
         self.world.run(STEP_S)

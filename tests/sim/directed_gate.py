@@ -130,7 +130,7 @@ def client_stops_reading(controls: Migrations) -> None:
     controls.hold("db")
     controls.begin("d", "GET s{s}")
     client.send("GET s{s}")
-    client.stop_reading()
+    world.act(world.nodes["d"], client.socket.protocol.pause_writing)
     controls.release("db")
     controls.allow_handover()
     world.run_until(lambda: world.cluster_map.copying is None, 1.0, "the slot is handed over")
@@ -206,7 +206,7 @@ def blocked_read_is_woken(controls: Migrations) -> None:
     controls.hold("cd")
     controls.connect("c").execute("XADD x{t} 1-1 field value")
     _deliver_during_the_handover(controls)
-    if not isinstance(reply := reader.receive(), list):
+    if not isinstance(reply := reader.reply(), list):
         raise Broken(f"a client sees the handover: {reply}")
 
 
@@ -287,7 +287,7 @@ def exec_has_parts_to_submit(controls: Migrations) -> None:
     controls.slow_command(2, 0.2)
     client.send("EXEC")
     controls.allow_handover()
-    _, keys = client.receive()
+    _, keys = client.reply()
     if isinstance(keys, Exception):
         raise Broken(f"a client sees the handover: {keys}")
 
@@ -304,7 +304,7 @@ def exec_misses_the_gate(controls: Migrations) -> None:
     network.heal()
     controls.wait_for_map("c")
     controls.heal()
-    _, scanned = client.receive()
+    _, scanned = client.reply()
     if scanned == [b"0", []]:
         raise Broken("SCAN misses a key that has moved between two of its shards")
 
@@ -338,8 +338,8 @@ def blocked_clients_register_late(controls: Migrations) -> None:
     controls.heal()
     controls.wait_for_map("d")
     controls.world.run(2 * STEP_S)
-    if not reader.has_reply:
+    if not reader.socket.received:
         raise Broken("XREAD skips an entry that was added while it was rerouted")
     writer.execute("RPUSH q{m} one two")
-    if first.receive()[1] != b"one":
+    if first.reply()[1] != b"one":
         raise Broken("a blocked client has lost its position in the wait queue")

@@ -297,7 +297,7 @@ def new_map_while_reads_are_queued(controls: Migrations) -> None:
     current_read = controls.begin("d", "GET s{s}")
     controls.release("db")
     controls.expect_success(current_read)
-    if client.receive() is None:
+    if client.reply() is None:
         raise Broken("an outdated read was executed with a later write, and has missed its key")
 
 

@@ -13,10 +13,9 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
-import hiredis
 from msgspec.structs import replace
 
-from respkv.cluster import planner
+from respkv.cluster import planner, slots
 from respkv.cluster.map import Change, ClusterMap, Transfer
 from respkv.cluster.messages import MAP
 from respkv.cluster.planner import Decision, Plan, Request
@@ -24,14 +23,14 @@ from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.operations import SWEEP_OP
 from tests.sim import directed, directed_cross_shard
-from tests.sim.clients import encoded
 from tests.sim.directed_cross_shard import STEP_S, Controls
 from tests.sim.invariants import Broken
 from tests.sim.linearizable import Operation
+from tests.sim.network import Hold
 from tests.sim.node import SimNode
-from tests.sim.seams import few_slots
-from tests.sim.sockets import Transport
+from tests.sim.sockets import LATENCY_S, Socket
 from tests.sim.world import World
+from tests.support.wire import Wire
 
 SCENARIO: dict[str, Any] = directed_cross_shard.SCENARIO | {"migrates": True, "page_items": 4, "timeout_ms": 1000}
 REPLICATED: dict[str, Any] = {"nodes": 3, "replicas": 3}  # every shard has a replica on `a`, `b` and `c`
@@ -39,48 +38,30 @@ GATE_TIMEOUT_S = 1.4  # by then, a gate has opened by itself
 _SHARD_OF_TAG = {"z": 0, "m": 1, "s": 1, "t": 2}
 
 
-class RawClient:
+class RawClient(Wire):
     """A connection whose commands are not recorded in the history, so the script must check their replies.
 
     `expand` replaces the hash tags in a command.
     """
 
-    def __init__(self, world: World, node: SimNode, expand: Callable[[str], str], *, cluster_view: bool) -> None:
-        self._world = world
-        self._node = node
+    def __init__(self, node: SimNode, expand: Callable[[str], str], *, cluster_view: bool) -> None:
+        super().__init__(Socket(node, partial(node.server.connect, cluster_view)))
+        self.socket.settimeout(directed.WAIT_S)
         self._expand = expand
-        self._reader = hiredis.Reader()
-        self._connection = node.server.connect(cluster_view=cluster_view)
-        world.act(node, partial(self._connection.connection_made, Transport(self._reader.feed)))  # type: ignore[arg-type]
-
-    @property
-    def has_reply(self) -> bool:
-        return self._reader.has_data()
 
     def send(self, *commands: str) -> None:
-        data = b"".join(encoded(self._expand(command).encode().split()) for command in commands)
-        self._act(partial(self._connection.data_received, data))
-
-    def receive(self) -> Any:
-        """Waits for the next reply. An error reply is returned as an exception."""
-        self._world.run_until(self._reader.has_data, directed.WAIT_S, "a client gets its reply")
-        return self._reader.gets()
+        """Sends the commands, and returns when they have arrived."""
+        super().send(*map(self._expand, commands))
+        self.socket.node.world.run(LATENCY_S)
 
     def execute(self, *commands: str) -> Any:
         """Sends a pipeline and returns its last reply."""
         self.send(*commands)
-        return [self.receive() for _ in commands][-1]
-
-    def stop_reading(self) -> None:
-        """Tells the server that the socket's write buffer is full."""
-        self._act(self._connection.pause_writing)
+        return [self.reply() for _ in commands][-1]
 
     def close(self) -> None:
-        self._act(partial(self._connection.connection_lost, None))
-
-    def _act(self, action: Callable[[], None]) -> None:
-        self._world.at(self._world.now, self._node, action)
-        self._world.run(0.0)
+        self.socket.close()
+        self.socket.node.world.run(LATENCY_S)
 
 
 class Migrations(Controls):
@@ -95,12 +76,12 @@ class Migrations(Controls):
         super().__init__(world)
         self.requests: list[tuple[int, list[bytes]]] = []
         self.is_delayed: Callable[[str, Any], bool] = lambda _target, _message: False
-        self._withheld: list[tuple[str, str, Any]] = []
+        self._delays = self._hold_delayed()
         self._slots: dict[str, int] = {}
         self._tags: dict[str, str] = {}
         for name, shard in _SHARD_OF_TAG.items():
             for tag in (f"{name}{number}" for number in itertools.count()):
-                slot = few_slots(tag.encode())
+                slot = slots.slot_of(tag.encode())
                 if world.topology.slots[slot] == shard and slot not in self._slots.values():
                     self._slots[name], self._tags[name] = slot, tag
                     break
@@ -117,7 +98,7 @@ class Migrations(Controls):
         return super().send(through, *map(self._expand, commands))
 
     def connect(self, through: str, *, cluster_view: bool = False) -> RawClient:
-        return RawClient(self.world, self.world.nodes[through], self._expand, cluster_view=cluster_view)
+        return RawClient(self.world.nodes[through], self._expand, cluster_view=cluster_view)
 
     def expect_success(self, operation: Operation, seconds: float = directed.WAIT_S) -> None:
         self.world.run_until(lambda: operation.completed < math.inf, seconds, "a command is answered")
@@ -260,18 +241,17 @@ class Migrations(Controls):
         """Delays the messages from which these nodes could learn a new map."""
         self.is_delayed = lambda target, message: target in names and message[0] == MAP
 
-    def _passes(self, source: str, target: str, message: Any) -> bool:
-        if self.is_delayed(target, message):
-            self._withheld.append((source, target, message))
-            return False
-        return super()._passes(source, target, message)
+    def _hold_delayed(self) -> list[Hold]:
+        def is_delayed(target: str, message: Any) -> bool:
+            return self.is_delayed(target, message)
+
+        return [self.world.network.hold("", name, partial(is_delayed, name)) for name in self.world.names]
 
     def heal(self) -> None:
-        world = self.world
         self.withhold_maps("")
-        withheld, self._withheld = self._withheld, []
-        for source, target, message in withheld:
-            world.at(world.now, world.nodes[target], partial(world.nodes[target].deliver, source, message))
+        for delay in self._delays:
+            delay.release()
+        self._delays = self._hold_delayed()
         self.release_all()
         self.world.network.heal()
 

@@ -129,7 +129,7 @@ class Socket:
     `accept` returns the server's protocol for the connection. `port` is the client's own.
     """
 
-    def __init__(self, node: SimNode, accept: Callable[[], asyncio.Protocol], port: int) -> None:
+    def __init__(self, node: SimNode, accept: Callable[[], asyncio.Protocol], port: int = 1) -> None:
         if not node.up:
             raise ConnectionRefusedError(f"{node.name} is down")
         self.node = node

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import pytest
 
-from respkv.cluster.map import NEWEST_VERSION
-from tests.sim import disk, seams
-from tests.sim.migration_controls import REPLICATED, SCENARIO, Migrations, RawClient
-from tests.sim.scenario import choose
-from tests.sim.world import World
+from respkv.tunables import Tunables
+from tests.sim.cluster import Sim
+from tests.sim.migration_controls import Migrations, RawClient
+from tests.support.clock import LONG_S
 
 KEYS = [f"k{number}{{{tag}}}" for tag in "zmst" for number in range(5)]
 INCREMENT = "return(redis.call('INCR',ARGV[1]))"
@@ -28,7 +26,6 @@ class Cluster(Migrations):
     def view(self, name: str, *commands: str) -> RawClient:
         """Connects to the cluster view of a node, and sends `commands`."""
         client = self.connect(name, cluster_view=True)
-        client._connection.session.is_unix = True  # a simulated socket has no address
         for command in commands:
             client.execute(command)
         return client
@@ -44,27 +41,16 @@ class Cluster(Migrations):
 
 
 @contextmanager
-def simulated(**scenario: Any) -> Iterator[Cluster]:
-    world = World(1, choose(1, SCENARIO | scenario), disk.directory())
-    with seams.installed(world):
-        try:
-            world.start()
-            cluster = Cluster(world)
-            cluster.wait(lambda: all(n.core.maps.current.version == NEWEST_VERSION for n in world.up()), "it is ready")
-            for shard in world.topology.shards:
-                cluster.wait(lambda shard=shard: world.leader_of(shard.id), "a leader is elected")
-                if world.leader_of(shard.id).host.name != shard.replicas[0]:
-                    cluster.lead(shard.replicas[0], shard.id)
-            cluster.connect("a").execute(*(f"SET {key} 1" for key in KEYS))
-            yield cluster
-            assert not world.event_log.counts["command_failed"]
-        finally:
-            world.close()
+def simulated(nodes: int = 3, replicas: int = 3) -> Iterator[Cluster]:
+    with Sim(nodes, 3, replicas, tunables=Tunables(placement_tenure_min_s=LONG_S)) as sim:
+        cluster = Cluster(sim.world)
+        cluster.connect("a").execute(*(f"SET {key} 1" for key in KEYS))
+        yield cluster
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    with simulated(**REPLICATED) as cluster:
+    with simulated() as cluster:
         yield cluster
 
 
@@ -167,7 +153,7 @@ def test_no_shard_is_counted_twice_during_an_election(cluster: Cluster) -> None:
     masters = [cluster.view(name) for name in "bc"]
     for master in masters:
         master.send("DBSIZE")
-    replies = [master.receive() for master in masters]
+    replies = [master.reply() for master in masters]
     assert sum(isinstance(reply, Exception) for reply in replies) == 1
 
 
@@ -217,7 +203,7 @@ def test_a_replica_serves_shard_channels(cluster: Cluster) -> None:
     assert subscriber.execute("SSUBSCRIBE news{z}")[0] == b"ssubscribe"
     for name in "ba":
         assert cluster.view(name).execute(f"SPUBLISH news{{z}} {name}") == 1
-        assert subscriber.receive()[2] == name.encode()
+        assert subscriber.reply()[2] == name.encode()
     assert code(cluster.view("c").execute("SSUBSCRIBE news{z}")) == "MOVED"
 
 
@@ -225,7 +211,7 @@ def test_a_former_master_keeps_sending_keyspace_notifications(cluster: Cluster) 
     subscriber = cluster.view("a", "CONFIG SET notify-keyspace-events E$", "SUBSCRIBE __keyevent@0__:set")
     cluster.lead("b", 0)
     cluster.view("b", "SET notified{z} 1")
-    assert subscriber.receive()[2].startswith(b"notified")
+    assert subscriber.reply()[2].startswith(b"notified")
 
 
 def test_after_readonly_a_replica_serves_blocking_reads_and_transactions(cluster: Cluster) -> None:
@@ -235,7 +221,7 @@ def test_after_readonly_a_replica_serves_blocking_reads_and_transactions(cluster
     replica.send("XREAD BLOCK 0 STREAMS events{z} $")
     cluster.world.run(0.2)
     cluster.view("b", "XADD events{z} 1-1 f v")
-    assert replica.receive()[0][1] == [[b"1-1", [b"f", b"v"]]]
+    assert replica.reply()[0][1] == [[b"1-1", [b"f", b"v"]]]
     assert replica.execute("WATCH k0{z}", "MULTI", "GET k0{z}", "EXEC") == [b"1"]
     assert replica.execute("EVAL_RO return(redis.call('GET',KEYS[1])) 1 k0{z}") == b"1"
     for write in ("BLPOP list{z} 1", "EVAL return(redis.call('DEL',KEYS[1])) 1 k0{z}"):
@@ -244,7 +230,7 @@ def test_after_readonly_a_replica_serves_blocking_reads_and_transactions(cluster
 
 
 def test_a_node_without_replicas_refuses_a_client_that_takes_it_for_a_master() -> None:
-    with simulated() as cluster:
+    with simulated(nodes=4, replicas=1) as cluster:
         client = cluster.view("d")
         for command in ("FLUSHALL", "DBSIZE", "SCAN 0", "KEYS *", "RANDOMKEY"):
             assert code(client.execute(command)) == "CLUSTERDOWN"
