@@ -7,8 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.test_processes import PASSWORD, Start, connect, start  # noqa: F401 - `start` is a fixture
 from tests.support.cluster import ROOT, START_S, STOP_S, environment, free_ports, wait_until
+from tests.support.supervisor import PASSWORD, Start, connect, start  # noqa: F401 - `start` is a fixture
 
 KEYS = [b"key:%d" % number for number in range(500)]
 

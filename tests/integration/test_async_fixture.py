@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 STRICT = "-W", "error::ResourceWarning", "-W", "error::pytest.PytestUnraisableExceptionWarning"

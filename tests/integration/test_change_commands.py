@@ -14,11 +14,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import redis
 
-from respkv.admin.changes import is_transient
 from respkv.admin.client import ClientError
 from tests.support.cluster import ROOT, START_S, NodeProcess, TestCluster, environment, running_cluster, wait_until
+
+pytestmark = pytest.mark.slow
 
 
 def status(node: NodeProcess) -> Any:
@@ -113,27 +113,3 @@ def test_a_refused_request_changes_nothing(cluster: TestCluster) -> None:
         with pytest.raises(ClientError, match=reason):
             node.call("CLUSTER", "CHANGE", *words.split())
     assert status(node)["revision"] == before
-
-
-def test_a_change_needs_admin_rights_and_cannot_come_from_a_script(cluster: TestCluster) -> None:
-    node = cluster["n1"]
-    node.call("ACL", "SETUSER", "app", "on", ">app", "~*", "+@all", "-@admin")
-    with node.client(username="app", password="app") as client, pytest.raises(redis.exceptions.NoPermissionError):
-        client.execute_command("CLUSTER", "CHANGE", "REPLICAS", "3")
-    with pytest.raises(ClientError, match="not allowed from script"):
-        node.call("EVAL", "return redis.call('CLUSTER', 'CHANGE', 'REPLICAS', '3')", "0")
-
-
-@pytest.mark.parametrize("mode", [["PLAN"], []])
-def test_a_node_that_is_cut_off_from_shard_0_does_not_report_a_request_as_done(
-    cluster: TestCluster, mode: list[str]
-) -> None:
-    leader, node, words = cluster["n1"], cluster["n2"], ("CLUSTER", "CHANGE", *mode, "REPLICAS", "1")
-    leader.freeze()  # as far as n2 can tell, n1 and n3 could be changing the map without it
-    try:
-        with pytest.raises(ClientError) as failure:
-            node.call(*words, timeout_s=1)
-    finally:
-        leader.thaw()
-    assert is_transient(failure.value)
-    assert json.loads(wait_until(lambda: node.call(*words)))["state"] == "done"

@@ -231,6 +231,7 @@ def test_a_trailing_carriage_return_in_dir_is_stripped_unless_that_directory_exi
     assert "DIR: " in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_server_logs_config_warnings(tmp_path: Path) -> None:
     environ = os.environ | {"RESPKV_TIMEUOT": "5", "RESPKV_PORT": "tcp://10.0.0.1:6379", "RESPKV_CONFIG": "none"}
     (tmp_path / "respkv.toml").write_text('aclfile = "none"\n')  # makes startup fail
@@ -350,6 +351,7 @@ def test_the_supervisor_starts_nodes_reports_changes_and_stops_them(
     assert (data / "node-1" / "respkv.log").exists()
 
 
+@pytest.mark.slow
 def test_the_supervisor_leaves_an_already_running_node_alone(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -371,6 +373,7 @@ def test_the_supervisor_leaves_an_already_running_node_alone(
         unsupervised.terminate()
 
 
+@pytest.mark.slow
 def test_a_supervisor_that_started_no_nodes_exits_after_the_last_node_does(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -385,6 +388,7 @@ def test_a_supervisor_that_started_no_nodes_exits_after_the_last_node_does(
     assert "no node is running" in (tmp_path / "out").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["another cluster", "another cluster with a password", "not a node"])
 def test_another_server_at_a_node_address_is_not_mistaken_for_the_node(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]], who: str
@@ -414,6 +418,7 @@ def test_another_server_at_a_node_address_is_not_mistaken_for_the_node(
     assert "ready" not in out.replace("already", "")
 
 
+@pytest.mark.slow
 def test_a_second_signal_kills_a_node_that_does_not_stop(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -428,6 +433,7 @@ def test_a_second_signal_kills_a_node_that_does_not_stop(
     assert "n1 did not stop in time: killed" in (tmp_path / "out").read_text()
 
 
+@pytest.mark.slow
 def test_the_supervisor_reports_the_cause_and_exits_when_all_nodes_fail(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -526,6 +532,7 @@ def test_check_detects_a_missing_journal_and_a_missing_or_stale_shard(
     assert "the journal's segments are missing" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["import", "compare"])
 def test_an_invalid_source_is_not_blamed_on_the_url_option(command: str) -> None:
     port = free_ports(1)

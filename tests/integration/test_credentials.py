@@ -18,7 +18,6 @@ from respkv.cli.credentials import AUTH_VARIABLE, masked, with_password
 from respkv.config import ConfigError, load, parameters
 from respkv.server.metrics.slowlog import trimmed
 from tests.support.cluster import ROOT, START_S, environment, free_ports, wait_until
-from tests.support.running import Wire, respkv
 
 
 @pytest.mark.parametrize(
@@ -75,26 +74,6 @@ def test_an_unknown_directive_is_shown_without_its_value(line: str, tmp_path: Pa
     assert "4242" not in str(raised.value).removeprefix(str(tmp_path))
 
 
-def test_renamed_commands_show_neither_passwords_nor_new_names(tmp_path: Path) -> None:
-    options = ["--slowlog-log-slower-than", "0"]
-    for name in ("config", "acl", "auth", "hello", "migrate"):
-        options += ["--rename-command", f"{name} hidden-{name}"]
-    with respkv(tmp_path, *options) as port, Wire(port) as wire, Wire(port) as monitor:
-        monitor("MONITOR")
-        for command in (
-            "config SET requirepass hunter2", "acl SETUSER al on >hunter2", "auth hunter2",
-            "hello 2 AUTH default hunter2", "migrate 127.0.0.1 1 k 0 1 AUTH hunter2",
-        ):  # fmt: skip
-            wire(f"hidden-{command}")
-        wire("ECHO end")
-        shown = repr(wire("SLOWLOG GET -1"))
-        assert "[b'config', b'SET', b'requirepass', b'(redacted)']" in shown
-        while "ECHO" not in (line := repr(monitor.reply())):
-            shown += line
-    assert "hunter2" not in shown
-    assert "hidden" not in shown
-
-
 def test_acl_errors_and_the_slow_log_do_not_quote_passwords() -> None:
     with pytest.raises(UsersError, match="non-ASCII whitespace") as raised:
         Users.from_text("user al on >hunter2\u00a0~*".encode(), "file", default_user(""))
@@ -133,6 +112,7 @@ def test_only_secrets_are_masked() -> None:
     assert masked(line.format("abc").split()) == line.format("***").split()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize(
     "line", ["server --requirepass hunter2 --port {free}", "top --url :hunter2@127.0.0.1:{silent}"]

@@ -15,7 +15,7 @@ import pytest
 import redis
 
 import respkv
-from respkv import embedded
+from respkv.tunables import VARIABLE
 from tests.support.cluster import ROOT, wait_until
 
 pytest_plugins = ["pytester"]
@@ -44,6 +44,7 @@ def test_data_persists_in_an_explicit_directory(tmp_path: Path) -> None:
         server.stop()
 
 
+@pytest.mark.slow
 def test_the_server_supports_unix_sockets_and_asyncio_clients(tmp_path: Path) -> None:
     async def ask(server: respkv.Server) -> bytes:
         async with server.async_client() as client:
@@ -55,6 +56,7 @@ def test_the_server_supports_unix_sockets_and_asyncio_clients(tmp_path: Path) ->
         assert asyncio.run(ask(server)) == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -73,6 +75,7 @@ def test_the_server_url_is_sufficient_to_connect(
         assert client.ping()
 
 
+@pytest.mark.slow
 def test_start_is_idempotent() -> None:
     with respkv.Server() as server, server.client() as client:
         client.set("a", "1")
@@ -83,6 +86,7 @@ def test_start_is_idempotent() -> None:
             assert client.get("a") is None
 
 
+@pytest.mark.slow
 def test_secrets_appear_in_neither_the_process_list_nor_the_repr(monkeypatch: pytest.MonkeyPatch) -> None:
     commands, popen = [], subprocess.Popen
     monkeypatch.setattr(subprocess, "Popen", lambda command, **more: commands.append(command) or popen(command, **more))
@@ -93,6 +97,7 @@ def test_secrets_appear_in_neither_the_process_list_nor_the_repr(monkeypatch: py
         assert client.auth("hunter2", "al")
 
 
+@pytest.mark.slow
 def test_the_server_restarts_after_acl_changed_the_password(tmp_path: Path) -> None:
     with respkv.Server(tmp_path, requirepass="old") as server, server.client() as client:
         client.execute_command("ACL SETUSER default resetpass >new")
@@ -100,14 +105,15 @@ def test_the_server_restarts_after_acl_changed_the_password(tmp_path: Path) -> N
         assert client.ping()
 
 
+@pytest.mark.slow
 def test_start_and_stop_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(embedded, "START_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(embedded, "STOP_TIMEOUT_S", 0.0)
+    monkeypatch.setenv(VARIABLE, '{"embedded_start_timeout_s": 0, "embedded_stop_timeout_s": 0}')
     os.mkfifo(tmp_path / "log")  # opening it blocks
     with pytest.raises(respkv.ServerError, match="did not start within"):
         respkv.Server(log_file=tmp_path / "log")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_the_node_outlives_the_last_reference_to_its_server(tmp_path: Path) -> None:
     with respkv.Server(tmp_path).client() as client:
@@ -116,6 +122,7 @@ def test_the_node_outlives_the_last_reference_to_its_server(tmp_path: Path) -> N
         os.kill(client.info()["process_id"], signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_stop_in_a_forked_child_leaves_the_server_running() -> None:
     with respkv.Server() as server, server.client() as client:
         child = os.fork()
@@ -127,6 +134,7 @@ def test_stop_in_a_forked_child_leaves_the_server_running() -> None:
         assert client.ping()
 
 
+@pytest.mark.slow
 def test_startup_errors_state_the_cause(tmp_path: Path) -> None:
     with pytest.raises(respkv.ServerError, match="--no-such-option"):
         respkv.Server(no_such_option=True)
@@ -137,6 +145,7 @@ def test_startup_errors_state_the_cause(tmp_path: Path) -> None:
         respkv.Server(tmp_path / "file")
 
 
+@pytest.mark.slow
 def test_an_explicit_directory_survives_the_exit_of_the_program(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,6 +161,7 @@ def test_an_explicit_directory_survives_the_exit_of_the_program(
         assert "node_stopped" in (directory / "respkv.log").read_text()
 
 
+@pytest.mark.slow
 def test_temporary_data_is_removed_if_the_program_exits_during_startup(tmp_path: Path) -> None:
     program = (
         "import os; from respkv import embedded as e; e._wait_until_listening = lambda *_: os._exit(0); e.Server()"
@@ -160,6 +170,7 @@ def test_temporary_data_is_removed_if_the_program_exits_during_startup(tmp_path:
     wait_until(lambda: not list(tmp_path.iterdir()), "the end of the data", 30)
 
 
+@pytest.mark.slow
 def test_the_server_exits_when_the_program_is_killed() -> None:
     """This holds even if a forked child of the program is still running."""
     program = (
@@ -189,6 +200,7 @@ def test_the_server_exits_when_the_program_is_killed() -> None:
     wait_until(has_ended, "the end of the node")
 
 
+@pytest.mark.slow
 def test_fixtures_give_each_test_an_empty_server(pytester: pytest.Pytester) -> None:
     """Uses the options from the example in docs/embedded.md."""
     manual = (ROOT / "docs" / "embedded.md").read_text()
@@ -206,6 +218,7 @@ def test_fixtures_give_each_test_an_empty_server(pytester: pytest.Pytester) -> N
     pytester.runpytest_subprocess("-n", "2").assert_outcomes(passed=4)
 
 
+@pytest.mark.slow
 def test_blocked_clients_and_scripts_left_by_a_test_do_not_affect_the_next(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
@@ -238,6 +251,7 @@ def test_blocked_clients_and_scripts_left_by_a_test_do_not_affect_the_next(pytes
     pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=2)
 
 
+@pytest.mark.slow
 def test_fixtures_recover_from_whatever_a_test_does_to_the_server(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """

@@ -32,7 +32,8 @@ from respkv.node import engines
 from respkv.storage import conversion, opening
 from tests.support.cluster import wait_until
 from tests.support.running import embedded_server
-from tests.support.stalls import lengthen_admin_timeouts
+
+pytestmark = pytest.mark.slow
 
 KEYS = {f"key:{number}": f"value {number}" for number in range(600)}
 Capture = pytest.CaptureFixture[str]
@@ -124,9 +125,8 @@ def test_respkv_cluster_stores_the_engine(tmp_path: Path, layout: tuple[str, str
 
 
 def test_a_converted_node_serves_expires_and_exports_its_data_and_can_be_converted_back(
-    node: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    node: Path, capsys: Capture
 ) -> None:
-    lengthen_admin_timeouts(monkeypatch)
     assert main(["convert", str(node), "--to", "rocksdb"]) == 0
     assert "shard-1: converted to rocksdb" in capsys.readouterr().out
     with pytest.raises(respkv.ServerError, match=r"engine: .* holds rocksdb data, but the engine is bitcask"):

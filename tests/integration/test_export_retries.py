@@ -13,6 +13,8 @@ from respkv.admin.transfer import backup
 from tests.support.cluster import TestCluster
 from tests.support.running import stable_cluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
@@ -27,7 +29,6 @@ def export(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, *, stale_looku
     follower = Address("127.0.0.1", cluster.followers(0)[0].port)
     find, stale = backup._Leaders.find, iter([{0: follower}] * stale_lookups)
     monkeypatch.setattr(backup._Leaders, "find", lambda leaders: next(stale, find(leaders)))
-    monkeypatch.setattr(backup, "_RETRY_S", 0)
     output = io.BytesIO()
     assert backup.write_backup(follower, output, Mock(), Mock()) == 1
     return output.getvalue()

@@ -1,28 +1,23 @@
-"""Tests how a node divides its file descriptor limit between data files and clients."""
+"""Tests real nodes at their file descriptor limit."""
 
 from __future__ import annotations
 
 import os
-import resource
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
-from unittest.mock import MagicMock
 
 import pytest
 
-from respkv.admin.client import parse_info
-from respkv.config import Config, ConfigError, Live, load
-from respkv.server.limits import fd_budget
-from respkv.server.limits.fd_budget import CLIENTS_MIN, SPARES, FdReserveDisk
-from respkv.server.limits.maxclients import ConnectionLimit
-from tests.support.cluster import free_ports, wait_until
-from tests.support.running import HOST, Wire, running_processes
+from respkv.server.limits.fd_budget import CLIENTS_MIN
+from tests.support.cluster import TestCluster, running_cluster, wait_until
+from tests.support.replies import info
+from tests.support.wire import HOST, Wire
+
+pytestmark = pytest.mark.slow
 
 LIMITS = """
 import resource, sys
@@ -38,148 +33,45 @@ def test_the_soft_descriptor_limit_is_raised_to_the_hard_limit() -> None:
     assert done.stdout.split() == ["300"] * 3
 
 
-@pytest.fixture
-def config(monkeypatch: pytest.MonkeyPatch) -> Config:
-    """Returns the configuration of a single node with a limit of 1000 descriptors."""
-    monkeypatch.setattr(fd_budget, "allowed", lambda: 1000)
-    return load(environ={}, flags={})
-
-
-def test_maxclients_leaves_descriptors_for_nodes_that_have_joined(config: Config) -> None:
-    live, nodes = Live(config), ["n1"]
-    limit = ConnectionLimit(live, [], nodes.__len__)
-    alone = live.config.maxclients
-    nodes += ["n2", "n3"]
-    limit.poll()
-    assert live.config.maxclients < alone - 2
-
-
-def test_maxclients_follows_free_descriptors_up_to_the_configured_value(config: Config) -> None:
-    live = Live(config)
-    live.guard(lambda _config: pytest.fail("nobody has asked for anything") if not asked else None)
-    asked = False
-    replica: Any = SimpleNamespace(engine=SimpleNamespace(file_count=0), handle=MagicMock())
-    places = ConnectionLimit(live, [replica])
-    most = live.config.maxclients
-    assert 500 < most < 1000
-    for replica.engine.file_count, expected in ((100, most - 100), (5000, CLIENTS_MIN), (50, most - 50)):
-        places.poll()
-        assert live.config.maxclients == expected
-    assert not live.changed  # otherwise CONFIG REWRITE would persist the adjusted value
-    asked = True
-    with pytest.raises(ConfigError, match=f"number of clients, try with {most - 50}$"):
-        live.set({"maxclients": str(most)})
-    live.set({"maxclients": "300"})
-    asked = False
-    for replica.engine.file_count, expected in ((0, 300), (900, CLIENTS_MIN), (0, 300)):
-        places.poll()
-        assert live.config.maxclients == expected
-    assert live.changed == {"maxclients"}
-
-
-def test_descriptors_are_reserved_for_peers_and_snapshots(config: Config) -> None:
-    cluster = {"cluster-nodes": "n1=127.0.0.1:7001,n2=127.0.0.1:7002", "cluster-secret": "s", "node": "n1"}
-    several = load(environ={}, flags=cluster)
-    assert fd_budget.clients_max(several, 0) < fd_budget.clients_max(config, 0) - 100
-    assert fd_budget.clients_max(several, 50) < fd_budget.clients_max(several, 0) - 100
-
-
-def test_startup_fails_if_the_descriptor_limit_leaves_no_room_for_clients(
-    config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    config = load(environ={}, flags={"dir": str(tmp_path)})
-    monkeypatch.setattr(fd_budget, "allowed", lambda: 100)
-    with pytest.raises(ConfigError) as refused:
-        fd_budget.check(config)
-    start, _, least = str(refused.value).rpartition(" ")
-    assert start == "ulimit -n: 100 is not enough for the server to start, increase it to at least"
-    monkeypatch.setattr(fd_budget, "allowed", lambda: int(least))
-    fd_budget.check(config)
-    assert fd_budget.has_capacity(config, 0)
-    (tmp_path / "shard-0").mkdir()
-    (tmp_path / "shard-0" / "000001.0.data").touch()
-    fd_budget.check(config)  # a node that ran with this limit must be able to restart
-    assert not fd_budget.has_capacity(config, 1)
-
-
 @contextmanager
-def no_descriptor_left() -> Iterator[None]:
-    """Exhausts the process's descriptors, so that a file can be opened only after another is closed."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    highest = max(int(entry.name) for entry in Path("/proc/self/fd").iterdir())
-    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, hard))
-    taken = []
-    try:
-        while True:
-            taken.append(os.open(os.devnull, os.O_RDONLY))
-    except OSError:
-        yield
-    finally:
-        for fd in taken:
-            os.close(fd)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-
-
-def test_spare_descriptors_let_files_be_opened_at_the_limit(tmp_path: Path) -> None:
-    disk, used = FdReserveDisk(), []
-    disk.on_use = lambda: used.append(1)
-    opened = []
-    with no_descriptor_left():
-        for number in range(SPARES - 1):
-            opened.append(disk.create(tmp_path / str(number)))
-        disk.sync_dir(tmp_path)
-        opened.append(disk.open(tmp_path / "0"))  # reuses the descriptor that sync_dir released
-        assert len(used) == SPARES
-        with pytest.raises(OSError, match="Too many open files"):
-            disk.create(tmp_path / "one more")
-        assert disk.refill() == SPARES
-        os.close(opened.pop())
-        assert disk.refill() == SPARES - 1
-    assert disk.refill() == 0
-    disk.release()
-    for fd in opened:
-        os.close(fd)
-
-
-@contextmanager
-def node(directory: Path, files_max: int, *options: str) -> Iterator[int]:
-    """Runs a node limited to `files_max` descriptors and yields its port."""
-    port = free_ports(1)
-    limited = ["sh", "-c", f'ulimit -n {files_max}; exec "$0" "$@"']
-    server = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), "--port", str(port)]
-    with running_processes([([*limited, *server, *options], port)], directory):
-        yield port
+def node(directory: Path, files_max: int, **options: str) -> Iterator[TestCluster]:
+    """Runs one node that is limited to `files_max` descriptors."""
+    with running_cluster(directory / "data", nodes=1, shards=1, start=False, **options) as cluster:
+        cluster["n1"].prefix = ["sh", "-c", f'ulimit -n {files_max}; exec "$0" "$@"']
+        cluster.start()
+        yield cluster
+        cluster.stop()
 
 
 def test_maxclients_covers_all_listeners_and_excess_clients_get_an_error(tmp_path: Path) -> None:
     path = str(tmp_path / "socket")
-    with node(tmp_path, 200, "--unixsocket", path) as port, Wire(port) as wire, ExitStack() as stack:
-        most = int(wire("CONFIG GET maxclients")[1])  # type: ignore[index]
+    with node(tmp_path, 200, UNIXSOCKET=path) as cluster, Wire(cluster.port) as wire, ExitStack() as stack:
+        most = int(wire("CONFIG GET maxclients")[1])
         assert CLIENTS_MIN < most < 150
 
         def clients() -> dict[str, str]:
-            return parse_info(bytes(wire("INFO clients")).decode())  # type: ignore[call-overload]
+            return info(wire, "clients")
 
         assert clients()["maxclients"] == str(most)
         wait_until(lambda: clients()["connected_clients"] == "1")
         for number in range(most - 1):
             if number % 3:
-                stack.enter_context(socket.create_connection((HOST, port + number % 3 // 2 * 1000)))
+                stack.enter_context(socket.create_connection((HOST, cluster.port + number % 3 // 2 * 1000)))
             else:
                 stack.enter_context(socket.socket(socket.AF_UNIX)).connect(path)
         wait_until(lambda: clients()["connected_clients"] == str(most))
         for _ in range(300):  # more than there are descriptors
-            with Wire(port) as other:
+            with Wire(cluster.port) as other:
                 assert other.rest() == REFUSED
         assert wire("SET key value") == b"OK"
 
 
 def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a_crash(tmp_path: Path) -> None:
-    small = ("--segment-bytes", "64kb", "--journal-segment-bytes", "64kb", "--journal-keep-bytes", "1mb")
-    with node(tmp_path, 250, *small) as port, ExitStack() as stack, Wire(port) as wire:
-        most = int(wire("CONFIG GET maxclients")[1])  # type: ignore[index]
+    small = {"SEGMENT_BYTES": "64kb", "JOURNAL_SEGMENT_BYTES": "64kb", "JOURNAL_KEEP_BYTES": "1mb"}
+    with node(tmp_path, 250, **small) as cluster, ExitStack() as stack, Wire(cluster.port) as wire:
+        most = int(wire("CONFIG GET maxclients")[1])
         for _ in range(most - 1):
-            stack.enter_context(socket.create_connection((HOST, port)))
+            stack.enter_context(socket.create_connection((HOST, cluster.port)))
         replies = []
         for number in range(2000):
             replies.append(wire([b"SET", b"key:%d" % number, b"v" * 30_000]))
@@ -188,16 +80,18 @@ def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a
         assert str(replies[-1]).startswith("MISCONF writes are refused: more data files need a higher 'ulimit -n'")
         assert wire("GET key:0") == b"v" * 30_000
         wait_until(lambda: wire("CONFIG GET maxclients") == [b"maxclients", b"%d" % CLIENTS_MIN])
-    with node(tmp_path, 250, *small) as port, Wire(port) as wire:
-        assert wire("GET key:0") == b"v" * 30_000
-        assert wire("DBSIZE") == len(replies) - 1
+        stack.close()
+        cluster.stop()
+        cluster.start()
+        assert cluster["n1"].call("GET", "key:0") == b"v" * 30_000
+        assert cluster["n1"].call("DBSIZE") == len(replies) - 1
 
 
 def test_rocksdb_files_displace_idle_clients_before_a_compaction_needs_their_descriptors(tmp_path: Path) -> None:
-    options = ("--engine", "rocksdb", "--segment-bytes", "1mb", "--appendfsync", "no")
-    with node(tmp_path, 300, *options) as port, ExitStack() as stack, Wire(port) as wire:
+    options = {"ENGINE": "rocksdb", "SEGMENT_BYTES": "1mb", "APPENDFSYNC": "no"}
+    with node(tmp_path, 300, **options) as cluster, ExitStack() as stack, Wire(cluster.port) as wire:
         for _ in range(int(wire("CONFIG GET maxclients")[1]) - 1):
-            stack.enter_context(socket.create_connection((HOST, port)))
+            stack.enter_context(socket.create_connection((HOST, cluster.port)))
         for number in range(2000):
             if (reply := wire([b"SET", b"key:%d" % number, os.urandom(200_000)])) != b"OK":
                 break

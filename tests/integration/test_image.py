@@ -17,6 +17,7 @@ from respkv.config import Config, load
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.live import Live
 from respkv.server.auth.access import Access
+from tests.support.clock import stopped_clock
 from tests.support.cluster import free_ports
 
 ROOT = Path(__file__).parents[2]
@@ -45,7 +46,7 @@ def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
 
 
 def warning(config: Config) -> str | None:
-    access = Access(Live(config), {})
+    access = Access(Live(config), {}, stopped_clock())
     access.known = True
     return access.warning()
 

@@ -5,41 +5,50 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import redis
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer import files, restorer, target
+from respkv.admin.transfer import files, restorer
 from respkv.admin.transfer.copying import copy_file
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users
 from respkv.cli import transfer
 from respkv.cluster.slots import slot_of
+from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.config import ConfigError
 from respkv.keyspace import rdb
+from respkv.keyspace.rdb.strings import encode_length
 from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING
 from respkv.resp.encoder import encode_commands
-from tests.support.running import HOST, Wire, respkv, respkv_cluster
+from respkv.tunables import Tunables
+from tests.support.running import respkv
+from tests.support.wire import HOST, Wire
+
+pytestmark = pytest.mark.slow
 
 ITEMS = [Random(number).randbytes(50) for number in range(6000)]
 TEXT = b"".join(ITEMS)
 LATER_MS = int(time.time() * 1000) + 86_400_000
 LIBRARY = "#!lua name=lib\nredis.register_function('which', function() return '{}' end)"
+SMALL_BATCHES = {"import_batch_commands": 4, "import_retry_s": 0}
 
 Import = Callable[..., tuple[int, str]]
 
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv_cluster(tmp_path_factory.mktemp("target"), 1, shards=2, replicas=1) as ports:
-        yield ports[0]
+    with respkv(tmp_path_factory.mktemp("target"), "--cluster-shards", "2") as port:
+        yield port
 
 
 @pytest.fixture
@@ -69,12 +78,11 @@ def backup(tmp_path: Path) -> Path:
 def run(port: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Import:
     """Runs `respkv import` in this process, with small batches, and returns its exit status and output."""
     monkeypatch.setattr(transfer, "_exit_on_signals", lambda: None)
-    monkeypatch.setattr(target, "_BATCH_COMMANDS", 4)
-    monkeypatch.setattr(target, "_RETRY_S", 0)
 
-    def run(source: object, **options: bool) -> tuple[int, str]:
+    def run(source: object, **options: Any) -> tuple[int, str]:
+        options = {"replaces": False, "once": False, "tunables": Tunables(**SMALL_BATCHES)} | options
         try:
-            status = transfer.run_import(str(source), f"{HOST}:{port}", **{"replaces": False, "once": False} | options)
+            status = transfer.run_import(str(source), f"{HOST}:{port}", **options)
         except KeyboardInterrupt:
             status = 130
         return status, "".join(capsys.readouterr())
@@ -105,10 +113,10 @@ def assert_complete(client: redis.Redis) -> None:
 @pytest.mark.parametrize("is_chunked", [False, True])
 @pytest.mark.parametrize("name", ["k3", "list", "text"])
 def test_an_existing_key_is_changed_only_with_replace(
-    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch, name: str, is_chunked: bool
+    client: redis.Redis, backup: Path, run: Import, name: str, is_chunked: bool
 ) -> None:
     if is_chunked:
-        monkeypatch.setattr(restorer, "_ATOMIC_STRING_BYTES_MAX", 0)
+        run = partial(run, tunables=Tunables(**SMALL_BATCHES, import_atomic_string_bytes_max=0))
     client.rpush(name, "own")
     status, output = run(backup)
     written = client.dbsize() - 1
@@ -209,19 +217,19 @@ def test_a_staging_key_is_a_valid_key_in_the_same_slot(name: bytes) -> None:
 
 
 @pytest.mark.parametrize("is_log", [False, True])
-def test_keys_beyond_the_limits_are_unsupported(
-    client: redis.Redis, run: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_log: bool
-) -> None:
-    monkeypatch.setattr(files, "VALUE_BYTES_MAX", 1 << 20)
-    keys = {b"a": b"1", b"k" * (KEY_BYTES_MAX + 1): b"1", RESERVED + b"a": b"1", b"huge": bytes((1 << 20) + 1)}
+def test_keys_beyond_the_limits_are_unsupported(client: redis.Redis, run: Import, tmp_path: Path, is_log: bool) -> None:
+    keys = {b"a": b"1", b"k" * (KEY_BYTES_MAX + 1): b"1", RESERVED + b"a": b"1"}
+    # A compressed string that only declares its length, which suffices for it to be skipped.
+    huge = rdb.with_footer([b"\x00\xc3", encode_length(1), encode_length(VALUE_BYTES_MAX + 1), b"x"])
     with (tmp_path / "source").open("wb") as output:
-        if is_log:
-            output.write(encode_commands([[b"MSET", *itertools.chain(*keys.items())]]))
-        else:
-            writer = files.Writer(output)
+        writer = files.Writer(output)
+        writer.add(0, b"huge", 0, huge)
+        if not is_log:
             for name, value in keys.items():
                 writer.add(0, name, 0, rdb.dump(STRING, value))
-            writer.close()
+        writer.close()
+        if is_log:
+            output.write(encode_commands([[b"MSET", *itertools.chain(*keys.items())]]))
     status, output = run(tmp_path / "source")
     assert (status, output.count("cannot import 1 key"), client.dbsize()) == (1, 3, 0)
     status, output = run(tmp_path / "source", skips_unsupported=True)

@@ -11,6 +11,8 @@ import pytest
 from respkv.admin.client import Address, Client, ClientError
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "only clients know this"
 
 

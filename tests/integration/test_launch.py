@@ -12,7 +12,7 @@ import pytest
 
 from respkv.system import launch
 from tests.support.cluster import ROOT, free_ports, wait_until
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 NAMES = ("queue", "random", "typing", "signal", "rich", "structlog")
 
@@ -35,6 +35,7 @@ def test_a_launched_process_ignores_modules_in_the_working_directory(theirs: Pat
     assert done.stdout.startswith("respkv ")
 
 
+@pytest.mark.slow
 def test_a_cluster_starts_in_a_directory_with_shadowing_modules(theirs: Path) -> None:
     port = free_ports(1)
     command = [sys.executable, "-m", "respkv", "cluster", "data", "--nodes", "1", "--port", str(port)]

@@ -14,9 +14,10 @@ import uvloop
 from respkv.config import ConfigError
 from respkv.net import listener
 from respkv.net.listener import ACCEPTS_PER_ITERATION, connect, listen
+from tests.support.clock import LONG_S
 from tests.support.cluster import free_ports
+from tests.support.wire import HOST
 
-HOST = "127.0.0.1"
 MISSING = "192.0.2.1"  # reserved for documentation, so no machine has it
 
 
@@ -110,10 +111,8 @@ def test_bind_is_retried_while_an_outgoing_connection_uses_the_port(outgoing: so
     assert uvloop.run(scenario()) == {HOST}
 
 
-def test_a_bind_timeout_reports_the_cause_and_the_remedy(
-    outgoing: socket.socket, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 0.0)
+@pytest.mark.slow
+def test_a_bind_timeout_reports_the_cause_and_the_remedy(outgoing: socket.socket) -> None:
     port = outgoing.getsockname()[1]
     expected = (
         f"peer-port: {port} at {HOST}: Address already in use: an outgoing connection uses it; choose a port outside"
@@ -122,19 +121,25 @@ def test_a_bind_timeout_reports_the_cause_and_the_remedy(
         uvloop.run(listen_and_close([HOST], port, "peer-port"))
 
 
-def test_bind_fails_immediately_if_another_server_listens_on_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 1e9)
+def test_bind_fails_immediately_if_another_server_listens_on_the_port() -> None:
+    attempts = []
+
+    async def bind(address: str) -> socket.socket:
+        attempts.append(address)
+        return socket.create_server((address, port))
+
     with socket.create_server((HOST, 0)) as server:
         port = server.getsockname()[1]
         expected = f"tls-port: {port} at {HOST}: Address already in use: stop the process that listens there, or"
         with pytest.raises(ConfigError, match=expected):
-            uvloop.run(listen_and_close([HOST], port, "tls-port"))
+            uvloop.run(listener.open_each([HOST], port, "tls-port", bind))
+    assert attempts == [HOST]
 
 
 def test_our_outgoing_connections_do_not_block_listening_on_their_ports() -> None:
     async def scenario(close: bool) -> set[str]:
         with socket.create_server((HOST, 0)) as server:
-            client = await connect(asyncio.get_running_loop(), HOST, server.getsockname()[1])
+            client = await connect(asyncio.get_running_loop(), HOST, server.getsockname()[1], LONG_S, lookup_s=LONG_S)
             with client:
                 port = client.getsockname()[1]
                 if close:  # leaves the socket in TIME_WAIT

@@ -40,6 +40,7 @@ pathlib.Path(__file__).with_name("loaded").touch()
 """
 
 
+@pytest.mark.slow
 def test_an_embedded_server_keeps_its_data_without_linux_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

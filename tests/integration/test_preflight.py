@@ -13,7 +13,7 @@ import pytest
 from respkv.config import ConfigError, load
 from respkv.server import preflight
 from tests.support.cluster import ROOT, free_ports
-from tests.support.running import HOST
+from tests.support.wire import HOST
 
 
 def startup_error(flags: dict[str, str]) -> str:
@@ -87,6 +87,7 @@ def test_an_invalid_setting_prints_one_line_and_exits_with_status_2(tmp_path: Pa
     assert done.stderr == "respkv: rename-command: no such command: NOSUCH\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -18,43 +17,33 @@ from respkv.cli.supervisor import node_environment
 from respkv.config import ConfigError
 from respkv.fileio.disk import Disk
 from respkv.system.threads import THREADS, check_threads
-from tests.support.cluster import ROOT, free_ports, wait_until
-from tests.support.running import Wire
+from tests.support.cluster import ROOT, free_ports, running_cluster
+from tests.support.wire import Wire
+
+pytestmark = pytest.mark.slow
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if key != "PYTHONUNBUFFERED"} | {"PYTHONPATH": str(ROOT)}
 ALL_CLOSED = "<&- >&- 2>&-"
 
 
 def in_shell(redirections: str, *command: str, before: str = "") -> list[str]:
-    return ["sh", "-c", f'{before} exec "$@" {redirections}', "sh", sys.executable, *command]
+    return ["sh", "-c", f'{before} exec "$@" {redirections}', "sh", *command]
 
 
 @contextmanager
-def node(directory: Path, *options: str, redirections: str = "", before: str = "") -> Iterator[tuple[int, int]]:
+def node(directory: Path, redirections: str = "", before: str = "", **options: str) -> Iterator[tuple[int, int]]:
     """Runs a node, yields its pid and port, and asserts that it shuts down cleanly."""
-    port = free_ports(1)
-    data = str(directory / "data")
-    command = ("-m", "respkv", "server", "--dir", data, "--port", str(port), *options)
-    process = subprocess.Popen(in_shell(redirections, *command, before=before), env=ENVIRONMENT)
-
-    def is_upgraded() -> bool:
-        assert process.poll() is None, "the node exited during startup"
-        with Wire(port) as wire:  # until then, the node still replaces files
-            return b"cluster_version:2" in wire.raw("INFO membership")
-
-    try:
-        wait_until(is_upgraded)
-        yield process.pid, port
-    finally:
-        process.send_signal(signal.SIGTERM)
-        status = process.wait(60)
-    assert status == 0
+    with running_cluster(directory, nodes=1, shards=1, start=False, **options) as cluster:
+        cluster["n1"].prefix = in_shell(redirections, before=before)
+        cluster.start()
+        yield cluster["n1"].pid, cluster["n1"].port
+        cluster.stop()
 
 
 @pytest.mark.parametrize("redirections", ["<&-", "2>&-", ALL_CLOSED])
 def test_a_node_runs_without_standard_streams(tmp_path: Path, redirections: str) -> None:
-    log = [] if redirections == "2>&-" else ["--log-file", str(tmp_path / "log")]
-    with node(tmp_path, *log, redirections=redirections) as (pid, port):
+    log = {} if redirections == "2>&-" else {"LOG_FILE": str(tmp_path / "log")}
+    with node(tmp_path / "data", redirections, **log) as (pid, port):
         with Wire(port) as wire:
             assert wire("SET key value") == b"OK"
         for number, closed in enumerate(("<&-", " >&-", "2>&-")):
@@ -72,7 +61,7 @@ def test_a_node_runs_without_standard_streams(tmp_path: Path, redirections: str)
     ],
 )
 def test_the_exit_status_is_correct_when_stdout_is_closed_or_full(redirections: str, status: int, output: str) -> None:
-    command = in_shell(redirections, "-m", "respkv", "keyslot", "key")
+    command = in_shell(redirections, sys.executable, "-m", "respkv", "keyslot", "key")
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (status, output)
 
@@ -124,7 +113,7 @@ def test_files_follow_the_umask_but_are_never_world_writable(
     there.mkdir()
     there.chmod(0o777)
     file = there / "log"
-    with node(there / "new", "--log-file", str(file), before=f"umask {umask};"):
+    with node(tmp_path / "config", before=f"umask {umask};", DIR=str(there / "new" / "data"), LOG_FILE=str(file)):
         found = [path for path in there.rglob("*") if not path.is_socket()]
         assert {path.stat().st_mode & 0o777 for path in found if path.is_dir()} == {directories}
         assert not [path for path in found if path.stat().st_mode & 0o002]
@@ -134,7 +123,7 @@ def test_files_follow_the_umask_but_are_never_world_writable(
 
 
 def test_exceeding_the_file_size_limit_names_the_limit_and_the_file(tmp_path: Path) -> None:
-    server = ("-m", "respkv", "server", "--dir", str(tmp_path / "data"), "--port", str(free_ports(1)))
+    server = (sys.executable, "-m", "respkv", "server", "--dir", str(tmp_path / "data"), "--port", str(free_ports(1)))
     command = in_shell("", *server, "--log-format", "json", before="ulimit -f 1000;")
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
     assert done.returncode == 1

@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from respkv.admin.client import Address, Client, ClientError, parse_info
+from respkv.admin.client import Client, ClientError, parse_info
 from respkv.cli.process import running_pid
 from respkv.system import platform
 from tests.support.cluster import (
-    REPLY_S,
     ROOT,
-    SMALL_FILES,
-    STABLE_LEADERS,
     START_S,
     STOP_S,
     environment,
@@ -29,39 +24,9 @@ from tests.support.cluster import (
     wait_until,
 )
 from tests.support.recovery import KEYS, write_keys
+from tests.support.supervisor import SUPERVISOR, Start, connect, start  # noqa: F401 - `start` is a fixture
 
-PASSWORD = "secret"
-OPTIONS = SMALL_FILES | STABLE_LEADERS | {"REQUIREPASS": PASSWORD, "CLUSTER_SECRET": "cluster", "MAXMEMORY": "1gb"}
-CONSTANTS = json.dumps({"respkv.cli.supervisor.STOP_S": STOP_S - 5})  # so that it does not kill a stalled node
-SUPERVISOR = [sys.executable, "-m", "tests.support.with_constants", CONSTANTS, "cluster"]
-Start = Callable[..., subprocess.Popen[bytes]]
-
-
-@pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Runs `respkv cluster DIR FLAGS` and waits until it is ready. Its output is in DIR.out."""
-    supervisors = []
-
-    def run(directory: Path, *flags: str) -> subprocess.Popen[bytes]:
-        output = directory.with_suffix(".out")
-        with output.open("w") as out:
-            command = [*SUPERVISOR, str(directory), *flags]
-            process = subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment(OPTIONS))
-        supervisors.append(process)
-        wait_until(lambda: "Ctrl-C stops" in output.read_text() or process.poll() is not None, "it is ready")
-        assert process.poll() is None, output.read_text()
-        return process
-
-    yield run
-    for process in supervisors:
-        process.terminate()
-        process.wait(STOP_S)
-    for pid in filter(None, map(running_pid, tmp_path.glob("*/node-*"))):
-        os.kill(pid, signal.SIGKILL)
-
-
-def connect(port: int) -> Client:
-    return Client(Address("127.0.0.1", port, PASSWORD), REPLY_S)
+pytestmark = pytest.mark.slow
 
 
 def connect_to_both(stack: ExitStack, port: int) -> list[Client]:
@@ -79,7 +44,7 @@ def connect_to_both(stack: ExitStack, port: int) -> list[Client]:
     return list(clients.values())
 
 
-def test_the_data_of_a_single_node_is_refused_in_place_and_served_as_node_1(tmp_path: Path, start: Start) -> None:
+def test_the_data_of_a_single_node_is_refused_in_place_and_served_as_node_1(tmp_path: Path, start: Start) -> None:  # noqa: F811
     with running_cluster(tmp_path / "single", nodes=1, shards=3) as single:
         [node] = single.nodes
         write_keys(node, KEYS)
@@ -98,7 +63,7 @@ def test_the_data_of_a_single_node_is_refused_in_place_and_served_as_node_1(tmp_
         assert [client.call("DBSIZE") for client in connect_to_both(stack, port)] == [len(KEYS)] * 2
 
 
-def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start: Start) -> None:
+def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start: Start) -> None:  # noqa: F811
     port, data = free_ports(3), tmp_path / "data"
     flags = ("--processes", "2", "--shared-port", str(port), "--port", str(port + 1))
     first_supervisor = start(data, *flags)
@@ -146,7 +111,7 @@ def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start: S
     assert (done.returncode, done.stdout.count("is not restarted")) == (1, 2), done.stdout
 
 
-def test_a_machine_joins_and_serves_through_its_own_shared_port(tmp_path: Path, start: Start) -> None:
+def test_a_machine_joins_and_serves_through_its_own_shared_port(tmp_path: Path, start: Start) -> None:  # noqa: F811
     port = free_ports(5)
     start(tmp_path / "first", "--processes", "1", "--shared-port", str(port), "--port", str(port + 1))
     with connect(port) as client:

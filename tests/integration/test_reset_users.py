@@ -8,7 +8,10 @@ import pytest
 
 from respkv.cli import main
 from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv, stable_cluster
+from tests.support.running import respkv, stable_cluster
+from tests.support.wire import Wire
+
+pytestmark = pytest.mark.slow
 
 
 def accepts(port: int, login: str) -> bool:
@@ -61,10 +64,3 @@ def test_an_overridden_requirepass_is_reported_until_it_is_applied(
         assert wire("ACL SETUSER default resetpass >third") == wire([b"CONFIG", b"SET", b"requirepass", b""]) == b"OK"
         assert (accepts(port, "default other"), accepts(port, "third")) == (False, True)
         assert not warns(port, "third")
-
-
-def test_config_set_changes_the_password_of_a_configured_default_user(tmp_path: Path) -> None:
-    with respkv(tmp_path, "--user", "default on nopass ~* +@all -flushall") as port, Wire(port) as wire:
-        assert wire("CONFIG SET requirepass new") == b"OK"
-        assert (accepts(port, "default other"), accepts(port, "new")) == (False, True)
-        assert str(wire("FLUSHALL")).startswith("NOPERM")

@@ -16,7 +16,10 @@ from respkv.reply import RespError
 from respkv.scripting import Ended
 from respkv.scripting.bytecode import can_pass_many_arguments
 from respkv.scripting.engine import Engine
-from tests.support.running import Wire, stable_cluster
+from tests.support.running import stable_cluster
+from tests.support.wire import Wire
+
+pytestmark = pytest.mark.slow
 
 LIMIT_BYTES = 4 << 20
 NO_MEMORY = "ERR not enough memory"

@@ -15,7 +15,7 @@ import pytest
 
 from respkv.cli.process import running_pid
 from tests.support.cluster import ROOT, free_ports, wait_until
-from tests.support.running import Wire
+from tests.support.wire import Wire
 
 LIVED_THROUGH = ("HUP", "USR1", "USR2", "ALRM", "PIPE", "WINCH", "CHLD")
 
@@ -88,6 +88,7 @@ def test_a_node_survives_signals_that_do_not_ask_it_to_stop(start: Start, tmp_pa
     assert is_logged(tmp_path, "node_stopped")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_that_is_still_loading_exits_immediately_on_a_signal(number: int, start: Start, tmp_path: Path) -> None:
     process = start("-c", SLOW)
@@ -99,6 +100,7 @@ def test_a_node_that_is_still_loading_exits_immediately_on_a_signal(number: int,
     assert not is_logged(tmp_path, "Traceback")
 
 
+@pytest.mark.slow
 def test_a_second_ctrl_c_exits_without_waiting_for_clients(start: Start, tmp_path: Path) -> None:
     process = start("-c", BUSY)
     wait_until(lambda: is_logged(tmp_path, "node_started"))
@@ -118,6 +120,7 @@ def data(tmp_path: Path) -> Iterator[Path]:
         os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", ["its terminal is closed", "nobody reads what it says"])
 def test_cluster_nodes_shut_down_cleanly_after_the_terminal_or_stdout_is_closed(
     closed: str, data: Path, environ: dict[str, str], port: int

@@ -11,8 +11,11 @@ from typing import Any
 import pytest
 import redis
 
+from respkv.tunables import Tunables
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, TestCluster, wait_until
 from tests.support.running import stable_cluster
+
+pytestmark = pytest.mark.slow
 
 LOOP = "redis.call('SET', KEYS[1], 'script') while true do end"
 
@@ -20,7 +23,7 @@ LOOP = "redis.call('SET', KEYS[1], 'script') while true do end"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     with stable_cluster(
-        tmp_path_factory.mktemp("long"), nodes=3, shards=1, constants=SHORT_TRANSFER_BACKOFF
+        tmp_path_factory.mktemp("long"), nodes=3, shards=1, tunables=Tunables(**SHORT_TRANSFER_BACKOFF)
     ) as cluster:
         yield cluster
 

@@ -35,6 +35,8 @@ from tests.support.cluster import (
 )
 from tests.support.running import stable_cluster
 
+pytestmark = pytest.mark.slow
+
 USERS = "default off\nadmin on >secret ~* &* +@all"
 Tool = Callable[..., tuple[int, str]]
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster import TestCluster
-from tests.support.running import Wire, stable_cluster
+from tests.sim.cluster import Sim
+from tests.support.wire import Wire
 
-RENAMES = ['FLUSHALL ""', 'PUBLISH ""', "GET read", "DEL remove", "OBJECT inspect", "TIME clock"]
+RENAMES = ('FLUSHALL ""', 'PUBLISH ""', "GET read", "DEL remove", "OBJECT inspect", "TIME clock")
 LIBRARY = b"""#!lua name=lib
 redis.register_function{
     function_name = 'run', flags = {'no-writes'}, callback = function(_, args) return redis.call(unpack(args)) end}
@@ -25,19 +25,12 @@ CALLERS = {
 UNKNOWN = "ERR Unknown Redis command called from script"
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with stable_cluster(tmp_path_factory.mktemp("renamed"), shards=1, RENAME_COMMAND="\n".join(RENAMES)) as cluster:
-        cluster.nodes[0].client().function_load(LIBRARY)
-        yield cluster
-
-
-@pytest.fixture(params=["leader", "follower"])
-def wire(cluster: TestCluster, request: pytest.FixtureRequest) -> Iterator[Wire]:
-    node = cluster.leader(0) if request.param == "leader" else cluster.followers(0)[0]
-    with Wire(node.port) as wire:
-        wire("SET k v")
-        yield wire
+@pytest.fixture(params=["a", "b"], ids=["leader", "follower"])
+def wire(request: pytest.FixtureRequest) -> Iterator[Wire]:
+    with Sim(rename_command=RENAMES) as sim:
+        sim.client("a").function_load(LIBRARY)
+        sim.call("a", "SET k v")
+        yield sim.connect(request.param)
 
 
 @pytest.mark.parametrize("caller", CALLERS)

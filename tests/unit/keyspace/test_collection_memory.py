@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from respkv.admin.client import parse_info
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
@@ -20,9 +19,7 @@ from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.values import ChangeInFlight
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, divide_memory
 from respkv.storage.record import Record
-from tests.support.cluster import wait_until
 from tests.support.one_shard import OneShard
-from tests.support.running import Wire, respkv
 
 
 @pytest.fixture
@@ -241,23 +238,3 @@ def test_a_shard_may_use_the_cache_memory_that_others_leave_free(room: int, used
     shards = [OneOfSeveral(each * mib) for each in used]
     divide_memory(room * mib, shards)
     assert [pages.limited_to for pages in shards] == [each * mib for each in limits]
-
-
-def used(wire: Wire, what: str) -> int:
-    return int(parse_info(bytes(wire("INFO memory")).decode())[f"used_memory_{what}"])  # type: ignore[call-overload]
-
-
-def test_the_collection_cache_shrinks_to_make_room_for_keys(tmp_path: Path) -> None:
-    """The cache shrinks before any key is evicted or any write is rejected."""
-    with respkv(tmp_path) as port, Wire(port) as wire:
-        for number in range(200):
-            wire([b"HSET", b"h%d" % number, *[b"%d" % word for word in range(1000)]])
-        keys, collections = used(wire, "keys"), used(wire, "collections")
-        assert collections > 10 << 20 > 10 * keys
-        wire([b"CONFIG", b"SET", b"maxmemory", b"%d" % (keys + (5 << 20)), b"maxmemory-policy", b"allkeys-lru"])
-        wait_until(lambda: used(wire, "collections") <= 5 << 20)
-        assert wire("DBSIZE") == 200
-        assert wire("SET more 1") == b"OK"
-        wire("CONFIG SET maxmemory 0 collection-memory 0")
-        wait_until(lambda: used(wire, "collections") <= 4 * COLLECTIONS_BYTES_MIN)
-        assert wire("HGET h7 10") == b"11"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,11 +9,10 @@ import pytest
 
 from respkv.config.limits import Limit, OutputLimits, output_limits
 from respkv.net.schema import BadMessage
-from respkv.raft.group import Clock
 from respkv.server.events.outbox import Outbox
-from respkv.server.events.peer_messages import PUBLISH, RESPONSE, RESPONSE_TIMEOUT_S, PeerMessages, Publish, Response
-from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv
+from respkv.server.events.peer_messages import PUBLISH, RESPONSE, PeerMessages, Publish, Response
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import ManualTime, stopped_clock
 
 
 class Client:
@@ -35,8 +32,13 @@ class Client:
 
 
 @pytest.fixture
-def outbox() -> Outbox:
-    made = Outbox(wake=lambda: None)
+def time() -> ManualTime:
+    return ManualTime()
+
+
+@pytest.fixture
+def outbox(time: ManualTime) -> Outbox:
+    made = Outbox(lambda: None, time.clock)
     made.limit = Limit(hard_bytes=100, soft_bytes=50, soft_s=10)
     return made
 
@@ -61,38 +63,20 @@ def test_a_client_above_the_hard_limit_is_disconnected_immediately(outbox: Outbo
     assert outbox.closed == 1
 
 
-def test_a_client_above_the_soft_limit_is_disconnected_after_the_grace_period(
-    outbox: Outbox, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now = 1000.0
-    monkeypatch.setattr(Clock, "now", lambda: now)
+def test_a_client_above_the_soft_limit_is_disconnected_after_the_grace_period(outbox: Outbox, time: ManualTime) -> None:
     patient, slow = Client(), Client()
     for client in (patient, slow):
         client.output_bytes = 51
-        outbox.push(client, b"a")  # type: ignore[arg-type]
+        outbox.push(client, b"a")
     outbox.move_to_connections()
-    now += 9
+    time.advance(9)
     outbox.tick()
     patient.output_bytes = 50
     outbox.tick()
-    now += 2
+    time.advance(2)
     patient.output_bytes = 51
     outbox.tick()
     assert (patient.aborted, slow.aborted) == (False, True)
-
-
-def test_only_the_slow_subscriber_is_disconnected_and_logged(tmp_path: Path) -> None:
-    options = ("--client-output-buffer-limit", "pubsub 2mb 1mb 60")
-    with respkv(tmp_path, *options) as port, Wire(port) as slow, Wire(port) as good, Wire(port) as publisher:
-        slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
-        slow("SUBSCRIBE a")
-        good("SUBSCRIBE b")
-        message = b"x" * 100_000
-        wait_until(lambda: publisher([b"PUBLISH", b"a", message]) == 0)
-        (log,) = tmp_path.glob("*.log")
-        assert "slow_subscriber" in log.read_text()
-        assert publisher("PUBLISH b x") == 1
-        assert good.reply() == [b"message", b"b", b"x"]
 
 
 def test_output_limits_use_the_redis_syntax() -> None:
@@ -122,11 +106,9 @@ class Peers:
         return True
 
 
-def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 1000.0
-    monkeypatch.setattr(Clock, "now", lambda: now)
+def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(time: ManualTime) -> None:
     peers, answers = Peers(), []
-    peer_messages = PeerMessages(peers)  # type: ignore[arg-type]
+    peer_messages = PeerMessages(peers, time.clock, DEFAULT_TUNABLES)
     peer_messages.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
     request = peers.sent[0][1][2]
     assert peers.sent == [(name, (PUBLISH, 0, request, False, b"c", b"m")) for name in ("a", "b")]
@@ -138,7 +120,7 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeyp
     peer_messages.receive("b", [RESPONSE, 0, request, [1], []])  # too late
 
     peer_messages.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
-    now += RESPONSE_TIMEOUT_S
+    time.advance(DEFAULT_TUNABLES.peer_response_timeout_s)
     peer_messages.tick()
     assert answers[1:] == [[]]
 
@@ -154,4 +136,4 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeyp
 )
 def test_malformed_peer_messages_are_rejected(message: list[Any]) -> None:
     with pytest.raises(BadMessage):
-        PeerMessages(Peers()).receive("a", message)  # type: ignore[arg-type]
+        PeerMessages(Peers(), stopped_clock(), DEFAULT_TUNABLES).receive("a", message)

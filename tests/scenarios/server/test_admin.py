@@ -1,46 +1,24 @@
-"""Tests CONFIG, INFO, COMMAND, DEBUG and TIME on a running node."""
+"""Tests CONFIG, INFO, COMMAND, DEBUG and TIME."""
 
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator
 
-import hiredis
 import pytest
 
-from respkv.admin.client import parse_info, parse_shards
+from respkv.admin.client import parse_shards
 from respkv.commands.core.describe import children
 from respkv.commands.core.table import all_specs
-from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv
-
-
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node"), "--cluster-shards", "4") as port:
-        yield port
+from tests.sim.cluster import Sim
+from tests.support.replies import error, info, pairs
+from tests.support.wire import Wire
 
 
 @pytest.fixture
-def wire(port: int) -> Iterator[Wire]:
-    with Wire(port) as wire:
-        wire("FLUSHALL")
-        yield wire
-
-
-def error(reply: object) -> str:
-    assert isinstance(reply, hiredis.ReplyError), reply
-    return str(reply)
-
-
-def pairs(reply: object) -> dict[bytes, bytes]:
-    assert isinstance(reply, list)
-    return dict(zip(reply[::2], reply[1::2], strict=True))
-
-
-def info(wire: Wire, *sections: str) -> dict[str, str]:
-    return parse_info(bytes(wire(" ".join(["INFO", *sections]))).decode())  # type: ignore[call-overload]
+def sim() -> Iterator[Sim]:
+    with Sim(nodes=1, shards=4) as sim:
+        yield sim
 
 
 # --- CONFIG ---
@@ -48,23 +26,21 @@ def info(wire: Wire, *sections: str) -> dict[str, str]:
 
 def test_config_get_matches_case_insensitively_and_lists_each_option_once(wire: Wire) -> None:
     found = pairs(wire("CONFIG GET MAXC* maxclients cluster-timeout-* nothing save"))
-    assert found == {b"maxclients": b"10000", b"cluster-timeout-ms": b"20000", b"save": b""}
+    assert found == {b"maxclients": b"10000", b"cluster-timeout-ms": b"4000", b"save": b""}
     assert pairs(wire("CONFIG GET MaxClients")) == {b"MaxClients": b"10000"}
     assert len(pairs(wire("CONFIG GET *"))) > 20
 
 
-def test_config_set_is_immediate_and_atomic(wire: Wire, port: int) -> None:
+def test_config_set_is_immediate_and_atomic(wire: Wire, sim: Sim) -> None:
     assert wire("CONFIG SET timeout 100 CLUSTER-TIMEOUT-MS 3000") == b"OK"
     assert pairs(wire("CONFIG GET timeout cluster-timeout-ms")) == {b"timeout": b"100", b"cluster-timeout-ms": b"3000"}
     for rest in ("nonsense 1", "port 1", "maxclients none", "timeout 6"):
         assert error(wire(f"CONFIG SET timeout 5 {rest}")).startswith("ERR ")
         assert pairs(wire("CONFIG GET timeout")) == {b"timeout": b"100"}
-    wire("CONFIG SET timeout 0 cluster-timeout-ms 20000")
     before = info(wire, "clients")["connected_clients"]
     assert wire(f"CONFIG SET maxclients {before}") == b"OK"
-    with Wire(port) as other:
+    with sim.connect("a") as other:
         assert other.rest() == b"-ERR max number of clients reached\r\n"
-    assert wire("CONFIG SET maxclients 10000") == b"OK"
 
 
 def test_config_set_errors_name_the_option_and_the_cause(wire: Wire) -> None:
@@ -89,7 +65,7 @@ def test_config_resetstat_clears_the_counters(wire: Wire) -> None:
 
 def test_info_returns_the_requested_sections(wire: Wire) -> None:
     def titles(*sections: str) -> list[str]:
-        text = bytes(wire(" ".join(["INFO", *sections]))).decode()  # type: ignore[call-overload]
+        text = bytes(wire(" ".join(["INFO", *sections]))).decode()
         return [line[2:] for line in text.split("\r\n") if line.startswith("# ")]
 
     assert titles("raft") == ["Raft"]
@@ -110,13 +86,6 @@ def test_info_is_verbatim_text_with_a_blank_line_between_sections(wire: Wire) ->
     assert b"\r\n\r\n# Keyspace" in wire.raw("INFO cluster keyspace")
 
 
-def test_info_reports_the_mode_of_the_port(port: int) -> None:
-    for listener, enabled, mode in ((port, "0", "standalone"), (port + 1000, "1", "cluster")):
-        with Wire(listener) as wire:
-            found = info(wire)
-            assert (found["cluster_enabled"], found["redis_mode"], found["tcp_port"]) == (enabled, mode, str(listener))
-
-
 def test_info_raft_has_a_line_for_each_shard(wire: Wire) -> None:
     for i in range(50):
         wire(f"SET key:{i} value")
@@ -124,50 +93,21 @@ def test_info_raft_has_a_line_for_each_shard(wire: Wire) -> None:
     assert list(shards) == [0, 1, 2, 3]
     for fields in shards.values():
         assert list(fields)[:5] == ["role", "term", "leader", "commit", "applied"]
-        assert (fields["role"], fields["leader"]) == ("leader", "n1")
+        assert (fields["role"], fields["leader"]) == ("leader", "a")
         assert int(fields["applied"]) == int(fields["commit"]) <= int(fields["last"])
     assert sum(int(fields["keys"]) for fields in shards.values()) == 50
 
 
-def test_info_keyspace_counts_live_keys(wire: Wire) -> None:
+def test_info_keyspace_counts_live_keys(sim: Sim, wire: Wire) -> None:
     assert "db0" not in info(wire, "keyspace")
     wire("SET stays 1")
     wire("SET leaves 1 PX 100000000")
     wire("SET gone 1 PX 1")
-    time.sleep(0.01)
+    sim.run(0.01)
     keys, expires, ttl = info(wire, "keyspace")["db0"].split(",")
     assert keys == "keys=2"
     assert expires in ("expires=1", "expires=2")  # `gone` counts until it is removed
     assert 40_000_000 < int(ttl.removeprefix("avg_ttl=")) <= 100_000_000
-
-
-def test_info_commandstats_counts_calls_on_every_route(wire: Wire) -> None:
-    wire("CONFIG RESETSTAT")
-    for command in ("SET a 1", "SET a 2 EX 100", "GET a", "GET b", "get a", "STRLEN a", "CLIENT ID"):
-        wire(command)
-    found = info(wire, "commandstats")
-    for name, calls in (("strlen", 1), ("client|id", 1), ("set", 2), ("get", 3)):
-        pattern = rf"calls={calls},usec=[1-9]\d*,usec_per_call=[\d.]+,rejected_calls=0,failed_calls=0"
-        assert re.fullmatch(pattern, found[f"cmdstat_{name}"]), name
-    wire([b"EVAL", b"return redis.call('STRLEN', KEYS[1])", b"1", b"a"])
-    for _ in range(2):
-        assert info(wire, "commandstats")["cmdstat_strlen"].startswith("calls=2,")
-
-
-def test_info_commandstats_counts_and_times_pipelined_gets(wire: Wire) -> None:
-    wire("SET expires 1 EX 100")
-    wire("CONFIG RESETSTAT")
-    gets = [f"GET k{number}" for number in range(19)]
-    wire.send(*gets, "GET expires")  # a key with a TTL takes the slow path
-    assert [wire.reply() for _ in range(20)] == [None] * 19 + [b"1"]
-    time.sleep(0.05)  # waits until the next timing sample is due
-    for _ in range(3):
-        wire.send("SET {other}key 1", *gets)
-        assert [wire.reply() for _ in range(20)] == [b"OK"] + [None] * 19
-    found = info(wire, "commandstats")["cmdstat_get"]
-    assert re.match(r"calls=77,usec=[1-9]", found), found
-    stats = info(wire, "stats")
-    assert (stats["keyspace_hits"], stats["keyspace_misses"]) == ("1", "76")
 
 
 def test_info_commandstats_distinguishes_rejected_from_failed_calls(wire: Wire) -> None:
@@ -193,8 +133,6 @@ def test_info_latencystats_shows_the_configured_percentiles(wire: Wire) -> None:
     assert info(wire, "latencystats")["latency_percentiles_usec_get"].startswith("p0=")
     assert wire("CONFIG SET latency-tracking no") == b"OK"
     assert info(wire, "latencystats") == {}
-    wire("CONFIG SET latency-tracking yes")
-    assert wire([b"CONFIG", b"SET", b"latency-tracking-info-percentiles", b"50 99 99.9"]) == b"OK"
 
 
 def test_info_counts_keyspace_hits_and_misses_for_every_read_route(wire: Wire) -> None:
@@ -207,57 +145,19 @@ def test_info_counts_keyspace_hits_and_misses_for_every_read_route(wire: Wire) -
     assert (stats["keyspace_hits"], stats["keyspace_misses"]) == ("6", "3")
 
 
-def test_resetstat_clears_the_network_byte_counters(wire: Wire) -> None:
-    wire([b"SET", b"k", b"v" * 1_000_000])
-    wire("CONFIG RESETSTAT")
-    assert int(info(wire, "stats")["total_net_input_bytes"]) < 10_000
-
-
-def test_info_counts_client_network_bytes(wire: Wire, port: int) -> None:
-    def total() -> tuple[int, int]:
-        stats = info(wire, "stats")
-        return int(stats["total_net_input_bytes"]), int(stats["total_net_output_bytes"])
-
-    before = total()
-    with Wire(port) as other:
-        other([b"SET", b"k", b"v" * 50_000])
-        other("GET k")
-    wait_until(lambda: all(new - old > 50_000 for new, old in zip(total(), before, strict=True)))
-
-
-def test_info_counts_socket_reads_and_writes_separately_from_commands(wire: Wire) -> None:
-    def counted() -> tuple[int, ...]:
-        stats = info(wire, "stats")
-        return tuple(int(stats[f"total_{what}_processed"]) for what in ("reads", "writes", "commands"))
-
-    before = counted()
-    for _ in range(10):
-        wire("PING")
-    unpipelined = tuple(new - old for new, old in zip(counted(), before, strict=True))
-    assert unpipelined == (11, 11, 11)
-    before = counted()
-    wire.send(*["PING"] * 200)
-    for _ in range(200):
-        wire.reply()
-    reads, writes, commands = (new - old for new, old in zip(counted(), before, strict=True))
-    assert commands == 201
-    assert 2 <= reads < 100
-    assert 2 <= writes < 100
-
-
-def test_info_reports_stale_keys_and_active_expiry_statistics(wire: Wire) -> None:
+def test_info_reports_stale_keys_and_active_expiry_statistics(sim: Sim, wire: Wire) -> None:
     wire("DEBUG SET-ACTIVE-EXPIRE 0")
     for number in range(300):
         wire(f"SET {{t}}{number} v PX 1")
     for number in range(100):
         wire(f"SET {{t}}stays:{number} v EX 1000")
-    time.sleep(0.01)
+    sim.run(0.01)
     wire("CONFIG RESETSTAT")
     stats = info(wire, "stats")
     assert (stats["expired_stale_perc"], stats["expired_keys"]) == ("75.00", "0")
     assert stats["expired_time_cap_reached_count"] == "0"
     wire("DEBUG SET-ACTIVE-EXPIRE 1")
-    wait_until(lambda: info(wire, "stats")["expired_stale_perc"] == "0.00")
+    sim.run_until(lambda: info(wire, "stats")["expired_stale_perc"] == "0.00")
     stats = info(wire, "stats")
     assert (stats["expired_keys"], stats["expired_time_cap_reached_count"]) == ("300", "1")
     wire("CONFIG RESETSTAT")
@@ -272,27 +172,25 @@ def test_info_errorstats_counts_by_code(wire: Wire) -> None:
     assert info(wire, "stats")["total_error_replies"] == "3"
 
 
-def test_info_stats_reports_commands_per_second(wire: Wire) -> None:
+def test_info_stats_reports_commands_per_second(sim: Sim, wire: Wire) -> None:
     def busy() -> bool:
         for _ in range(20):
             wire("PING")
         return int(info(wire, "stats")["instantaneous_ops_per_sec"]) > 50
 
-    wait_until(busy)
+    sim.run_until(busy)
 
 
 # --- COMMAND ---
 
 
 def test_command_lists_the_whole_command_table(wire: Wire) -> None:
-    import respkv.server.commands  # noqa: F401  (fills the table of this process)
-
     names = sorted(spec.name.encode() for spec in all_specs())
     with_children = [each.name.encode() for spec in all_specs() for each in (spec, *children(spec))]
     every = wire("COMMAND")
     assert isinstance(every, list)
     assert sorted(entry[0] for entry in every) == names
-    assert sorted(wire("COMMAND LIST")) == sorted(with_children)  # type: ignore[call-overload]
+    assert sorted(wire("COMMAND LIST")) == sorted(with_children)
     assert wire("COMMAND COUNT") == len(names)
     assert sorted(pairs(wire("COMMAND DOCS"))) == names
     assert wire("COMMAND INFO") == every
@@ -344,7 +242,7 @@ def digest(wire: Wire, rest: str = "") -> int:
     return int(reply, 16)
 
 
-def test_debug_digest_covers_exactly_the_live_keys(wire: Wire) -> None:
+def test_debug_digest_covers_exactly_the_live_keys(sim: Sim, wire: Wire) -> None:
     assert digest(wire) == 0
     wire.raw([b"MSET", *(word for i in range(2000) for word in (b"key:%d" % i, b"%d" % i))])
     first = digest(wire)
@@ -358,7 +256,7 @@ def test_debug_digest_covers_exactly_the_live_keys(wire: Wire) -> None:
     wire("SET key:0 0")
     assert digest(wire) == first
     wire("SET leaves 1 PX 1")
-    time.sleep(0.01)
+    sim.run(0.01)
     assert digest(wire) == first
 
 
@@ -372,30 +270,30 @@ def test_debug_object_reports_encoding_and_serialized_length(wire: Wire) -> None
     assert error(wire("DEBUG OBJECT nothing")) == "ERR no such key"
     for value, encoding, length in (("12", "int", 2), ("word", "embstr", 5), ("x" * 45, "raw", 12)):
         wire(f"SET key {value}")
-        assert f"encoding:{encoding} serializedlength:{length} ".encode() in bytes(wire("DEBUG OBJECT key"))  # type: ignore[call-overload]
+        assert f"encoding:{encoding} serializedlength:{length} ".encode() in wire("DEBUG OBJECT key")
     wire("SADD set 1 2")
-    assert b"encoding:intset serializedlength:5 " in bytes(wire("DEBUG OBJECT set"))  # type: ignore[call-overload]
+    assert b"encoding:intset serializedlength:5 " in wire("DEBUG OBJECT set")
 
 
-def test_debug_object_sees_an_expired_key_until_it_is_removed(wire: Wire) -> None:
+def test_debug_object_sees_an_expired_key_until_it_is_removed(sim: Sim, wire: Wire) -> None:
     wire("DEBUG SET-ACTIVE-EXPIRE 0")
     wire("SET key 12 PX 1")
     wire("RPUSH list 1")
     wire("PEXPIRE list 1")
-    time.sleep(0.01)
+    sim.run(0.01)
     assert (wire("GET key"), wire("LLEN list")) == (None, 0)
-    assert b"encoding:int " in bytes(wire("DEBUG OBJECT key"))  # type: ignore[call-overload]
-    assert b"encoding:quicklist " in bytes(wire("DEBUG OBJECT list"))  # type: ignore[call-overload]
+    assert b"encoding:int " in wire("DEBUG OBJECT key")
+    assert b"encoding:quicklist " in wire("DEBUG OBJECT list")
     assert wire("EXISTS key list") == 0
     wire("DEBUG SET-ACTIVE-EXPIRE 1")
-    wait_until(lambda: str(wire("DEBUG OBJECT key")) == "ERR no such key")
+    sim.run_until(lambda: str(wire("DEBUG OBJECT key")) == "ERR no such key")
 
 
 def test_debug_digest_value_is_equal_for_copies(wire: Wire) -> None:
     wire("SADD {t}set 1 2")
     wire("SET {t}string word")
     wire("COPY {t}set {t}copy")
-    first, second, string, nothing = wire("DEBUG DIGEST-VALUE {t}set {t}copy {t}string {t}none")  # type: ignore[misc]
+    first, second, string, nothing = wire("DEBUG DIGEST-VALUE {t}set {t}copy {t}string {t}none")
     assert first == second
     assert nothing == b"0" * 40
     assert len({first, string, nothing}) == 3
@@ -409,9 +307,9 @@ def test_debug_quicklist_packed_threshold_validates_its_argument(wire: Wire) -> 
     assert error(wire("DEBUG QUICKLIST-PACKED-THRESHOLD word")) == refused
 
 
-def test_time_returns_the_current_time(wire: Wire) -> None:
-    seconds, microseconds = wire("TIME")  # type: ignore[misc]
-    assert abs(int(seconds) + int(microseconds) / 1e6 - time.time()) < 60
+def test_time_returns_the_current_time(sim: Sim, wire: Wire) -> None:
+    seconds, microseconds = wire("TIME")
+    assert abs(int(seconds) + int(microseconds) / 1e6 - sim["a"].wall_s()) < 0.01
     assert 0 <= int(microseconds) < 1_000_000
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 
 import pytest
 
-from tests.support.running import Wire, embedded_server
+from tests.sim.cluster import Sim
 
 TRANSACTIONS = [
     "MULTI | SET k 1 | incr k | GeT k | PING | OBJECT ENCODING k | BLPOP list 0 | GET k | EXEC | GET k",
@@ -18,15 +17,9 @@ TRANSACTIONS = [
 ]
 
 
-@pytest.fixture(scope="module")
-def port() -> Iterator[int]:
-    with embedded_server() as server:
-        yield server.port
-
-
-def converse(port: int, commands: list[str], *, is_pipelined: bool) -> tuple[list[str], list[bytes]]:
+def converse(sim: int, commands: list[str], *, is_pipelined: bool) -> tuple[list[str], list[bytes]]:
     """Returns the replies to `commands`, and the counters of INFO commandstats afterwards."""
-    with Wire(port) as wire:
+    with sim.connect("a") as wire:
         wire("FLUSHALL")
         wire("CONFIG RESETSTAT")
         if is_pipelined:
@@ -38,13 +31,13 @@ def converse(port: int, commands: list[str], *, is_pipelined: bool) -> tuple[lis
 
 
 @pytest.mark.parametrize("transaction", TRANSACTIONS, ids=range(len(TRANSACTIONS)))
-def test_pipelining_does_not_change_a_transaction(port: int, transaction: str) -> None:
+def test_pipelining_does_not_change_a_transaction(sim: Sim, transaction: str) -> None:
     commands = transaction.split(" | ")
-    assert converse(port, commands, is_pipelined=True) == converse(port, commands, is_pipelined=False)
+    assert converse(sim, commands, is_pipelined=True) == converse(sim, commands, is_pipelined=False)
 
 
-def test_a_command_that_is_rejected_when_queued_is_counted_and_aborts_the_transaction(port: int) -> None:
-    replies, stats = converse(port, TRANSACTIONS[2].split(" | "), is_pipelined=True)
+def test_a_command_that_is_rejected_when_queued_is_counted_and_aborts_the_transaction(sim: Sim) -> None:
+    replies, stats = converse(sim, TRANSACTIONS[2].split(" | "), is_pipelined=True)
     assert ["QUEUED" in reply for reply in replies[1:4]] == [True, False, True]
     assert replies[4].startswith("EXECABORT")
     assert b"cmdstat_set:calls=0,,,rejected_calls=1,failed_calls=0" in stats

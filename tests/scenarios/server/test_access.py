@@ -1,31 +1,19 @@
-"""Tests access control on a running node: authentication, ACL rules, protected mode and renamed commands."""
+"""Tests access control: authentication, ACL rules, protected mode and renamed commands."""
 
 from __future__ import annotations
 
-import os
-import socket
-import stat
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from respkv.config import ConfigError
-from respkv.server.auth.renaming import renamed
-from tests.support.cluster import wait_until
-from tests.support.running import HOST, Wire, respkv
-
-
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node")) as port:
-        yield port
+from respkv.config import load
+from tests.sim.cluster import Sim
+from tests.support.wire import Wire
 
 
 @pytest.fixture
-def admin(port: int) -> Iterator[Wire]:
-    with Wire(port) as wire:
-        yield wire
+def admin(sim: Sim) -> Wire:
+    return sim.connect("a")
 
 
 def log_of(admin: Wire) -> list[dict[str, object]]:
@@ -47,10 +35,10 @@ def test_acl_finds_the_keys_of_migrate_after_its_options(admin: Wire) -> None:
         assert (admin([*migrate, *words]) == b"OK") == may, words
 
 
-def test_denied_commands_are_rejected_and_recorded_in_the_acl_log(port: int, admin: Wire) -> None:
+def test_denied_commands_are_rejected_and_recorded_in_the_acl_log(sim: Sim, admin: Wire) -> None:
     admin("ACL LOG RESET")
     admin("ACL SETUSER alice reset on >pw ~mine:* %R~shared:* +@all -flushall -config|set")
-    with Wire(port) as alice:
+    with sim.connect("a") as alice:
         assert alice("AUTH alice pw") == b"OK"
         assert alice("ACL WHOAMI") == b"alice"
         assert alice("SET mine:1 v") == b"OK"
@@ -73,13 +61,13 @@ def test_denied_commands_are_rejected_and_recorded_in_the_acl_log(port: int, adm
     assert (b"command", b"toplevel", b"flushall", b"alice", 1) in found
     assert (b"command", b"toplevel", b"config|set", b"alice", 1) in found
     newest = log_of(admin)[0]
-    assert b"cmd=get" in bytes(newest["client-info"])  # type: ignore[call-overload]
-    assert b"user=alice" in bytes(newest["client-info"])  # type: ignore[call-overload]
+    assert b"cmd=get" in bytes(newest["client-info"])
+    assert b"user=alice" in bytes(newest["client-info"])
 
 
-def test_acl_changes_apply_immediately_to_connected_clients(port: int, admin: Wire) -> None:
+def test_acl_changes_apply_immediately_to_connected_clients(sim: Sim, admin: Wire) -> None:
     admin("ACL SETUSER bob reset on nopass ~* +@all")
-    with Wire(port) as bob:
+    with sim.connect("a") as bob:
         assert bob("AUTH bob whatever") == b"OK"
         assert bob("SET k v") == b"OK"
         admin("ACL SETUSER bob resetkeys")
@@ -91,16 +79,16 @@ def test_acl_changes_apply_immediately_to_connected_clients(port: int, admin: Wi
         assert bob.rest() == b""
 
 
-def test_a_user_that_deletes_itself_gets_the_reply_before_the_disconnect(port: int, admin: Wire) -> None:
+def test_a_user_that_deletes_itself_gets_the_reply_before_the_disconnect(sim: Sim, admin: Wire) -> None:
     admin("ACL SETUSER carol reset on nopass +acl")
-    with Wire(port) as carol:
+    with sim.connect("a") as carol:
         carol("AUTH carol x")
         carol.send("ACL DELUSER carol", "PING")
         assert carol.rest() == b":1\r\n"
 
 
-def test_commands_pipelined_after_an_acl_change_see_it(port: int) -> None:
-    with Wire(port) as wire:
+def test_commands_pipelined_after_an_acl_change_see_it(sim: Sim) -> None:
+    with sim.connect("a") as wire:
         wire.send("ACL SETUSER dave on >pw +acl|whoami", "AUTH dave pw", "ACL WHOAMI", "ACL LIST")
         assert [wire.rest_of_line() for _ in range(4)] == [b"+OK\r\n", b"+OK\r\n", b"$4\r\n", b"dave\r\n"]
         assert wire.rest_of_line() == b"-NOPERM this user has no permissions to run the 'acl|list' command\r\n"
@@ -114,9 +102,9 @@ def test_an_invalid_acl_rule_changes_nothing(admin: Wire) -> None:
     assert admin("ACL LIST") == before
 
 
-def test_clients_are_listed_and_killed_by_user(port: int, admin: Wire) -> None:
+def test_clients_are_listed_and_killed_by_user(sim: Sim, admin: Wire) -> None:
     admin("ACL SETUSER frank reset on nopass +@all")
-    with Wire(port) as frank, Wire(port) as other:
+    with sim.connect("a") as frank, sim.connect("a") as other:
         frank("AUTH frank x")
         listed = admin("CLIENT LIST")
         assert isinstance(listed, bytes)
@@ -127,47 +115,43 @@ def test_clients_are_listed_and_killed_by_user(port: int, admin: Wire) -> None:
     assert str(admin("CLIENT KILL USER ghost")) == "ERR No such user 'ghost'"
 
 
-def test_disabling_the_default_user_requires_authentication(port: int, admin: Wire) -> None:
+def test_disabling_the_default_user_requires_authentication(sim: Sim, admin: Wire) -> None:
     admin("ACL SETUSER grace reset on >pw +@all ~*")
-    with Wire(port) as grace, Wire(port) as stays:
+    with sim.connect("a") as grace, sim.connect("a") as stays:
         grace("AUTH grace pw")
-        try:
-            assert grace("ACL SETUSER default off") == b"OK"
-            with Wire(port) as new:
-                assert str(new("PING")) == "NOAUTH Authentication required."
-                assert str(new("GET k")) == "NOAUTH Authentication required."
-                assert str(new("HELLO 3")).startswith("NOAUTH HELLO must be called")
-                reply = new("HELLO 3 AUTH grace pw")
-                assert isinstance(reply, (dict, list))
-                assert new("PING") == b"PONG"
-            assert stays("PING") == b"PONG"  # as in Redis, an authenticated client stays authenticated
-            with Wire(port) as waits:
-                assert str(waits("PING")) == "NOAUTH Authentication required."
-                grace("ACL SETUSER default on")
-                assert waits("PING") == b"PONG"
-        finally:
+        assert grace("ACL SETUSER default off") == b"OK"
+        with sim.connect("a") as new:
+            assert str(new("PING")) == "NOAUTH Authentication required."
+            assert str(new("GET k")) == "NOAUTH Authentication required."
+            assert str(new("HELLO 3")).startswith("NOAUTH HELLO must be called")
+            reply = new("HELLO 3 AUTH grace pw")
+            assert isinstance(reply, (dict, list))
+            assert new("PING") == b"PONG"
+        assert stays("PING") == b"PONG"  # as in Redis, an authenticated client stays authenticated
+        with sim.connect("a") as waits:
+            assert str(waits("PING")) == "NOAUTH Authentication required."
             grace("ACL SETUSER default on")
+            assert waits("PING") == b"PONG"
 
 
-def test_failed_logins_are_recorded_in_the_acl_log(port: int, admin: Wire) -> None:
+def test_failed_logins_are_recorded_in_the_acl_log(sim: Sim, admin: Wire) -> None:
     admin("ACL LOG RESET")
-    with Wire(port) as unauthenticated:
+    with sim.connect("a") as unauthenticated:
         for command in ("AUTH heidi x", "AUTH heidi y", "HELLO 3 AUTH heidi z"):
             reply = str(unauthenticated(command))
             assert reply == "WRONGPASS invalid username-password pair or user is disabled."
     found = [(e["reason"], e["object"], e["username"], e["count"]) for e in log_of(admin)]
     assert found == [(b"auth", b"HELLO", b"heidi", 1), (b"auth", b"AUTH", b"heidi", 2)]
     admin("CONFIG SET acllog-max-len 1")
-    with Wire(port) as unauthenticated:
+    with sim.connect("a") as unauthenticated:
         unauthenticated("AUTH ivan x")
     assert [entry["username"] for entry in log_of(admin)] == [b"ivan"]
-    admin("CONFIG SET acllog-max-len 128")
 
 
-def test_acl_checks_a_transaction_at_queue_time_and_at_exec(port: int, admin: Wire) -> None:
+def test_acl_checks_a_transaction_at_queue_time_and_at_exec(sim: Sim, admin: Wire) -> None:
     admin("ACL LOG RESET")
     admin("ACL SETUSER judy reset on nopass ~{mine}:* +multi +exec +incr +get +set +ping +acl|setuser")
-    with Wire(port) as judy:
+    with sim.connect("a") as judy:
         judy("AUTH judy x")
         judy("MULTI")
         assert judy("SET {mine}:1 1") == b"QUEUED"
@@ -178,7 +162,7 @@ def test_acl_checks_a_transaction_at_queue_time_and_at_exec(port: int, admin: Wi
         assert judy("SET {mine}:3 3") == b"QUEUED"
         assert judy("PING") == b"QUEUED"
         admin("ACL SETUSER judy -incr -ping")
-        refused, done, also = judy("EXEC")  # type: ignore[misc]
+        refused, done, also = judy("EXEC")
         assert (
             str(refused)
             == str(also)
@@ -200,19 +184,17 @@ def test_acl_checks_a_transaction_at_queue_time_and_at_exec(port: int, admin: Wi
     assert found >= {(b"multi", b"command", b"del"), (b"multi", b"command", b"incr"), (b"toplevel", b"command", b"get")}
 
 
-def test_requirepass_sets_the_password_of_the_default_user(port: int, admin: Wire) -> None:
-    try:
-        assert admin("CONFIG SET requirepass first") == b"OK"
-        with Wire(port) as new:
-            assert str(new("PING")).startswith("NOAUTH")
-            assert new("AUTH first") == b"OK"
-            assert new("AUTH default first") == b"OK"
-        admin([b"CONFIG", b"SET", b"requirepass", b"with\0nul"])
-        with Wire(port) as new:
-            assert new([b"AUTH", b"with\0nul"]) == b"OK"
-    finally:
-        admin([b"CONFIG", b"SET", b"requirepass", b""])
-    with Wire(port) as new:
+def test_requirepass_sets_the_password_of_the_default_user(sim: Sim, admin: Wire) -> None:
+    assert admin("CONFIG SET requirepass first") == b"OK"
+    with sim.connect("a") as new:
+        assert str(new("PING")).startswith("NOAUTH")
+        assert new("AUTH first") == b"OK"
+        assert new("AUTH default first") == b"OK"
+    admin([b"CONFIG", b"SET", b"requirepass", b"with\0nul"])
+    with sim.connect("a") as new:
+        assert new([b"AUTH", b"with\0nul"]) == b"OK"
+    admin([b"CONFIG", b"SET", b"requirepass", b""])
+    with sim.connect("a") as new:
         assert new("PING") == b"PONG"
         assert str(new("AUTH x")).startswith("ERR AUTH <password> called without any password")
 
@@ -220,14 +202,13 @@ def test_requirepass_sets_the_password_of_the_default_user(port: int, admin: Wir
 def test_users_survive_a_restart_and_an_acl_file_is_loaded_and_saved(tmp_path: Path) -> None:
     file = tmp_path / "users.acl"
     file.write_text("user default on nopass ~* &* +@all\nuser alice on >pw +@read ~a*\n")
-    options = ["--aclfile", str(file)]
-    with respkv(tmp_path, *options) as port, Wire(port) as wire:
+    with Sim(nodes=1, aclfile=file) as sim, sim.connect("a") as wire:
         assert wire("ACL USERS") == [b"alice", b"default"]
         assert wire("ACL SETUSER bob on nopass") == b"OK"
         assert wire("ACL SAVE") == b"OK"
         assert b"user bob on nopass resetchannels -@all\n" in file.read_bytes()
         file.write_bytes(file.read_bytes().replace(b"user bob", b"user carol"))
-        with Wire(port) as alice:
+        with sim.connect("a") as alice:
             alice("AUTH alice pw")
             assert wire("ACL LOAD") == b"OK"
             assert alice.rest() == b""  # as in Redis
@@ -238,8 +219,10 @@ def test_users_survive_a_restart_and_an_acl_file_is_loaded_and_saved(tmp_path: P
         assert f"{file}:5 should start with user keyword followed by the username." in refusal
         assert refusal.endswith("no change to the previously active ACL rules was performed")
         assert wire("ACL USERS") == [b"alice", b"carol", b"default"]
-    file.write_text("user default on nopass ~* &* +@all\n")
-    with respkv(tmp_path, *options) as port, Wire(port) as wire:  # the stored users take precedence over the file
+        file.write_text("user default on nopass ~* &* +@all\n")
+        sim.restart("a")
+        sim.settle()
+        wire = sim.connect("a")  # the stored users take precedence over the file
         assert wire("ACL USERS") == [b"alice", b"carol", b"default"]
         assert wire("ACL LOAD") == b"OK"
         assert wire("ACL USERS") == [b"default"]
@@ -248,38 +231,20 @@ def test_users_survive_a_restart_and_an_acl_file_is_loaded_and_saved(tmp_path: P
 def test_users_can_be_defined_in_the_config_file(tmp_path: Path) -> None:
     config = tmp_path / "respkv.toml"
     config.write_text('user = ["alice on >pw +ping", "default on nopass ~* &* +@all -flushall"]\n')
-    with respkv(tmp_path, "--config", str(config)) as port, Wire(port) as wire:
+    with Sim(nodes=1, user=load(config, {}).user) as sim, sim.connect("a") as wire:
         assert str(wire("FLUSHALL")).startswith("NOPERM")
         assert wire("AUTH alice pw") == b"OK"
 
 
-def outside_address() -> str | None:
-    """Returns a non-loopback address of this machine, or None."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("192.0.2.1", 9))
-        except OSError:
-            return None
-        found = str(probe.getsockname()[0])
-    return None if found.startswith("127.") else found
-
-
-@pytest.mark.skipif(outside_address() is None, reason="this machine has loopback addresses only")
-def test_protected_mode_rejects_remote_clients_until_a_password_is_set(tmp_path: Path) -> None:
-    address = outside_address()
-    assert address is not None
-    with respkv(tmp_path, "--bind", f"{HOST} {address}") as port, Wire(port) as local:
+def test_protected_mode_rejects_remote_clients_until_a_password_is_set() -> None:
+    with Sim(nodes=1, bind="0.0.0.0") as sim, sim.connect("a") as local:
 
         def unauthenticated_reply() -> bytes:
-            with socket.create_connection((address, port), 10) as unauthenticated:
-                unauthenticated.sendall(b"PING\r\n")
-                return unauthenticated.recv(4096)
+            remote = sim.socket("a")
+            remote._transport._addresses["peername"] = ("192.0.2.1", 1)
+            remote.sendall(b"PING\r\n")
+            return remote.recv(4096)
 
-        def is_open() -> bool:
-            with socket.socket() as probe:
-                return probe.connect_ex((address, port)) == 0
-
-        wait_until(is_open)  # the listeners open one at a time
         assert unauthenticated_reply().startswith(
             b"-DENIED Redis is running in protected mode because protected mode is"
         )
@@ -287,25 +252,6 @@ def test_protected_mode_rejects_remote_clients_until_a_password_is_set(tmp_path:
         assert unauthenticated_reply() == b"+PONG\r\n"
         assert local("CONFIG SET protected-mode yes requirepass pw") == b"OK"
         assert unauthenticated_reply() == b"-NOAUTH Authentication required.\r\n"
-
-
-def test_a_unix_socket_serves_clients_and_is_removed_on_shutdown(tmp_path: Path) -> None:
-    path = tmp_path / "respkv.sock"
-    with respkv(tmp_path, "--unixsocket", str(path), "--unixsocketperm", "700") as port:
-        wait_until(path.exists)
-        assert stat.S_IMODE(path.stat().st_mode) == 0o700
-        with socket.socket(socket.AF_UNIX) as client, Wire(port) as wire:
-            client.settimeout(10)
-            client.connect(str(path))
-            client.sendall(b"SET by socket\r\nCLIENT INFO\r\n")
-            received = b""
-            while b"lib-ver=" not in received:
-                received += client.recv(4096)
-            assert received.startswith(b"+OK\r\n")
-            assert b" addr=%b:0 laddr=%b:0 " % (os.fsencode(path), os.fsencode(path)) in received
-            assert b" flags=U " in received
-            assert wire("GET by") == b"socket"
-    wait_until(lambda: not path.exists())
 
 
 def assert_command_info_matches_redis(wire: Wire) -> None:
@@ -331,30 +277,14 @@ def assert_command_info_matches_redis(wire: Wire) -> None:
     assert str(wire("ACL DRYRUN default get k")) == "ERR Command 'get' not found"
 
 
-@pytest.mark.parametrize("nothing", ['""', "''", "\u201c\u201d", "\u2018\u2019"])
-def test_renaming_to_empty_quotes_disables_a_command(nothing: str) -> None:
-    assert renamed([f"FLUSHALL {nothing}"]) == {b"flushall": b""}
-
-
-def test_disabling_a_command_removes_its_earlier_new_name() -> None:
-    assert renamed(["CONFIG c", 'CONFIG ""']) == {b"config": b""}
-
-
-def test_quotes_around_a_new_command_name_are_stripped() -> None:
-    assert renamed(["GET 'read'"]) == {b"get": b"", b"read": b"GET"}
-    for name in ('"read', "\u201eread\u201c", "\u00ab\u00bb"):
-        with pytest.raises(ConfigError, match="must be a command and its new name"):
-            renamed([f"GET {name}"])
-
-
 def test_commands_can_be_renamed_or_disabled(tmp_path: Path) -> None:
     config = tmp_path / "respkv.toml"
     config.write_text('rename-command = ["FLUSHALL \\"\\"", "config admin-config", "GET read", "ping ping"]\n')
-    with respkv(tmp_path, "--config", str(config)) as port, Wire(port) as wire:
+    with Sim(nodes=1, rename_command=load(config, {}).rename_command) as sim, sim.connect("a") as wire:
         wire("SET k v")
         assert str(wire("FLUSHALL")).startswith("ERR unknown command 'FLUSHALL'")
         assert str(wire("CONFIG GET port")).startswith("ERR unknown command 'CONFIG'")
-        assert wire("Admin-Config GET port") == [b"port", b"%d" % port]
+        assert wire("Admin-Config GET port") == [b"port", b"%d" % sim["a"].config().port]
         assert str(wire("GET k")).startswith("ERR unknown command 'GET'")
         assert wire("read k") == b"v"
         assert wire("PING") == b"PONG"
@@ -363,3 +293,29 @@ def test_commands_can_be_renamed_or_disabled(tmp_path: Path) -> None:
         wire("AUTH alice x")
         assert wire("READ k") == b"v"
         assert str(wire("SET k w")).startswith("NOPERM")
+
+
+def test_renamed_commands_show_neither_passwords_nor_new_names() -> None:
+    renames = tuple(f"{name} hidden-{name}" for name in ("config", "acl", "auth", "hello", "migrate"))
+    with Sim(nodes=1, slowlog_slower_than_us=0, rename_command=renames) as sim:
+        wire, monitor = sim.connect("a"), sim.connect("a")
+        monitor("MONITOR")
+        for command in (
+            "config SET requirepass hunter2", "acl SETUSER al on >hunter2", "auth hunter2",
+            "hello 2 AUTH default hunter2", "migrate 127.0.0.1 1 k 0 1 AUTH hunter2",
+        ):  # fmt: skip
+            wire(f"hidden-{command}")
+        wire("ECHO end")
+        shown = repr(wire("SLOWLOG GET -1"))
+        assert "[b'config', b'SET', b'requirepass', b'(redacted)']" in shown
+        while "ECHO" not in (line := repr(monitor.reply())):
+            shown += line
+    assert "hunter2" not in shown
+    assert "hidden" not in shown
+
+
+def test_config_set_changes_the_password_of_a_configured_default_user() -> None:
+    with Sim(nodes=1, user=("default on nopass ~* +@all -flushall",)) as sim, sim.connect("a") as wire:
+        assert wire("CONFIG SET requirepass new") == b"OK"
+        assert tuple(sim.call("a", f"AUTH {login}") == b"OK" for login in ("default other", "new")) == (False, True)
+        assert str(wire("FLUSHALL")).startswith("NOPERM")

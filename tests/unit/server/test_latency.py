@@ -1,13 +1,10 @@
-"""Tests the latency monitor and per-command timing, in isolation and through LATENCY on a running node."""
+"""Tests the latency monitor and per-command timing."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
-
 import pytest
 
-import respkv.server.commands  # fills the table
+import respkv.server.commands  # noqa: F401 - fills the table
 from respkv.commands.core.table import COMMANDS
 from respkv.config import Config
 from respkv.server.metrics.histograms import LatencyHistogram
@@ -15,12 +12,11 @@ from respkv.server.metrics.latency import Event, LatencyMonitor, Sample, graph, 
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.shard.protocol.transaction import exec_args
-from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv
+from tests.support.clock import stopped_clock
 
 
 def test_the_monitor_records_only_when_enabled_and_at_or_above_the_threshold() -> None:
-    monitor = LatencyMonitor()
+    monitor = LatencyMonitor(stopped_clock())
     monitor.note("command", 5.0)
     assert monitor.events == {}
     monitor.threshold_ms = 100
@@ -41,7 +37,7 @@ def test_an_event_keeps_the_maximum_per_second_and_drops_the_oldest_samples() ->
 
 
 def test_reset_clears_the_named_events_or_all_events() -> None:
-    monitor = LatencyMonitor()
+    monitor = LatencyMonitor(stopped_clock())
     monitor.threshold_ms = 1
     for name in ("a", "b", "c"):
         monitor.note(name, 1.0)
@@ -51,7 +47,7 @@ def test_reset_clears_the_named_events_or_all_events() -> None:
 
 
 def test_a_recorded_event_explains_one_loop_stall() -> None:
-    monitor = LatencyMonitor()
+    monitor = LatencyMonitor(stopped_clock())
     monitor.threshold_ms = 1
     monitor.note("command", 0.4)
     assert monitor.explains(0.5)
@@ -60,10 +56,10 @@ def test_a_recorded_event_explains_one_loop_stall() -> None:
 
 def test_the_graph_matches_the_redis_format() -> None:
     event = Event()
-    now = int(time.time())
+    now = 1000
     for ago, millis in ((3, 100), (2, 300), (1, 200)):
         event.add(now - ago, millis)
-    lines = graph("command", event).splitlines()
+    lines = graph("command", event, now).splitlines()
     assert lines[0] == "command - high 300 ms, low 100 ms (all time high 300 ms)"
     assert lines[1] == "-" * 80
     assert lines[2:7] == [" # ", " |_", " ||", "_||", "   "]
@@ -71,7 +67,7 @@ def test_the_graph_matches_the_redis_format() -> None:
 
 
 def test_latency_doctor_reports_spikes_and_gives_advice() -> None:
-    monitor = LatencyMonitor()
+    monitor = LatencyMonitor(stopped_clock())
     assert "latency monitor is off" in report(monitor, 10_000)
     monitor.threshold_ms = 50
     assert "No latency spikes" in report(monitor, 10_000)
@@ -86,7 +82,7 @@ def test_latency_doctor_reports_spikes_and_gives_advice() -> None:
 
 
 def test_a_slow_transaction_is_recorded_as_a_command_event() -> None:
-    timekeeper = Timekeeper(Stats())
+    timekeeper = Timekeeper(Stats(stopped_clock()), stopped_clock())
     timekeeper.configure(Config(latency_monitor_threshold_ms=1))
     timekeeper.applied_slowly("n2", exec_args([], [[b"SET", b"k", b"v"]]), 1.0)
     assert list(timekeeper.latency.events) == ["command"]
@@ -112,78 +108,10 @@ def test_the_histogram_is_cumulative_in_powers_of_two() -> None:
 
 
 def test_batched_commands_share_the_execution_time_equally() -> None:
-    stats, get, incr = Stats(), COMMANDS[b"GET"], COMMANDS[b"INCR"]
+    stats, get, incr = Stats(stopped_clock()), COMMANDS[b"GET"], COMMANDS[b"INCR"]
     stats.batched |= {get: 2, incr: 1}
     stats.batched_s = 0.3
     called = stats.commands_called()
     assert {spec: (found.calls, found.times.count) for spec, found in called.items()} == {get: (2, 2), incr: (1, 1)}
     assert (called[get].seconds, called[incr].seconds) == pytest.approx((0.2, 0.1))
     assert stats.commands_called() == called
-
-
-# --- on a node ---
-
-
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node")) as port:
-        yield port
-
-
-@pytest.fixture
-def wire(port: int) -> Iterator[Wire]:
-    with Wire(port) as wire:
-        yield wire
-        wire("CONFIG SET latency-monitor-threshold 0")
-        wire("LATENCY RESET")
-
-
-def events(wire: Wire) -> dict[bytes, list[int]]:
-    reply = wire("LATENCY LATEST")
-    assert isinstance(reply, list)
-    return {name: figures for name, *figures in reply}
-
-
-def test_a_slow_command_is_not_also_reported_as_a_loop_stall(wire: Wire) -> None:
-    wire("CONFIG SET latency-monitor-threshold 2000")
-    wire("DEBUG SLEEP 2.1")
-    wait_until(lambda: b"command" in events(wire))
-    _, latest_ms, max_ms = events(wire)[b"command"]
-    assert 2100 <= latest_ms <= max_ms
-    history = wire("LATENCY HISTORY command")
-    assert isinstance(history, list)
-    assert history[0][1] == latest_ms
-    assert b"loop-stall" not in events(wire)
-    assert b"command - high" in bytes(wire("LATENCY GRAPH command"))  # type: ignore[call-overload]
-    assert b"command: 1 latency spikes" in bytes(wire("LATENCY DOCTOR"))  # type: ignore[call-overload]
-    assert wire("LATENCY RESET command") == 1
-    assert events(wire).get(b"command") is None
-
-
-def test_a_slow_fdatasync_is_recorded_as_an_event(wire: Wire) -> None:
-    wire("CONFIG SET latency-monitor-threshold 1")
-
-    def noted() -> bool:
-        wire([b"SET", b"k", b"x" * 500_000])
-        return b"aof-fsync-always" in events(wire)
-
-    wait_until(noted)
-
-
-def test_latency_histogram_counts_every_call(wire: Wire) -> None:
-    wire("CONFIG RESETSTAT")
-    for line in ("SET a 1", "SET a 2", "GET a", "CLIENT ID", "CLIENT GETNAME", "INCR a"):
-        wire(line)
-    wire("HELLO 3")
-
-    def histogram(names: str) -> dict[bytes, int]:
-        reply = wire("LATENCY HISTOGRAM " + names)
-        assert isinstance(reply, dict)
-        for found in reply.values():
-            assert list(found[b"histogram_usec"].values())[-1] == found[b"calls"]
-        return {name: found[b"calls"] for name, found in reply.items()}
-
-    assert histogram("set get nothing") == {b"set": 2, b"get": 1}
-    assert histogram("client") == {b"client|id": 1, b"client|getname": 1}
-    assert histogram("client|id") == {b"client|id": 1}
-    assert {b"set", b"get", b"incr", b"hello"} < histogram("").keys()

@@ -1,4 +1,4 @@
-"""Valkey's `db=` rule on a running node: no command, transaction or script reaches a forbidden database."""
+"""Valkey's `db=` rule: no command, transaction or script reaches a forbidden database."""
 
 from __future__ import annotations
 
@@ -6,21 +6,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv
+from tests.sim.cluster import Sim
+from tests.support.wire import Wire
 
 DENIED = "NOPERM No permissions to access database"
 
 
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node")) as port:
-        yield port
-
-
 @pytest.fixture
-def admin(port: int) -> Iterator[Wire]:
-    with Wire(port) as wire:
+def admin(sim: Sim) -> Iterator[Wire]:
+    with sim.connect("a") as wire:
         assert wire("FLUSHALL") == wire("SET secret 0") == b"OK"
         assert wire("ACL SETUSER tenant reset on >pw ~* &* +@all db=1,2") == b"OK"
         yield wire
@@ -28,9 +22,9 @@ def admin(port: int) -> Iterator[Wire]:
 
 
 @pytest.fixture
-def tenant(port: int, admin: Wire) -> Iterator[Wire]:
+def tenant(sim: Sim, admin: Wire) -> Iterator[Wire]:
     """A connection of a user who may use databases 1 and 2. It is still in database 0."""
-    with Wire(port) as wire:
+    with sim.connect("a") as wire:
         assert wire("AUTH tenant pw") == b"OK"
         yield wire
 
@@ -84,9 +78,9 @@ def test_each_selector_has_its_own_databases(tenant: Wire, admin: Wire) -> None:
     assert "can't run this command" in str(tenant("EVAL redis.call('select',0)redis.call('del','secret') 0"))
 
 
-def test_a_blocked_client_is_released_when_it_loses_its_database(tenant: Wire, admin: Wire) -> None:
+def test_a_blocked_client_is_released_when_it_loses_its_database(sim: Sim, tenant: Wire, admin: Wire) -> None:
     tenant("SELECT 1")
     tenant.send("BLPOP queue 0")
-    wait_until(lambda: b"blocked_clients:1" in admin("INFO clients"), "the client is blocked")
+    sim.run_until(lambda: b"blocked_clients:1" in admin("INFO clients"), "the client is blocked")
     admin("ACL SETUSER tenant resetdbs")
     assert tenant.rest_of_line() == f"-{DENIED}\r\n".encode()

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from respkv.admin.client import parse_info
 from respkv.keyspace.collections.orphans import PARTS_MAX, Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PARTS_BUCKET
-from tests.support.cluster import wait_until
 from tests.support.engines import compact
 from tests.support.one_shard import OneShard
-from tests.support.running import Wire, respkv
 
 
 @pytest.fixture
@@ -106,40 +102,3 @@ def test_an_interrupted_gc_is_completed_by_the_next_one(shard: OneShard) -> None
     assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names), steps=1) == PARTS_MAX
     assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names)) == everything - PARTS_MAX
     assert parts(shard) == 0
-
-
-def keys_bytes(wire: Wire) -> int:
-    """Returns the memory used by keys, including the parts of collections."""
-    return int(parse_info(bytes(wire("INFO memory")).decode())["used_memory_keys"])  # type: ignore[call-overload]
-
-
-def add_by_wire(wire: Wire, key: bytes, count: int) -> None:
-    for start in range(0, count, 10_000):
-        assert wire([b"SADD", key, *[b"%d" % number for number in range(start, start + 10_000)]]) == 10_000
-
-
-def test_a_node_collects_orphans_in_the_background_and_after_a_restart(tmp_path: Path) -> None:
-    with respkv(tmp_path) as port, Wire(port) as wire:
-        for key in (b"a", b"b"):
-            add_by_wire(wire, key, 200_000)
-        full = keys_bytes(wire)
-        wire.send("DEL a", "INFO memory")
-        assert wire.reply() == 1
-        after = parse_info(bytes(wire.reply()).decode())  # type: ignore[call-overload]
-        assert int(after["used_memory_keys"]) > 0.6 * full, "DEL must leave the parts to the background task"
-        wait_until(lambda: keys_bytes(wire) < 0.6 * full)
-        assert wire("DEL b") == 1
-    with respkv(tmp_path) as port, Wire(port) as wire:
-        wait_until(lambda: keys_bytes(wire) < 0.05 * full)
-
-
-def test_eviction_waits_for_gc_to_free_the_memory_of_evicted_keys(tmp_path: Path) -> None:
-    """Otherwise eviction would remove more keys than necessary."""
-    with respkv(tmp_path) as port, Wire(port) as wire:
-        for key in (b"a", b"b", b"c", b"d"):
-            add_by_wire(wire, key, 100_000)
-        full = keys_bytes(wire)
-        wire([b"CONFIG", b"SET", b"maxmemory-policy", b"allkeys-random", b"maxmemory", b"%d" % (0.95 * full)])
-        wait_until(lambda: keys_bytes(wire) < 0.8 * full)
-        time.sleep(0.5)
-        assert wire("DBSIZE") == 3

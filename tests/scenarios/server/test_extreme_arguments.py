@@ -11,8 +11,8 @@ import pytest
 import respkv.server.commands  # noqa: F401 - fills the table
 from respkv.commands.core.table import Spec
 from tests.fuzz import extremes
-from tests.support.cluster import NodeProcess
-from tests.support.running import Wire, stable_cluster
+from tests.sim.cluster import Sim
+from tests.support.wire import Wire
 
 # By design, these end or silence a connection, wait without a limit, or reconfigure the node.
 DISRUPTIVE = (
@@ -21,11 +21,10 @@ DISRUPTIVE = (
 )
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    options = {"APPENDFSYNC": "no", "ENABLE_DEBUG_COMMAND": "yes"}
-    with stable_cluster(tmp_path_factory.mktemp("extremes"), nodes=1, shards=2, **options) as cluster:
-        yield cluster.nodes[0]
+@pytest.fixture
+def sim() -> Iterator[Sim]:
+    with Sim(nodes=1, shards=2, appendfsync="no") as sim:
+        yield sim
 
 
 def calls(rng: Random, spec: Spec) -> Iterator[str | list[bytes]]:
@@ -42,34 +41,34 @@ def calls(rng: Random, spec: Spec) -> Iterator[str | list[bytes]]:
         yield "RESET"
 
 
-def replies(port: int, commands: list[str | list[bytes]]) -> bytes:
-    with Wire(port) as wire:
+def replies(wire: Wire, commands: list[str | list[bytes]]) -> bytes:
+    with wire:
         wire.send(*commands)
         return wire.raw("PING")
 
 
 @pytest.mark.parametrize("view", ["port", "cluster_port"])
-def test_no_command_fails_internally_or_closes_the_connection(node: NodeProcess, view: str) -> None:
+def test_no_command_fails_internally_or_closes_the_connection(sim: Sim, view: str) -> None:
     rng = Random(view)
     for spec in extremes.specs():
         # The cluster view executes data commands as the standalone view does.
         if spec.name not in DISRUPTIVE and (view == "port" or spec.kind != "data"):
-            found = replies(getattr(node, view), list(calls(rng, spec)))
-            assert b"internal error" not in found, f"{spec.name}: {node.log()[-3000:]}"
+            found = replies(sim.connect("a", cluster_view=view == "cluster_port"), list(calls(rng, spec)))
+            assert b"internal error" not in found, spec.name
             assert found.endswith(b"+PONG\r\n"), spec.name
-    assert "Traceback" not in node.log()
+    assert not [event for event in sim.world.logs if "exc_info" in event]
 
 
 @pytest.mark.parametrize(
     "command", [f"DEBUG POPULATE 1 key {extremes.INT_MAX}", "EVAL redis.log(1/0,1) 0", "EVAL redis.log(0/0,1) 0"]
 )
-def test_an_argument_without_a_declared_syntax_is_validated(node: NodeProcess, command: str) -> None:
-    with Wire(node.port) as wire:
+def test_an_argument_without_a_declared_syntax_is_validated(sim: Sim, command: str) -> None:
+    with sim.connect("a") as wire:
         assert re.match(r"ERR (a value may have at most|Invalid debug level)", str(wire(command)))
 
 
-def test_a_snapshot_has_no_data_at_a_huge_offset(node: NodeProcess) -> None:
-    with Wire(node.port) as wire:
+def test_a_snapshot_has_no_data_at_a_huge_offset(sim: Sim) -> None:
+    with sim.connect("a") as wire:
         wire.send(*extremes.SETUP)
         wire.raw("BACKUP BEGIN 0")
         assert wire(f"BACKUP READ 0 {extremes.INT_MAX}") == b""

@@ -1,45 +1,19 @@
-"""Tests maxmemory, disk headroom, client buffer limits, DEBUG permissions and CONFIG REWRITE on running nodes."""
+"""Tests maxmemory, disk headroom, client buffer limits, DEBUG permissions and CONFIG REWRITE."""
 
 from __future__ import annotations
 
-import shutil
-import socket
-import time
 import tomllib
-from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
-import hiredis
 import pytest
 
-from respkv.admin.client import parse_info
-from respkv.config import Config, ConfigError, load
+from respkv.config import Config, load
 from respkv.config.limits import Limit
-from respkv.config.rewrite import rewritten
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import STRING
-from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv, respkv_cluster
-
-
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node")) as port:
-        yield port
-
-
-@pytest.fixture
-def wire(port: int) -> Iterator[Wire]:
-    with Wire(port) as wire:
-        wire("FLUSHALL")
-        yield wire
-        wire("CONFIG SET maxmemory 0 maxmemory-policy noeviction maxmemory-clients 0")
-        wire([b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 0 0 0"])
-
-
-def info(wire: Wire, section: str) -> dict[str, str]:
-    return parse_info(bytes(wire(f"INFO {section}")).decode())  # type: ignore[call-overload]
+from tests.sim.cluster import Sim
+from tests.support.replies import error, info
+from tests.support.wire import Wire
 
 
 def fill(wire: Wire, count: int, first: int = 0, *options: bytes) -> list[object]:
@@ -63,34 +37,32 @@ OOM = "OOM command not allowed when used memory > 'maxmemory'."
 )
 @pytest.mark.parametrize("maxmemory", ["0", "1"])
 def test_a_filling_disk_rejects_deletes_last_also_in_transactions(
-    wire: Wire, tmp_path: Path, share: float, taken: list[str], refused: list[str], maxmemory: str
+    sim: Sim, wire: Wire, share: float, taken: list[str], refused: list[str], maxmemory: str
 ) -> None:
     fill(wire, 10)
-    usual = wire("CONFIG GET disk-headroom-bytes")[1]  # type: ignore[index]
+    disk = sim["a"].disk
+    usual_bytes = disk.reported_free_bytes
     wire(f"CONFIG SET maxmemory {maxmemory}")  # exceeding maxmemory must not bypass the disk check
-    wire(f"CONFIG SET disk-headroom-bytes {int(shutil.disk_usage(tmp_path).free / share)}")
-    try:
-        wait_until(lambda: str(wire("SET a 1")).startswith("MISCONF "))
-        for line in refused:
-            assert str(wire(line)).startswith("MISCONF "), line
-        for line in [line for line in refused if not line.startswith("ACL")]:
-            wire("MULTI")
-            assert wire("DBSIZE") == b"QUEUED"
-            wire(line)
-            assert str(wire("EXEC")).startswith("EXECABORT "), line
+    disk.reported_free_bytes = int(share * Config().disk_headroom_bytes)
+    sim.run_until(lambda: str(wire("SET a 1")).startswith("MISCONF "))
+    for line in refused:
+        assert str(wire(line)).startswith("MISCONF "), line
+    for line in [line for line in refused if not line.startswith("ACL")]:
         wire("MULTI")
-        assert wire("DEL key:9") == b"QUEUED" or share < 0.25
-        assert wire("EXEC") == [1] or share < 0.25
-        for line in taken:
-            assert "MISCONF" not in str(wire(line)), line
-    finally:
-        wire([b"CONFIG", b"SET", b"disk-headroom-bytes", usual])
-        wire("CONFIG SET maxmemory 0")
-        wait_until(lambda: wire("SET a 1") == b"OK")
-        wire("ACL DELUSER late")
+        assert wire("DBSIZE") == b"QUEUED"
+        wire(line)
+        assert str(wire("EXEC")).startswith("EXECABORT "), line
+    wire("MULTI")
+    assert wire("DEL key:9") == b"QUEUED" or share < 0.25
+    assert wire("EXEC") == [1] or share < 0.25
+    for line in taken:
+        assert "MISCONF" not in str(wire(line)), line
+    disk.reported_free_bytes = usual_bytes
+    wire("CONFIG SET maxmemory 0")
+    sim.run_until(lambda: wire("SET a 1") == b"OK")
 
 
-def test_noeviction_rejects_only_commands_that_may_use_more_memory(wire: Wire) -> None:
+def test_noeviction_rejects_only_commands_that_may_use_more_memory(sim: Sim, wire: Wire) -> None:
     fill(wire, 100)
     assert wire("CONFIG SET maxmemory 1000") == b"OK"
     for line in ("SET a 1", "INCR n", "APPEND key:1 x", "MSET a 1 b 2", "SETRANGE key:1 5 x"):
@@ -105,10 +77,10 @@ def test_noeviction_rejects_only_commands_that_may_use_more_memory(wire: Wire) -
     assert "calls=0," in stats
     assert "rejected_calls=1,failed_calls=0" in stats
     wire("FLUSHALL")
-    wait_until(lambda: wire("SET a 1") == b"OK")
+    sim.run_until(lambda: wire("SET a 1") == b"OK")
 
 
-def test_info_reports_the_time_spent_above_maxmemory(wire: Wire) -> None:
+def test_info_reports_the_time_spent_above_maxmemory(sim: Sim, wire: Wire) -> None:
     def exceeded_ms() -> tuple[int, int]:
         stats = info(wire, "stats")
         return int(stats["total_eviction_exceeded_time"]), int(stats["current_eviction_exceeded_time"])
@@ -117,7 +89,7 @@ def test_info_reports_the_time_spent_above_maxmemory(wire: Wire) -> None:
     fill(wire, 10)
     assert exceeded_ms() == (0, 0)
     wire("CONFIG SET maxmemory 1")
-    wait_until(lambda: exceeded_ms()[1] > 0)
+    sim.run_until(lambda: exceeded_ms()[1] > 0)
     wire("CONFIG SET maxmemory 0")
     total_ms, current_ms = exceeded_ms()
     assert total_ms > 0
@@ -134,13 +106,13 @@ def test_raising_maxmemory_allows_writes_again(wire: Wire) -> None:
     assert wire("SET a 1") == b"OK"
 
 
-def test_lru_eviction_gets_below_the_limit_and_keeps_recent_keys(wire: Wire) -> None:
+def test_lru_eviction_gets_below_the_limit_and_keeps_recent_keys(sim: Sim, wire: Wire) -> None:
     fill(wire, 400)
-    time.sleep(1.1)  # write times have a resolution of one second
+    sim.run(1.1)  # write times have a resolution of one second
     fill(wire, 100, 400)
     limit = int(info(wire, "memory")["used_memory_keys"]) * 3 // 4
     wire(f"CONFIG SET maxmemory {limit} maxmemory-policy allkeys-lru maxmemory-samples 64")
-    wait_until(lambda: int(info(wire, "memory")["used_memory_keys"]) <= limit)
+    sim.run_until(lambda: int(info(wire, "memory")["used_memory_keys"]) <= limit)
     assert wire("SET one-more 1") == b"OK"
     wire("CONFIG SET maxmemory 0")  # memory use is an estimate, so another pass could evict one more key
     left = {number for number in range(500) if wire(f"EXISTS key:{number}")}
@@ -149,13 +121,13 @@ def test_lru_eviction_gets_below_the_limit_and_keeps_recent_keys(wire: Wire) -> 
     assert int(info(wire, "stats")["evicted_keys"]) == 500 - len(left)
 
 
-def test_volatile_policies_evict_only_keys_with_a_ttl_and_then_reject_writes(wire: Wire) -> None:
+def test_volatile_policies_evict_only_keys_with_a_ttl_and_then_reject_writes(sim: Sim, wire: Wire) -> None:
     fill(wire, 100)
     fill(wire, 100, 100, b"EX", b"1000")
     wire("CONFIG SET maxmemory 1000 maxmemory-policy volatile-random")
-    wait_until(lambda: wire("DBSIZE") == 100)
+    sim.run_until(lambda: wire("DBSIZE") == 100)
     assert all(wire(f"EXISTS key:{number}") for number in range(100))
-    wait_until(lambda: str(wire("SET a 1")) == OOM)
+    sim.run_until(lambda: str(wire("SET a 1")) == OOM)
 
 
 def test_object_freq_and_idletime_follow_the_policy(wire: Wire) -> None:
@@ -166,7 +138,7 @@ def test_object_freq_and_idletime_follow_the_policy(wire: Wire) -> None:
     assert wire("OBJECT FREQ old") == 100
     for _ in range(100):
         wire("GET k")
-    assert int(wire("OBJECT FREQ k")) > 5  # type: ignore[call-overload]
+    assert int(wire("OBJECT FREQ k")) > 5
     assert "LFU maxmemory policy is selected" in str(wire("OBJECT IDLETIME k"))
 
 
@@ -181,56 +153,36 @@ def test_lfu_log_factor_controls_the_frequency_counter(wire: Wire) -> None:
     for _ in range(300):
         wire("GET other")
     assert wire("OBJECT FREQ other") == 6  # the first access to a new key always counts
-    wire("CONFIG SET maxmemory-policy noeviction lfu-log-factor 10 lfu-decay-time 1")
 
 
-def test_maxclients_above_the_descriptor_limit_is_rejected(wire: Wire) -> None:
-    refused = str(wire("CONFIG SET timeout 9 maxclients 4294967295"))
-    assert "operating system is not able to handle the specified number of clients, try with " in refused
-    most = int(refused.rpartition(" ")[2])
-    assert wire("CONFIG GET maxclients timeout") == [b"maxclients", b"10000", b"timeout", b"0"]
-    assert wire(f"CONFIG SET maxclients {most + 1}") != b"OK"
-    assert wire(f"CONFIG SET maxclients {most}") == b"OK"
-    wire("CONFIG SET maxclients 10000")
-
-
-def test_tcp_keepalive_is_clamped_to_the_system_maximum(wire: Wire, port: int) -> None:
-    wire("CONFIG SET tcp-keepalive 2147483647")
-    with Wire(port) as other:
-        assert other("PING") == b"PONG"
-    wire("CONFIG SET tcp-keepalive 300")
-
-
-def test_replicas_agree_after_eviction_and_every_node_rejects_writes_to_a_full_shard(tmp_path: Path) -> None:
-    with respkv_cluster(tmp_path, 3, shards=3, replicas=2) as ports:
-        wires = [Wire(port) for port in ports]
+def test_replicas_agree_after_eviction_and_every_node_rejects_writes_to_a_full_shard() -> None:
+    with Sim(nodes=3, shards=3, replicas=2) as sim:
+        wires = [sim.connect(name) for name in "abc"]
         fill(wires[0], 600)
         for wire in wires:
             wire("CONFIG SET maxmemory 20000 maxmemory-policy allkeys-random")
-        wait_until(lambda: all(int(info(wire, "memory")["used_memory_keys"]) <= 20_000 for wire in wires))
+        sim.run_until(lambda: all(int(info(wire, "memory")["used_memory_keys"]) <= 20_000 for wire in wires))
 
         def agree(shard: int) -> bool:
             digests = {str(wire(f"DEBUG DIGEST SHARD {shard}")) for wire in wires}
             return sum("holds no replica" not in digest for digest in digests) == 1
 
         for shard in range(3):
-            wait_until(lambda shard=shard: agree(shard))  # type: ignore[misc]
+            sim.run_until(lambda shard=shard: agree(shard))
         for wire in wires:
             wire("CONFIG SET maxmemory 1 maxmemory-policy noeviction")
 
         def all_refuse() -> bool:
             return all(str(wire(f"SET key:{number} v")) == OOM for wire in wires for number in range(20))
 
-        wait_until(all_refuse)
+        sim.run_until(all_refuse)
         assert wires[1]("DEL key:1") in (0, 1)
-        for wire in wires:
-            wire.socket.close()
 
 
 # --- clients ---
 
 
-def test_a_client_above_the_soft_output_limit_is_eventually_disconnected(wire: Wire, port: int) -> None:
+def test_a_client_above_the_soft_output_limit_is_eventually_disconnected(wire: Wire, sim: Sim) -> None:
     wire([b"SET", b"k", b"x" * 1_000_000])
     # a soft limit of 1 MB for one second
     wire([b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 0 1mb 1"])
@@ -238,73 +190,84 @@ def test_a_client_above_the_soft_output_limit_is_eventually_disconnected(wire: W
         b"client-output-buffer-limit",
         b"normal 0 1048576 1 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
     ]
-    with Wire(port) as slow:
+    with sim.connect("a") as slow:
         slow("CLIENT SETNAME slow")
-        slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)  # limits how much the kernel buffers
+        slow.socket.stop_reading()
         slow.send(*["GET k"] * 40)
-        wait_until(lambda: b"name=slow" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
+        sim.run_until(lambda: b"name=slow" not in wire("CLIENT LIST"))
 
 
-def test_maxmemory_clients_evicts_the_largest_clients(wire: Wire, port: int) -> None:
+def test_only_the_slow_subscriber_is_disconnected_and_logged(sim: Sim) -> None:
+    with sim.connect("a") as slow, sim.connect("a") as good, sim.connect("a") as publisher:
+        publisher([b"CONFIG", b"SET", b"client-output-buffer-limit", b"pubsub 2mb 1mb 60"])
+        slow("SUBSCRIBE a")
+        slow.socket.stop_reading()
+        good("SUBSCRIBE b")
+        message = b"x" * 100_000
+        sim.run_until(lambda: publisher([b"PUBLISH", b"a", message]) == 0)
+        assert sim.events("slow_subscriber")
+        assert publisher("PUBLISH b x") == 1
+        assert good.reply() == [b"message", b"b", b"x"]
+
+
+def test_maxmemory_clients_evicts_the_largest_clients(wire: Wire, sim: Sim) -> None:
     wire([b"SET", b"k", b"x" * 1_000_000])
-    with Wire(port) as spared, Wire(port) as large, Wire(port) as small:
+    with sim.connect("a") as spared, sim.connect("a") as large, sim.connect("a") as small:
         for client, name in ((spared, "spared"), (large, "large"), (small, "small")):
             client(f"CLIENT SETNAME {name}")
         spared("CLIENT NO-EVICT on")
         for client, count in ((spared, 40), (large, 40)):
+            client.socket.stop_reading()
             client.send(*["GET k"] * count)
         wire("CONFIG SET maxmemory-clients 100kb")
-        wait_until(lambda: b"name=large" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
-        listed = bytes(wire("CLIENT LIST"))  # type: ignore[call-overload]
+        sim.run_until(lambda: b"name=large" not in wire("CLIENT LIST"))
+        listed = wire("CLIENT LIST")
         assert b"name=spared" in listed
         assert b"name=small" in listed
     assert int(info(wire, "stats")["evicted_clients"]) >= 1
 
 
-def test_queued_transaction_commands_count_towards_maxmemory_clients(wire: Wire, port: int) -> None:
-    with Wire(port) as large:
+def test_queued_transaction_commands_count_towards_maxmemory_clients(wire: Wire, sim: Sim) -> None:
+    with sim.connect("a") as large:
         large("CLIENT SETNAME large")
         large("MULTI")
         large([b"SET", b"k", b"x" * 1_000_000])
         wire("CONFIG SET maxmemory-clients 100kb")
-        wait_until(lambda: b"name=large" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
+        sim.run_until(lambda: b"name=large" not in wire("CLIENT LIST"))
 
 
 # --- DEBUG ---
 
 
-def test_debug_is_refused_unless_it_is_enabled(tmp_path: Path) -> None:
-    for option, allowed in (("no", False), ("local", True)):
-        directory = tmp_path / option
-        directory.mkdir()
-        with respkv(directory, "--enable-debug-command", option) as port, Wire(port) as wire:
-            assert len(str(wire("DEBUG DIGEST"))) > 40  # DEBUG DIGEST is always allowed
-            reply = wire("DEBUG SLEEP 0")
-            assert (reply == b"OK") is allowed
-            if not allowed:
-                assert isinstance(reply, hiredis.ReplyError)
-                assert str(reply).startswith("ERR DEBUG command not allowed.")
+@pytest.mark.parametrize(("option", "allowed"), [("no", False), ("local", True)])
+def test_debug_is_refused_unless_it_is_enabled(option: str, allowed: bool) -> None:
+    with Sim(nodes=1, enable_debug_command=option) as sim, sim.connect("a") as wire:
+        assert len(str(wire("DEBUG DIGEST"))) > 40  # DEBUG DIGEST is always allowed
+        reply = wire("DEBUG SLEEP 0")
+        assert (reply == b"OK") is allowed
+        if not allowed:
+            assert error(reply).startswith("ERR DEBUG command not allowed.")
 
 
-def test_debug_set_active_expire_pauses_the_removal_of_expired_keys(wire: Wire) -> None:
+def test_debug_set_active_expire_pauses_the_removal_of_expired_keys(sim: Sim, wire: Wire) -> None:
     wire("DEBUG SET-ACTIVE-EXPIRE 0")
     before = info(wire, "stats")["expired_keys"]
     wire("SET k v PX 1")
-    time.sleep(0.4)
+    sim.run(0.4)
     assert wire("EXISTS k") == 0
     assert info(wire, "stats")["expired_keys"] == before
     wire("DEBUG SET-ACTIVE-EXPIRE 1")
-    wait_until(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
+    sim.run_until(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
 
 
-def test_debug_pause_cron_pauses_active_expiry(wire: Wire) -> None:
+def test_debug_pause_cron_pauses_active_expiry(sim: Sim, wire: Wire) -> None:
     wire("DEBUG PAUSE-CRON 1")
     before = info(wire, "stats")["expired_keys"]
     wire("SET k v PX 1")
-    time.sleep(0.4)
+    sim.run(0.4)
     assert info(wire, "stats")["expired_keys"] == before
     wire("DEBUG PAUSE-CRON 0")
-    wait_until(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
+    sim.run_until(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
 
 
 # --- CONFIG REWRITE ---
@@ -314,7 +277,7 @@ def test_config_rewrite_persists_changes_and_keeps_comments(tmp_path: Path) -> N
     file = tmp_path / "respkv.toml"
     file.write_text("# ours\ntimeout = 10  # seconds\n\n[cluster]\nid = 'x'  # stays\n")
     file.chmod(0o600)
-    with respkv(tmp_path, "--config", str(file)) as port, Wire(port) as wire:
+    with Sim(nodes=1, file=file) as sim, sim.connect("a") as wire:
         wire([b"CONFIG", b"SET", b"timeout", b"20", b"maxmemory", b"1mb", b"maxmemory-policy", b"allkeys-lru",
               b"client-output-buffer-limit", b"pubsub 1mb 0 0", b"latency-tracking", b"no"])  # fmt: skip
         assert wire("CONFIG REWRITE") == b"OK"
@@ -329,31 +292,3 @@ def test_config_rewrite_persists_changes_and_keeps_comments(tmp_path: Path) -> N
     assert set(tomllib.loads(text)) == {
         "timeout", "maxmemory", "maxmemory-policy", "client-output-buffer-limit", "latency-tracking", "cluster"
     }  # fmt: skip
-
-
-def test_config_rewrite_rejects_a_missing_or_invalid_file(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="running without a config file"):
-        rewritten(Config(), set())
-    file = tmp_path / "respkv.toml"
-    file.write_text("timeout = 10\n")
-    config = load(file, {})
-    file.write_text("timeout = \n")
-    with pytest.raises(ConfigError, match="not valid TOML"):
-        rewritten(config, {"timeout_s"})
-    assert file.read_text() == "timeout = \n"
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
-def test_config_rewrite_reads_utf8_and_utf16_files(tmp_path: Path, encoding: str) -> None:
-    file = tmp_path / "respkv.toml"
-    file.write_text("# Größe\r\ntimeout = 10\r\n", encoding=encoding, newline="")
-    _, content = rewritten(replace(load(file, {}), timeout_s=20), {"timeout_s"})
-    assert content.decode() == "# Größe\ntimeout = 20\n"
-
-
-def test_config_rewrite_rejects_values_that_are_not_utf8(tmp_path: Path) -> None:
-    file = tmp_path / "respkv.toml"
-    file.write_text("timeout = 10\n")
-    config = replace(load(file, {}), requirepass=b"\xff".decode(errors="surrogateescape"))
-    with pytest.raises(ConfigError, match="requirepass is not valid UTF-8"):
-        rewritten(config, {"requirepass"})

@@ -1,8 +1,7 @@
-"""Tests the slow log, in isolation and through SLOWLOG on a running node."""
+"""Tests the slow log."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,17 +10,15 @@ from structlog.testing import capture_logs
 
 from respkv.commands.core.table import COMMANDS
 from respkv.config import Config
-from respkv.raft.clock import Clock
 from respkv.server.events.monitor import redacted
 from respkv.server.metrics.slowlog import Slowlog, trimmed
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import LOG_INTERVAL_S, Timekeeper
-from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv
+from tests.support.clock import ManualTime, stopped_clock
 
 
 def test_the_newest_entries_are_kept_and_their_ids_never_repeat() -> None:
-    log = Slowlog(3)
+    log = Slowlog(3, stopped_clock())
     for number in range(5):
         log.add([b"GET", b"%d" % number], 0.5, "1.2.3.4:5", b"me")
     assert [(entry.id, entry.args[1]) for entry in log.newest(-1)] == [(4, b"4"), (3, b"3"), (2, b"2")]
@@ -35,7 +32,7 @@ def test_the_newest_entries_are_kept_and_their_ids_never_repeat() -> None:
 
 
 def test_reducing_the_length_keeps_the_newest_entries() -> None:
-    log = Slowlog(5)
+    log = Slowlog(5, stopped_clock())
     for number in range(5):
         log.add([b"%d" % number], 1.0, "", b"")
     log.length_max = 2
@@ -77,15 +74,15 @@ def test_secrets_are_redacted(line: str, shown: str) -> None:
     assert b" ".join(redacted(line.encode().split())).decode() == shown
 
 
-def test_very_slow_commands_are_logged_by_name_at_most_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
-    timekeeper, now = Timekeeper(Stats()), 100.0
-    monkeypatch.setattr(Clock, "now", lambda: now)
+def test_very_slow_commands_are_logged_by_name_at_most_once_a_second() -> None:
+    time = ManualTime()
+    timekeeper = Timekeeper(Stats(time.clock), time.clock)
     timekeeper.configure(Config())
     client: Any = SimpleNamespace(session=SimpleNamespace(address="1.2.3.4:5", name=b"me"))
     with capture_logs() as events:
         for seconds in (0.05, 0.25, 0.5, 0.75):
             timekeeper.took(client, COMMANDS[b"GET"], [b"GET", b"secret"], seconds)
-        now += LOG_INTERVAL_S
+        time.advance(LOG_INTERVAL_S)
         timekeeper.applied_slowly("n2", [b"SET", b"secret", b"secret"], 2.0)
     slow = {"event": "slow_command", "log_level": "warning"}
     assert events == [  # the arguments must not appear
@@ -93,82 +90,3 @@ def test_very_slow_commands_are_logged_by_name_at_most_once_a_second(monkeypatch
         slow | {"command": "set", "took_ms": 2000, "address": "node n2", "untold_before": 2},
     ]
     assert len(timekeeper.slowlog) == 5
-
-
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node"), "--slowlog-log-slower-than", "-1") as port:
-        with Wire(port) as wire:  # without a leader, a command would be logged both when queued and when applied
-            wait_until(lambda: b"shards_led:1\r\n" in bytes(wire("INFO respkv")))  # type: ignore[call-overload]
-        yield port
-
-
-@pytest.fixture
-def wire(port: int) -> Iterator[Wire]:
-    with Wire(port) as wire:
-        wire("CONFIG SET slowlog-log-slower-than -1 slowlog-max-len 128")
-        wire("SLOWLOG RESET")
-        yield wire
-
-
-def commands(wire: Wire, count: int = -1) -> list[bytes]:
-    reply = wire(f"SLOWLOG GET {count}")
-    assert isinstance(reply, list)
-    return [b" ".join(entry[3]) for entry in reply]
-
-
-def test_each_command_is_logged_once_when_every_command_is_slow(wire: Wire) -> None:
-    """Covers reads, plain writes, other writes and commands without keys."""
-    wire("CONFIG SET slowlog-log-slower-than 0")
-    lines = ["SET k 1", "GET k", "get k", "INCR k", "STRLEN k", "DEL k", "PING"]
-    for line in lines:
-        wire(line)
-    wire("CONFIG SET slowlog-log-slower-than -1")
-    end = b"CONFIG SET slowlog-log-slower-than 0"
-    assert commands(wire) == [line.encode() for line in reversed(lines)] + [end]
-
-
-@pytest.mark.parametrize("queued", [("GET k", "STRLEN k"), ("SET k 1", "GET k")])
-def test_a_transaction_is_logged_as_one_entry(wire: Wire, queued: tuple[str, str]) -> None:
-    """This also holds for a read-only transaction, which needs no Raft entry."""
-    wire("CONFIG SET slowlog-log-slower-than 0")
-    for line in ("MULTI", *queued, "EXEC"):
-        wire(line)
-    wire("CONFIG SET slowlog-log-slower-than -1")
-    end = b"CONFIG SET slowlog-log-slower-than 0"
-    assert commands(wire) == [b"EXEC ... (a transaction as a whole)", b"MULTI", end]
-
-
-def test_a_fast_read_only_transaction_is_not_logged(wire: Wire) -> None:
-    wire("CONFIG SET slowlog-log-slower-than 10000000")
-    for line in ("MULTI", "GET k", "EXEC"):
-        wire(line)
-    assert wire("SLOWLOG LEN") == 0
-
-
-def test_only_commands_above_the_threshold_are_logged_with_their_client(wire: Wire) -> None:
-    wire("CLIENT SETNAME somebody")
-    wire("CONFIG SET slowlog-log-slower-than 2000000")
-    wire("PING")
-    wire("DEBUG SLEEP 2.1")
-    reply = wire("SLOWLOG GET")
-    assert isinstance(reply, list)
-    assert len(reply) == 1
-    _, _, micros, args, address, name = reply[0]
-    assert (args, name) == ([b"DEBUG", b"SLEEP", b"2.1"], b"somebody")
-    assert micros >= 2_100_000
-    assert address.decode() == "{}:{}".format(*wire.socket.getsockname())
-
-
-def test_a_write_that_is_slow_to_apply_is_logged(wire: Wire) -> None:
-    wire([b"SET", b"{t}a", b"x" * 900_000])
-    wire([b"SET", b"{t}b", b"y" * 900_000])
-    wire("CONFIG SET slowlog-log-slower-than 1000")
-    for _ in range(20):
-        wire("BITOP AND {t}c {t}a {t}b")
-    assert b"BITOP AND {t}c {t}a {t}b" in commands(wire)
-
-
-def test_a_disabled_slow_log_records_nothing(wire: Wire) -> None:
-    wire("DEBUG SLEEP 0.05")
-    assert wire("SLOWLOG LEN") == 0

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from structlog.testing import capture_logs
 
 from respkv.shard.pipeline.leader_hint import LeaderChangeLog
-from tests.support.cluster import wait_until
-from tests.support.running import respkv_cluster
 
 LOGGED = {"event": "leader_known", "log_level": "info", "shard": 2}
 
@@ -40,9 +37,3 @@ def test_a_missing_leader_is_logged_once_after_a_delay_and_so_is_the_next_leader
         change_log.poll(group(None, 1), 31.0)
     missed = {"event": "no_leader", "log_level": "warning", "shard": 2, "term": 1, "missed_s": 5.0}
     assert events == [LOGGED | {"leader": "n2", "term": 1}, missed, LOGGED | {"leader": "n2", "term": 1}]
-
-
-def test_followers_in_a_running_cluster_log_their_leader(tmp_path: Path) -> None:
-    with respkv_cluster(tmp_path, 3, shards=1, replicas=3) as ports:
-        for port in ports[1:]:
-            wait_until(lambda port=port: b"leader_known" in (tmp_path / f"{port}.log").read_bytes())  # type: ignore[misc]

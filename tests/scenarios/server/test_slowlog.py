@@ -1,0 +1,61 @@
+"""Tests which commands SLOWLOG and LATENCY HISTOGRAM record. The tests of thresholds need real durations."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.wire import Wire
+
+
+def commands(wire: Wire, count: int = -1) -> list[bytes]:
+    reply = wire(f"SLOWLOG GET {count}")
+    assert isinstance(reply, list)
+    return [b" ".join(entry[3]) for entry in reply]
+
+
+def test_each_command_is_logged_once_when_every_command_is_slow(wire: Wire) -> None:
+    """Covers reads, plain writes, other writes and commands without keys."""
+    wire("CONFIG SET slowlog-log-slower-than 0")
+    lines = ["SET k 1", "GET k", "get k", "INCR k", "STRLEN k", "DEL k", "PING"]
+    for line in lines:
+        wire(line)
+    wire("CONFIG SET slowlog-log-slower-than -1")
+    end = b"CONFIG SET slowlog-log-slower-than 0"
+    assert commands(wire) == [line.encode() for line in reversed(lines)] + [end]
+
+
+@pytest.mark.parametrize("queued", [("GET k", "STRLEN k"), ("SET k 1", "GET k")])
+def test_a_transaction_is_logged_as_one_entry(wire: Wire, queued: tuple[str, str]) -> None:
+    """This also holds for a read-only transaction, which needs no Raft entry."""
+    wire("CONFIG SET slowlog-log-slower-than 0")
+    for line in ("MULTI", *queued, "EXEC"):
+        wire(line)
+    wire("CONFIG SET slowlog-log-slower-than -1")
+    end = b"CONFIG SET slowlog-log-slower-than 0"
+    assert commands(wire) == [b"EXEC ... (a transaction as a whole)", b"MULTI", end]
+
+
+def test_a_fast_read_only_transaction_is_not_logged(wire: Wire) -> None:
+    wire("CONFIG SET slowlog-log-slower-than 10000000")
+    for line in ("MULTI", "GET k", "EXEC"):
+        wire(line)
+    assert wire("SLOWLOG LEN") == 0
+
+
+def test_latency_histogram_counts_every_call(wire: Wire) -> None:
+    wire("CONFIG RESETSTAT")
+    for line in ("SET a 1", "SET a 2", "GET a", "CLIENT ID", "CLIENT GETNAME", "INCR a"):
+        wire(line)
+    wire("HELLO 3")
+
+    def histogram(names: str) -> dict[bytes, int]:
+        reply = wire("LATENCY HISTOGRAM " + names)
+        assert isinstance(reply, dict)
+        for found in reply.values():
+            assert list(found[b"histogram_usec"].values())[-1] == found[b"calls"]
+        return {name: found[b"calls"] for name, found in reply.items()}
+
+    assert histogram("set get nothing") == {b"set": 2, b"get": 1}
+    assert histogram("client") == {b"client|id": 1, b"client|getname": 1}
+    assert histogram("client|id") == {b"client|id": 1}
+    assert {b"set", b"get", b"incr", b"hello"} < histogram("").keys()
