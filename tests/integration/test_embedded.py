@@ -252,7 +252,10 @@ def test_blocked_clients_and_scripts_left_by_a_test_do_not_affect_the_next(pytes
 
 
 @pytest.mark.slow
-def test_fixtures_recover_from_whatever_a_test_does_to_the_server(pytester: pytest.Pytester) -> None:
+def test_fixtures_recover_from_whatever_a_test_does_to_the_server(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VARIABLE, '{"fixture_cleanup_timeout_s": 5}')
     pytester.makepyfile(
         """
         import os
@@ -262,9 +265,6 @@ def test_fixtures_recover_from_whatever_a_test_does_to_the_server(pytester: pyte
 
         import pytest
 
-        from respkv import pytest_plugin
-
-        pytest_plugin.CLEANUP_TIMEOUT_S = 5.0
         LIBRARY = "#!lua name=a\\nredis.register_function('f', function() redis.call('SET', 0, 1) while 1 do end end)"
         OPEN = []
 

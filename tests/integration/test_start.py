@@ -12,7 +12,7 @@ import pytest
 
 from respkv.cli import commands, server
 from tests.support.cluster import ROOT, free_ports, wait_until
-from tests.support.running import Wire, accepts_connections
+from tests.support.wire import Wire
 
 TELLING = (
     "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from respkv.cli import main; sys.exit(main())"
@@ -31,8 +31,7 @@ def test_server_startup_imports_no_optional_modules(tmp_path: Path) -> None:
     environ = os.environ | {"PYTHONPATH": str(ROOT)}
     with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as node:
         try:
-            wait_until(lambda: accepts_connections(node, port))
-            with Wire(port) as wire:
+            with wait_until(lambda: Wire(port)) as wire:
                 assert wire("SET key value") == b"OK"
         finally:
             node.terminate()
