@@ -3,21 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from respkv.shard.pipeline.leader import HELD_BYTES_MAX
 from respkv.shard.pipeline.pace import HOLD_MAX_S, TRUSTED, BatchPacer
 from tests.support.nodes import Waiter, running_nodes, single_node_config
-from tests.support.raft_world import World, writes
-from tests.support.worlds import idle, outcome, worlds
-
-
-@pytest.fixture
-def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch, handles=True)
 
 
 @pytest.mark.parametrize(
@@ -71,35 +62,6 @@ def test_a_batch_is_released_after_the_maximum_delay() -> None:
         now = 7.0 + after_s * HOLD_MAX_S
         pace.poll(count)
         assert pace.holds is holds
-
-
-@pytest.mark.parametrize(
-    ("size", "value_bytes", "entries"),
-    [(1, 1, 1), (1, HELD_BYTES_MAX, 2), (3, 1, 1), (3, HELD_BYTES_MAX, 2)],
-    ids=["alone", "alone and long", "replicas", "replicas and long"],
-)
-def test_a_shard_holds_only_small_batches(
-    make: Callable[..., World], size: int, value_bytes: int, entries: int
-) -> None:
-    world = make(size)
-    leader = world.leader()
-    world.settle(0.3)
-    handle = leader.handle
-    assert handle is not None
-    before = handle.leader_role.proposed
-    handle.leader_role.pace.holds = True
-    clients = [writes(world, leader, [b"a"], plain=True)]
-    handle.batcher.join(Waiter(value_bytes))
-    handle.batcher.put(0, b"a'", b"v")
-    handle.pump()
-    assert handle.leader_role.proposed - before == entries - 1
-    assert leader.scheduled  # it runs again in the next loop iteration
-    clients.append(writes(world, leader, [b"b"]))
-    handle.leader_role.pace.holds = False
-    world.settle(0.3)
-    assert handle.leader_role.proposed - before == entries
-    assert {outcome(client) for client in clients} == {"applied"}
-    idle(world)
 
 
 def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 `DEFECTS` lists what the library does as shipped, the scenario that shows that a group does not, and how to disable the
 workaround. Every scenario is a test, and runs again without the workaround, when it must fail. If a defect has several
 workarounds, each is disabled separately. Two defects (4 and 16) are in a feature that is switched off, which a separate
-test checks. Two others (9 and 10) concern client requests, which the shard handle tracks; see `tests/unit/shard`.
+test checks. Two others (9 and 10) concern client requests, which the shard handle tracks; see `tests/scenarios`.
 """
 
 from __future__ import annotations

@@ -14,8 +14,7 @@ from respkv.reply import Reply
 from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block
 from respkv.shard.protocol.messages import APPLIED, FORWARDED, READ_DONE, REFUSED, STEPPED_DOWN
 from respkv.shard.protocol.validation import checked_runs
-from tests.support.worlds import outcome
-from tests.unit.shard.test_handle_without_replica import Client, NonReplica
+from tests.support.non_replica import Client, NonReplica, outcome
 
 NODES = ("a", "b", "c", "d", "x")
 
@@ -133,7 +132,7 @@ def test_an_idle_node_stops_using_a_former_leader_before_its_link_closes(event: 
 
 
 def test_a_read_only_script_is_retried_after_a_leader_steps_down() -> None:
-    node, client = Node("d"), Client("x", [b"r"])
+    node, client = Node("d"), Client()
     node.handle.read(client, 0, [b"EVAL_RO", b"return 7", b"0"])
     node.handle.pump()
     node.handle.receive("a", [STEPPED_DOWN, 0, 9, []])

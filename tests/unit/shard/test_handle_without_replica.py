@@ -2,55 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import pytest
-
-from respkv.cluster.topology import Shard
 from respkv.reply import RespError
-from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, READ_DONE
 from respkv.shard.protocol.runs import Ops, encode_runs
-from tests.support.raft_world import Client
-from tests.support.worlds import outcome
+from tests.support.non_replica import Client, NonReplica, outcome
 
 APPLIED, REFUSED, FAILED = 0, 1, 2
 
 
-class NonReplica:
-    """A handle without a Raft group, which records the messages that it sends."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        self.sent: list[tuple[str, Any]] = []
-        self.links = {"a", "b", "c"}
-        self.woken = 0
-        self.handle = ShardHandle(
-            Shard(0, (), ("a", "b", "c")), "x", None, None, send=self._send, wake=self._wake, now=lambda: self.now
-        )
-
-    def _send(self, peer: str, message: Any) -> bool:
-        if peer not in self.links:
-            return False
-        self.sent.append((peer, message))
-        return True
-
-    def _wake(self) -> None:
-        self.woken += 1
-
-    def write(self, name: bytes) -> Client:
-        client = Client("x", [name])
-        self.handle.write(client, 0, [b"ADD", name])
-        self.handle.pump()
-        return client
-
-    def run_iteration(self, seconds: float = 0.1) -> None:
-        self.now += seconds
-        self.handle.tick()
-        self.handle.pump()
-
-
-def test_one_batch_at_a_time_goes_to_the_presumed_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_batch_at_a_time_goes_to_the_presumed_leader() -> None:
     outside = NonReplica()
     first, second = outside.write(b"1"), outside.write(b"2")
     assert [(peer, message[:2], message[3]) for peer, message in outside.sent] == [("a", (FORWARD, 0), -1)]
@@ -81,7 +41,7 @@ def test_a_response_to_a_finished_request_is_ignored() -> None:
 def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
     outside = NonReplica()
     client = outside.write(b"1")
-    read = Client("x", [b"r"])
+    read = Client()
     outside.handle.read(read, 0, [b"READ"])
     outside.handle.pump()
     outside.links.discard("a")
@@ -95,7 +55,7 @@ def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
 
 def test_a_write_and_a_read_refused_together_skip_no_replica() -> None:
     outside = NonReplica()
-    outside.handle.read(Client("x", [b"r"]), 0, [b"READ"])
+    outside.handle.read(Client(), 0, [b"READ"])
     outside.write(b"1")
     for kind, (_, message) in zip((FORWARDED, READ_DONE), outside.sent.copy(), strict=True):
         outside.handle.receive("a", [kind, 0, message[2], REFUSED, None])
@@ -107,7 +67,7 @@ def moved_on() -> tuple[NonReplica, Client]:
     """Sets up a batch in flight to `a`, which has just named `c` as the leader."""
     outside = NonReplica()
     client = outside.write(b"1")
-    outside.handle.read(Client("x", [b"r"]), 0, [b"READ"])
+    outside.handle.read(Client(), 0, [b"READ"])
     outside.handle.pump()
     outside.handle.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
     outside.handle.pump()
@@ -137,7 +97,7 @@ def test_a_batch_survives_a_lost_link_to_another_presumed_leader() -> None:
 
 def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> None:
     outside = NonReplica()
-    old, new = Client("x", [b"1"]), Client("x", [b"2"])
+    old, new = Client(), Client()
     outside.handle.read(old, 0, [b"READ", b"1"])
     outside.run_iteration(outside.handle.timeout_s - 0.2)
     outside.links.discard("a")
@@ -153,9 +113,9 @@ def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> Non
 
 def test_a_read_is_not_answered_before_one_that_is_retried() -> None:
     outside = NonReplica()
-    reads = [Client("x", [b"%d" % number]) for number in range(4)]
-    for read in reads[:2]:
-        outside.handle.read(read, 0, [b"READ", read.ids[0]])
+    reads = [Client() for _ in range(4)]
+    for number, read in enumerate(reads[:2]):
+        outside.handle.read(read, 0, [b"READ", b"%d" % number])
     outside.handle.pump()
     outside.handle.read(reads[2], 0, [b"READ", b"2"])
     outside.handle.pump()
@@ -175,11 +135,11 @@ def test_a_read_is_not_answered_before_one_that_is_retried() -> None:
 
 def test_a_read_cut_from_a_response_does_not_see_the_following_write() -> None:
     outside = NonReplica()
-    first, second = Client("x", [b"1"]), Client("x", [b"2"])
+    first, second = Client(), Client()
     for client in (first, second):
         outside.handle.read(client, 0, [b"READ"])
     outside.handle.pump()
-    outside.handle.write(behind := Client("x", [b"3"], second), 0, [b"ADD", b"3"])
+    outside.handle.write(behind := Client(second), 0, [b"ADD", b"3"])
     outside.handle.pump()
     (_, asked), (_, forwarded) = outside.sent
     assert forwarded[4] == encode_runs([Ops([[b"READ"]]), Ops([[b"ADD", b"3"]])])
@@ -191,7 +151,7 @@ def test_a_read_cut_from_a_response_does_not_see_the_following_write() -> None:
 
 def test_unanswered_reads_are_sent_to_the_next_leader() -> None:
     outside = NonReplica()
-    first, second = Client("x", [b"1"]), Client("x", [b"2"])
+    first, second = Client(), Client()
     outside.handle.read(first, 0, [b"READ", b"1"])
     outside.handle.pump()
     outside.handle.leadership.refused("a", ["b", 7])

@@ -1,0 +1,309 @@
+"""Writes that a follower forwards to the leader are applied once and in order, whatever happens to leader and link."""
+
+from __future__ import annotations
+
+from string import ascii_letters, digits
+
+import pytest
+
+from respkv import errors
+from respkv.commands.core.table import Growth
+from respkv.raft.messages import ACK, APPEND, PREVOTE, TIMEOUT_NOW
+from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
+from respkv.shard.protocol.messages import FORWARD, FORWARD_LARGE, FORWARDED
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.scenarios.shard.support import (
+    append,
+    assert_converged,
+    begin_transfer,
+    entries_after,
+    handle_of,
+    hold,
+    last_index,
+    make_next_run_endless,
+    outcomes,
+    reconnect,
+    script,
+    send,
+    stored,
+    take_for_older_release,
+)
+from tests.sim.cluster import Sim
+
+CHARACTERS = digits + ascii_letters
+MIB = 1 << 20
+
+
+def test_writes_on_other_nodes_reach_the_leader_in_order_and_are_answered(sim):
+    clients = []
+    for character in CHARACTERS:
+        clients += [send(sim, name, f"APPEND {name} {character}") for name in "bc"]
+        sim.run(0.001)
+    assert outcomes(*clients) == [n + 1 for n in range(len(CHARACTERS)) for _ in "bc"]
+    assert sim.call("a", "MGET b c") == [CHARACTERS.encode()] * 2
+    assert_converged(sim, None)
+
+
+def test_a_leader_tracks_that_other_nodes_await_outcomes(sim):
+    inflight, acks = handle_of(sim, "a").inflight, hold(sim, ACK)
+    append(sim, "a", "1")
+    sim.run(0.02)
+    assert not inflight.has_pending_responses
+    client = append(sim, "b", "2")
+    sim.run(0.02)
+    assert inflight.has_pending_responses
+    acks.release()
+    assert client.outcome() == 2
+    assert not inflight.has_pending_responses
+
+
+# -- leader changes
+
+
+def test_the_local_log_shows_that_a_forwarded_batch_was_applied_when_the_leader_dies(sim):
+    hold(sim, FORWARDED)
+    client = append(sim, "b", "x")
+    sim.run_until(lambda: stored(sim, "a"))
+    sim.kill("a")
+    assert client.outcome() == 1
+    assert_converged(sim, b"x")
+
+
+def test_a_batch_lost_with_its_leader_is_retried_only_by_its_origin(sim):
+    before, entries = last_index(sim, "a"), sim.hold(where=lambda message: message[0] == APPEND and message[7])
+    client = append(sim, "b", "x")
+    sim.run(0.05)
+    assert entries_after(sim, "a", before) == [["log"]]
+    sim.kill("a")
+    entries.discard()
+    sim.leader()
+    sim.start("a")
+    assert client.outcome() == 1
+    assert_converged(sim, b"x")
+
+
+def test_a_batch_forwarded_to_a_leader_that_steps_down_before_it_proposes_is_applied_once(sim):
+    heartbeats = hold(sim, APPEND, sources="a")
+    for key in "12":  # a command waits until these entries are applied
+        send(sim, "a", f"SET {key} v")
+        sim.run(0.01)
+    client = append(sim, "b", "x")
+    sim.run(0.05)
+    assert len(handle_of(sim, "a").inflight.queue) == 1
+    sim.run_until("leader_lost", on="a")
+    heartbeats.discard()
+    assert client.outcome() == 1
+    assert_converged(sim, b"x")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_batches_keep_their_order_across_a_leader_change(seed):
+    with Sim(seed=seed) as sim:
+        clients = []
+        for n, character in enumerate(CHARACTERS[:40]):
+            clients.append(append(sim, "c", character))
+            sim.run(0.004)
+            if n == 15:
+                begin_transfer(sim, "a", "b")
+            if n == 25:
+                sim.kill("a")
+        assert outcomes(*clients) == list(range(1, 41))
+        assert_converged(sim, CHARACTERS[:40].encode())
+
+
+def test_batches_keep_their_order_across_a_failed_leadership_transfer(sim):
+    term, clients = sim.replica("a").group.term, []
+    hold(sim, TIMEOUT_NOW)
+    begin_transfer(sim, "a", "c")
+    for character in CHARACTERS:
+        clients.append(append(sim, "b", character))
+        sim.run(0.015)
+    assert outcomes(*clients) == list(range(1, len(CHARACTERS) + 1))
+    assert (sim.leader(), sim.replica("a").group.term) == ("a", term)
+    assert_converged(sim, CHARACTERS.encode())
+
+
+@pytest.mark.parametrize("succeeds", [False, True], ids=["failed transfer", "successful transfer"])
+def test_an_abandoned_batch_is_not_overtaken_by_a_later_one(succeeds):
+    with Sim(cluster_timeout_ms=2000) as sim:
+        make_next_run_endless(sim, "a")
+        client, leader = append(sim, "b", "1"), handle_of(sim, "a")
+        sim.run(3)  # longer than the timeout
+        client.send("APPEND log 2")
+        sim.run_until(lambda: leader.inflight.queue)
+        if not succeeds:
+            hold(sim, TIMEOUT_NOW)
+        sim.act("a", leader.leader_role.abandon_run)
+        begin_transfer(sim, "a", "c")
+        assert client.outcomes() == [1, 2]
+        assert sim.leader() == ("c" if succeeds else "a")
+        assert_converged(sim, b"12")
+
+
+# -- broken links to a leader that cannot be queried for outcomes
+
+
+def lose_with_the_link(sim, *commands):
+    """Sends each command through b in a batch of its own, which is lost when the link to the leader is reset."""
+    take_for_older_release(sim, "b", "ac")
+    forwards, clients = hold(sim, FORWARD, FORWARD_LARGE), []
+    for command in commands:
+        clients.append(send(sim, "b", command))
+        sim.run(0.01)
+    assert len(forwards.messages) == len(commands)
+    forwards.discard()
+    reconnect(sim, "a", "b")
+    return clients
+
+
+def test_a_batch_lost_with_its_link_is_never_applied_after_a_later_one(sim):
+    (first,) = lose_with_the_link(sim, "APPEND log 1")
+    assert sim.call("b", "APPEND log 2") == 1
+    sim.transfer(0, "c")
+    assert first.outcome() == "CLUSTERDOWN"
+    assert_converged(sim, b"2")
+
+
+def test_a_smaller_batch_does_not_wait_for_one_lost_with_its_link(sim):
+    lose_with_the_link(sim, f"APPEND log {CHARACTERS}")
+    assert append(sim, "b", "x").outcome(within_s=0.1) == 1
+
+
+def test_batches_lost_with_their_link_do_not_block_later_ones(sim):
+    lose_with_the_link(sim, *(f"APPEND log {CHARACTERS * 2**n}" for n in range(IN_FLIGHT_MAX)))
+    assert append(sim, "b", "x").outcome(within_s=0.1) == 1
+
+
+def test_a_batch_lost_with_its_link_is_not_retried_after_a_large_one_found_in_the_log(sim):
+    (first,) = lose_with_the_link(sim, "APPEND log 1")
+    hold(sim, FORWARDED, sources="a")
+    assert sim.call("b", [b"SET", b"large", bytes(MIB)]) == b"OK"
+    sim.transfer(0, "c")
+    assert first.outcome() == "CLUSTERDOWN"
+    assert_converged(sim, None)
+
+
+def test_a_large_batch_lost_with_its_link_is_not_retried_after_one_that_timed_out(sim):
+    (first,) = lose_with_the_link(sim, [b"SET", b"log", bytes(4 * MIB)])  # a larger batch has a later deadline
+    outcome = hold(sim, FORWARDED, APPEND, targets="b")
+    assert append(sim, "b", "2").outcome() == "TIMEOUT"
+    assert (first.has_reply, stored(sim, "a")) == (False, b"2")
+    outcome.discard()
+    sim.transfer(0, "c")
+    assert first.outcome() == "CLUSTERDOWN"
+    assert_converged(sim, b"2")
+
+
+def test_a_batch_lost_with_its_leader_is_still_retried_after_a_later_one_was_refused(sim):
+    """The leader restarts before anyone notices, and refuses the next batch that is sent to it as the leader."""
+    (first,) = lose_with_the_link(sim, "APPEND log 1")
+    sim.restart("a")
+    reconnect(sim, "a", "b")
+    refusals = hold(sim, FORWARDED)
+    second = append(sim, "b", "2")
+    sim.run_until(lambda: refusals.messages)
+    refusals.release()
+    sim.run(0.01)
+    assert sim.replica("b").group.leader_id == "a", "the origin has not noticed yet"
+    assert (first.has_reply, second.has_reply) == (False, False)
+    assert outcomes(first, second) == [1, 2]
+    assert_converged(sim, b"12")
+
+
+@pytest.mark.parametrize("first", ["the log", "the link"])
+def test_replies_too_large_for_the_log_are_lost_with_the_link_to_the_leader(sim, first):
+    take_for_older_release(sim, "b", "ac")
+    value = bytes(DEFAULT_TUNABLES.entry_replies_bytes_max + 1)
+    sim.call("a", [b"SET", b"log", value])
+    assert sim.call("b", "GETEX log PERSIST") == value, "the leader's response has them"
+    held = hold(sim, FORWARDED, *([APPEND] if first == "the link" else []), targets="b")
+    client = send(sim, "b", "GETSET log x")
+    sim.run_until(lambda: stored(sim, "b" if first == "the log" else "a") == b"x")
+    sim.run(0.01)
+    assert not client.has_reply
+    held.discard()
+    reconnect(sim, "a", "b")
+    assert client.outcome(within_s=0.3) == "TIMEOUT"
+    assert_converged(sim, b"x")
+
+
+# -- scripts, which may be what made a leader fail
+
+
+@pytest.mark.parametrize("failure", ["killed", "killed twice", "hanging"])
+def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(failure):
+    with Sim(nodes=5, replicas=5) as sim:
+        hold(sim, PREVOTE, sources="b")  # the origin is never elected
+        forwards = hold(sim, FORWARD)
+        client = send(sim, "b", "APPEND log 1", script("s"), "APPEND log 2")
+        sim.run_until(lambda: forwards.messages)
+        if failure == "hanging":
+            sim["a"].pause(60)
+        else:
+            sim.kill("a")
+        if failure == "killed twice":
+            sim.run_until(lambda: len(forwards.messages) == 2)
+            sim.kill(sim.leader())
+        forwards.discard()
+        assert client.outcomes() == ([1, 2, 3] if failure == "killed" else [1, "CLUSTERDOWN", 2])
+        assert sim.call("b", "GET log") == (b"1s2" if failure == "killed" else b"12")
+
+
+def forward_unanswered_script(sim, leader):
+    """Forwards a script from b that `leader` neither executes nor refuses."""
+    forwards = hold(sim, FORWARD, targets=leader)
+    client = send(sim, "b", script("s"))
+    sim.run_until(lambda: forwards.messages)
+    return client
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("transferee", "bc", ids=["the origin", "another node"])
+def test_a_script_survives_a_transfer_that_completes_before_the_old_leader_refuses_it(nodes, transferee):
+    with Sim(nodes=nodes, replicas=nodes) as sim:
+        client = forward_unanswered_script(sim, "a")
+        sim.transfer(0, transferee)
+        assert client.outcome() == 1
+        assert_converged(sim, b"s")
+
+
+def test_an_earlier_transfer_does_not_excuse_a_leader_that_hangs(sim):
+    sim.transfer(0, "c")
+    sim.settle()
+    client = forward_unanswered_script(sim, "c")
+    sim["c"].pause(60)
+    assert str(client.reply()) == errors.script_lost().text
+    assert sim.call("b", "GET log") is None
+
+
+# -- admission control
+
+
+def restrict(sim, resource, least):
+    """Restricts only the leader's handle. A real shortage would soon move the leadership, and reach all nodes."""
+    handle_of(sim, "a").restrictions[resource] = least and Restriction(errors.misconf("no room"), least)
+
+
+@pytest.mark.parametrize("resource", ["disk", "files"])
+def test_admission_control_on_the_leader_refuses_forwarded_writes(sim, resource):
+    sim.call("a", "SET log x")
+    restrict(sim, resource, Growth.FEW_BYTES)
+    assert send(sim, "b", "DEL log").outcome() == "MISCONF"
+    assert_converged(sim, b"x")
+
+
+def test_a_nearly_full_leader_refuses_additions_and_admits_the_rest_of_the_batch(sim):
+    """Admitted commands keep their order, in one message or many, whether sent together or one after the other."""
+    sim.call("a", "RPUSH queue " + " ".join(map(str, range(20))))
+    restrict(sim, "disk", Growth.ADDS)
+    additions, removals = [], []
+    for n in range(20):
+        additions.append(send(sim, "b", "SET log x"))
+        removals.append(send(sim, "b", "LPOP queue"))
+        sim.run(0.0005 if n else 0.1)  # the first refusal arrives before any later batch is sent
+    assert outcomes(*additions) == ["MISCONF"] * 20
+    assert outcomes(*removals) == [b"%d" % n for n in range(20)]
+    assert_converged(sim, None)
+    restrict(sim, "disk", None)
+    assert sim.call("b", "SET log x") == b"OK"

@@ -1,0 +1,411 @@
+"""Outcome queries: node d has no replica, so it asks a, b and c what became of the batches that it has forwarded."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from respkv import errors
+from respkv.cluster.codec import encode
+from respkv.net.schema import BadMessage
+from respkv.raft import chunking
+from respkv.raft.messages import ACK, APPEND, REPLICA_KIND_MAX
+from respkv.reply import Simple
+from respkv.shard.pipeline.batcher import TrackedCaller
+from respkv.shard.pipeline.forward_client import SCRIPTS_MAX
+from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
+from respkv.shard.protocol.blocking import Block
+from respkv.shard.protocol.entry import Origin, encode_entry, encode_replies
+from respkv.shard.protocol.messages import APPLIED, FORWARD, FORWARDED, OUTCOME_QUERY, OUTCOME_REPORT, REFUSED, parse
+from respkv.shard.protocol.runs import decode_runs
+from respkv.tunables import Tunables
+from tests.scenarios.shard.support import (
+    append,
+    assert_converged,
+    disconnect,
+    handle_of,
+    hold,
+    last_index,
+    make_next_run_endless,
+    outcomes,
+    reconnect,
+    record,
+    script,
+    send,
+    submit,
+    take_for_older_release,
+    trim_logs,
+)
+from tests.sim.cluster import Sim
+
+
+@pytest.fixture
+def sim(request):
+    """The fixture's parameter, if any, has further arguments of `Sim`."""
+    with Sim(**{"nodes": 4, "cluster_timeout_ms": 10_000} | getattr(request, "param", {})) as sim:
+        yield sim
+
+
+def forward(sim, *commands, lose=None, name="d"):
+    """Sends a batch and lets 30 ms pass, in which the messages of the kind `lose` are lost.
+
+    The client's `lost` has those messages.
+    """
+    loss, client = hold(sim, lose), send(sim, name, *commands)
+    sim.run(0.03)
+    client.lost = [message for _, _, message in loss.messages]
+    loss.discard()
+    return client
+
+
+def deliver(sim, source, target, message):
+    sim.act(target, partial(sim[target].deliver, source, message))
+
+
+def assert_applied(sim, log, name="d"):
+    """Asserts that the shard has this value of `log`, and that the node has no batch in flight."""
+    sim.run(0.3)
+    assert sim.call(name, "GET log") == log
+    assert (handle_of(sim, name).pending_bytes, handle_of(sim, name).inflight.forwards) == (0, {})
+
+
+# -- batches
+
+
+@pytest.mark.parametrize("failure", ["killed", "silent", "reconnected"])
+def test_applied_batches_get_their_replies_and_the_others_are_retried_in_order(sim, failure):
+    clients = [forward(sim, "APPEND log 1", lose=FORWARDED), forward(sim, "APPEND log 2", lose=FORWARD)]
+    assert len(handle_of(sim, "d").inflight.forwards) == 2
+    if failure == "killed":
+        sim.kill("a")
+    elif failure == "silent":
+        sim["a"].pause(60)
+    else:
+        reconnect(sim, "d", "a")
+    for number in (3, 4):  # large enough to be sent at once
+        clients.append(forward(sim, f"APPEND log {number}", f"SET padding {'v' * 10 ** (number - 1)}"))
+    assert outcomes(*clients) == [1, 2, 3, 4]
+    assert_applied(sim, b"1234")
+
+
+def test_several_batches_are_in_flight_up_to_the_limit(sim):
+    forwards = record(sim, FORWARD)
+    for n in range(IN_FLIGHT_MAX + 1):
+        forward(sim, f"APPEND log {'x' * 20 * 4**n}", lose=FORWARDED)
+    assert [message[3] for message in forwards] == [sim.replica("a").group.term] * IN_FLIGHT_MAX
+
+
+@pytest.mark.parametrize("is_reelected", [False, True])
+def test_a_delayed_batch_is_refused_after_it_was_reported_as_not_applied(sim, is_reelected):
+    client = forward(sim, "APPEND log 1", lose=FORWARD)
+    for name in "ba" if is_reelected else "":
+        sim.transfer(0, name)
+    reconnect(sim, "d", "a")
+    assert client.outcome() == 1
+    deliver(sim, "d", "a", *client.lost)
+    assert_applied(sim, b"1")
+
+
+@pytest.mark.parametrize("state", ["proposed", "queued", "timed out at the leader"])
+def test_a_batch_that_the_leader_may_still_apply_is_not_retried(sim, state):
+    if state == "timed out at the leader":
+        handle_of(sim, "a").timeout_s = 0.01
+    acks, responses, forwards = hold(sim, ACK), hold(sim, FORWARDED), record(sim, FORWARD)
+    if state == "queued":
+        append(sim, "a", "0")
+    client = append(sim, "d", "1")
+    sim.run(0.15)
+    assert bool(responses.messages) == (state == "timed out at the leader")
+    responses.discard()
+    reconnect(sim, "d", "a")
+    sim.run(0.2)
+    assert (client.has_reply, len(forwards)) == (False, 1)
+    acks.release()
+    assert client.outcome() == (2 if state == "queued" else 1)
+    assert_applied(sim, b"01" if state == "queued" else b"1")
+
+
+@pytest.mark.parametrize("sim", [{"tunables": Tunables(large_value_bytes=100, log_chunk_bytes=100)}], indirect=True)
+@pytest.mark.parametrize("state", ["executing", "partly appended"])
+def test_the_leader_gives_no_outcome_while_an_entry_is_being_built(sim, state):
+    leader, (request,) = sim.replica("a"), forward(sim, "APPEND log 1", lose=FORWARD).lost
+    if state == "executing":
+        make_next_run_endless(sim, "a")
+        deliver(sim, "d", "a", request)
+    else:
+        send(sim, "a", [b"SET", b"large", bytes(5000)])
+    sim.run_until(lambda: leader.leader_role.is_suspended or leader.group.appending)
+    deliver(sim, "d", "a", [OUTCOME_QUERY, 0, [[request[2], request[3], leader.group.applied]], []])
+    report = parse(sim["a"].core.peers.queued("d")[-1])
+    assert (report.leader, report.batches) == (("a", request[3]), [])
+
+
+def test_a_batch_is_not_retried_while_a_later_one_is_undecided(sim):
+    first = forward(sim, "APPEND log 1", lose=FORWARD)  # as if the leader had rejected it
+    acks, second = hold(sim, ACK), forward(sim, "APPEND log 2")
+    reconnect(sim, "d", "a")
+    sim.run(0.15)
+    acks.release()
+    assert outcomes(first, second) == ["CLUSTERDOWN", 1]
+    assert_applied(sim, b"2")
+
+
+def test_a_batch_is_not_retried_after_a_later_one_was_applied(sim):
+    first = forward(sim, "APPEND log 1", lose=FORWARD)  # as if the leader had rejected it
+    second = forward(sim, "APPEND log 2", lose=FORWARDED)
+    sim.kill("a")
+    assert outcomes(first, second) == ["CLUSTERDOWN", 1]
+    assert_applied(sim, b"2")
+
+
+def test_an_uncommitted_entry_of_an_isolated_leader_is_not_taken_for_applied(sim):
+    sim.partition("ad", "bcd")
+    client = forward(sim, "APPEND log 1")
+    assert handle_of(sim, "a").inflight.proposals
+    assert client.outcome() == 1
+    assert sim.leader() != "a"
+    assert_applied(sim, b"1")
+
+
+@pytest.mark.parametrize("sim", [{"nodes": 6, "replicas": 5}], indirect=True)
+def test_the_outcome_survives_several_failovers(sim):
+    first = forward(sim, "APPEND log 1", lose=FORWARDED, name="f")
+    second = forward(sim, "APPEND log 2", lose=FORWARD, name="f")
+    sim.isolate("f", notice=True)
+    for _ in range(2):
+        sim.kill(sim.leader())
+    sim.leader()
+    sim.heal()
+    assert outcomes(first, second) == [1, 2]
+    assert_applied(sim, b"12", "f")
+
+
+def test_a_request_number_from_before_a_restart_does_not_match(sim):
+    forwards = record(sim, FORWARD)
+    assert sim.call("d", "APPEND log 1") == 1
+    sim.restart("d")
+    sim.run_until(lambda: sim.call("d", "SET other v") == b"OK")
+    handle_of(sim, "d").forwarding._request = forwards[0][2] - 1
+    client = forward(sim, "APPEND log 2", lose=FORWARD)
+    assert client.lost[0][2] == forwards[0][2]
+    sim.kill("a")
+    assert client.outcome() == 2
+    assert_applied(sim, b"12")
+
+
+def test_a_batch_times_out_without_a_retry_if_every_log_has_lost_its_entry(sim):
+    client = forward(sim, "APPEND log 1", lose=FORWARDED)
+    disconnect(sim, "d", "abc")
+    sim.settle()
+    trim_logs(sim, "abc")
+    sim.kill("a")
+    sim.heal()
+    assert outcomes(client, append(sim, "d", "2")) == ["TIMEOUT", 2]
+    assert_applied(sim, b"12")
+
+
+def test_a_follower_supplies_the_outcome_if_the_new_leader_started_from_a_snapshot(sim):
+    disconnect(sim, "b", "ac")
+    client = forward(sim, "APPEND log 1", lose=FORWARDED)
+    disconnect(sim, "d", "abc")
+    trim_logs(sim, "a")
+    reconnect(sim, "b", "ac")
+    sim.run_until("snapshot_installed", on="b")
+    sim.transfer(0, "b")
+    sim.kill("a")
+    reconnect(sim, "d", "b")
+    assert not client.socket.wait(0.2)
+    reconnect(sim, "d", "c")
+    assert client.outcome() == 1
+    assert_applied(sim, b"1")
+
+
+def test_trimming_while_the_node_is_idle_loses_no_evidence(sim):
+    assert [sim.call("d", "APPEND log 1"), sim.call("a", "APPEND log 2")] == [1, 2]
+    sim.run(1)
+    trim_logs(sim, "abc")
+    client = forward(sim, "APPEND log 3", lose=FORWARD)
+    sim.kill("a")
+    assert client.outcome() == 3
+    assert_applied(sim, b"123")
+
+
+@pytest.mark.parametrize("sim", [{"tunables": Tunables(entry_replies_bytes_max=1)}], indirect=True)
+def test_a_batch_whose_replies_are_not_in_the_log_is_not_retried(sim):
+    client = forward(sim, "APPEND log 1", lose=FORWARDED)
+    sim.kill("a")
+    assert client.outcome() == "TIMEOUT"
+    assert_applied(sim, b"1")
+
+
+@pytest.mark.parametrize(
+    "sim",
+    [{"tunables": Tunables(log_chunk_bytes=100)}, {"tunables": Tunables(log_chunk_bytes=100, large_value_bytes=100)}],
+    ids=["with its list of requests", "only its value"],
+    indirect=True,
+)
+def test_a_chunked_entry_is_found(sim):
+    client = forward(sim, f"APPEND log {'x' * 200}", lose=FORWARDED)
+    assert client.lost
+    assert sim.replica("a").group.log[-1][0][0] == chunking.LAST
+    sim.kill("a")
+    assert client.outcome() == 200
+    assert_applied(sim, b"x" * 200)
+
+
+@pytest.mark.parametrize("is_link_closed", [True, False])
+def test_a_script_is_retried_unless_it_may_have_made_the_leader_hang(sim, is_link_closed):
+    client = forward(sim, script("s"), lose=FORWARD)
+    if is_link_closed:
+        sim.kill("a")
+    else:
+        sim["a"].pause(60)
+    assert str(client.reply()) == ("1" if is_link_closed else errors.script_lost().text)
+    assert_applied(sim, b"s" if is_link_closed else None)
+
+
+def test_the_parts_of_a_split_batch_are_retried_in_order(sim):
+    count = 2 * SCRIPTS_MAX
+    client = forward(sim, *[script("s")] * count, lose=FORWARD)
+    assert len(client.lost) == 2
+    for request in client.lost:
+        deliver(sim, "a", "d", [FORWARDED, 0, request[2], REFUSED, ["a", request[3]]])
+    assert client.outcomes() == list(range(1, count + 1))
+    assert_applied(sim, b"s" * count)
+
+
+def test_a_response_does_not_overtake_an_earlier_one_that_was_lost(sim):
+    """Otherwise the withdrawal of a blocked client could end it before the element popped for it arrives."""
+    first, second = (forward(sim, f"APPEND log {number}", lose=FORWARDED) for number in (1, 2))
+    disconnect(sim, "d", "a")
+    sim.act("d", partial(handle_of(sim, "d").receive, "a", *second.lost))
+    assert not second.socket.wait(0.0001)
+    sim.heal()
+    assert outcomes(first, second) == [1, 2]
+    assert_applied(sim, b"12")
+
+
+def test_a_read_moves_on_from_a_silent_leader(sim):
+    sim["a"].pause(60)
+    assert sim.call("d", "STRLEN log") == 0
+
+
+@pytest.mark.parametrize("has_later_write", [False, True])
+def test_a_batch_lost_with_the_link_to_a_lasting_leader_is_retried_once(sim, has_later_write):
+    """A follower asks too, because its log would show that only in a later term."""
+    term, entries = sim.replica("a").group.term, hold(sim, APPEND, targets="b")
+    clients = [forward(sim, "APPEND log 1", lose=FORWARDED, name="b")]
+    clients.append(forward(sim, "APPEND log 22", lose=FORWARD, name="b"))
+    assert len(handle_of(sim, "b").inflight.forwards) == 2
+    entries.discard()
+    reconnect(sim, "b", "a")
+    later = append(sim, "b", "3" * 10) if has_later_write else None
+    assert outcomes(*clients) == [1, 3]
+    assert not later or later.outcomes() == list(range(4, 14))
+    assert_applied(sim, b"122" + b"3" * 10 * has_later_write, "b")
+    assert sim.replica("a").group.term == term
+
+
+# -- older releases and invalid reports
+
+
+@pytest.mark.parametrize("older", ["abc", "bc", "b"])
+def test_older_releases_are_never_queried(sim, older):
+    take_for_older_release(sim, "d", older)
+    queries = record(sim, OUTCOME_QUERY, targets=older)
+    client = forward(sim, "APPEND log 1", lose=FORWARDED)
+    sim.kill("a")
+    assert outcomes(client, append(sim, "d", "2")) == [1 if older == "b" else "TIMEOUT", 2]
+    assert_applied(sim, b"12")
+    assert not queries
+
+
+def test_a_report_with_invalid_replies_changes_nothing(sim):
+    client, handle = forward(sim, "APPEND log 1", lose=FORWARDED), handle_of(sim, "d")
+    (request,) = handle.inflight.forwards
+    for replies in (b"\xc1", encode(1), encode([1, 2]), encode([Simple(b"a\r\nb")])):
+        with pytest.raises(BadMessage):
+            deliver(sim, "b", "d", [OUTCOME_REPORT, 0, None, 5, -1, [[request, APPLIED, replies]], []])
+        assert (client.socket.wait(0.0001), list(handle.inflight.forwards)) == (False, [request])
+
+
+# -- overdue batches
+
+
+def write_tracked(sim, name):
+    """Writes with a `TrackedCaller`, and returns the list that receives its callbacks' names and arguments."""
+    calls = []
+    callbacks = [lambda value, kind=kind: calls.append((kind, value)) for kind in ("reply", "failure", "overdue")]
+    sim.act(name, partial(handle_of(sim, name).write, TrackedCaller(None, *callbacks), 0, [b"APPEND", b"log", b"1"]))
+    return calls
+
+
+@pytest.mark.parametrize("through", "abd")
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_a_tracked_caller_learns_the_outcome_of_an_entry_that_is_not_committed_in_time(sim, through, is_applied):
+    for name in "abc":
+        handle_of(sim, name).timeout_s = 0.1
+    entries = sim.hold("a", "", lambda message: message[0] <= REPLICA_KIND_MAX)
+    other = submit(sim, through, "INCR other")
+    calls = write_tracked(sim, through)
+    sim.run_until(lambda: other)
+    assert (calls, other) == ([("overdue", errors.timeout())], [errors.timeout()])
+    if not is_applied:
+        sim.run_until("leader_elected")
+    entries.discard()
+    sim.run_until(lambda: len(calls) == 2)
+    assert calls[1][0] == ("reply" if is_applied else "failure")
+    assert is_applied or calls[1][1].text.startswith("CLUSTERDOWN")
+    assert_converged(sim, b"1" if is_applied else None)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_follower_asks_its_leader_for_an_overdue_batch_that_was_lost_with_the_link(sim, is_older):
+    take_for_older_release(sim, "b", "a" * is_older)
+    handle_of(sim, "b").timeout_s = 0.1
+    calls = write_tracked(sim, "b")
+    sim.run_until(lambda: handle_of(sim, "b").inflight.forwards)
+    disconnect(sim, "b", "a")
+    sim.run_until(lambda: calls)
+    sim.heal()
+    sim.run_until(lambda: len(calls) == 2, seconds=2)
+    assert calls[1][1].text.startswith("TIMEOUT" if is_older else "CLUSTERDOWN")
+    assert sim.leader() == "a"
+    assert_converged(sim, None)
+
+
+# -- blocked clients
+
+
+def last_block(forwards):
+    (run,) = decode_runs(forwards[-1][4])
+    return Block.decode(run.commands[0])
+
+
+@pytest.mark.parametrize("evidence", ["served", "not served", "trimmed"])
+def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, evidence):
+    forwards, client = record(sim, FORWARD), forward(sim, "BLPOP jobs 0")
+    sim.isolate("d")
+    if evidence == "not served":  # a client of another node has the same number
+        origin = Origin("b", -last_block(forwards).number, encode_replies([[b"jobs", b"job"]]))
+        sim.act("a", partial(sim.replica("a").group.propose, encode_entry(1, [origin], [])))
+    else:
+        sim.call("a", "RPUSH jobs job")
+    sim.settle()
+    index = last_index(sim, "a")
+    sim.restart("abc")
+    sim.settle()
+    if evidence == "trimmed":
+        trim_logs(sim, "abc")
+    sim.heal()
+    if evidence == "served":
+        assert client.reply() == [b"jobs", b"job"]
+    elif evidence == "trimmed":
+        assert str(client.reply()) == errors.timeout("an earlier leader may have served this client").text
+    else:
+        assert not client.socket.wait(0.5)
+        assert last_block(forwards).known >= index
+        sim.call("a", "RPUSH jobs later")
+        assert client.reply() == [b"jobs", b"later"]
+    assert not handle_of(sim, "d").blocked.unresolved

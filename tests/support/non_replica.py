@@ -1,0 +1,75 @@
+"""A shard handle on a node without a replica, whose peers the test plays."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from respkv.cluster.topology import Shard
+from respkv.reply import RespError
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import Caller
+from tests.support.clock import ManualTime
+
+
+class Client(Caller):
+    """A caller that records its replies. With `behind`, it shares the connection of that earlier caller."""
+
+    def __init__(self, behind: Client | None = None) -> None:
+        super().__init__(size=10)
+        self.answers: dict[int, Any] = {}
+        self.ended = 0
+        self._client = behind or self
+
+    @property
+    def client(self) -> Client:
+        return self._client
+
+    def put(self, token: int, value: Any) -> None:
+        assert token not in self.answers
+        self.answers[token] = value
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Does nothing, because this caller has no plain SETs."""
+
+    def done(self) -> None:
+        assert not self.ended
+        self.ended += 1
+
+
+def outcome(client: Client) -> str:
+    """Returns "applied" or the error code of the client's command."""
+    assert client.ended
+    return client.answers[0].text.split()[0] if isinstance(client.answers[0], RespError) else "applied"
+
+
+class NonReplica:
+    """A handle without a Raft group, which records the messages that it sends."""
+
+    def __init__(self) -> None:
+        self.time = ManualTime()
+        self.sent: list[tuple[str, Any]] = []
+        self.links = {"a", "b", "c"}
+        self.woken = 0
+        self.handle = ShardHandle(
+            Shard(0, (), ("a", "b", "c")), "x", send=self._send, wake=self._wake, clock=self.time.clock
+        )
+
+    def _send(self, peer: str, message: Any) -> bool:
+        if peer not in self.links:
+            return False
+        self.sent.append((peer, message))
+        return True
+
+    def _wake(self) -> None:
+        self.woken += 1
+
+    def write(self, name: bytes) -> Client:
+        client = Client()
+        self.handle.write(client, 0, [b"ADD", name])
+        self.handle.pump()
+        return client
+
+    def run_iteration(self, seconds: float = 0.1) -> None:
+        self.time.advance(seconds)
+        self.handle.tick()
+        self.handle.pump()
