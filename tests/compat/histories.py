@@ -20,6 +20,7 @@ from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
+from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import Tunables
 from tests.compat.targets import Command, comparable, plain
 from tests.support.engines import compact, open_test_engine, random_page_limits
@@ -194,7 +195,8 @@ class ReplicasTarget:
 
     def _open(self, path: Path) -> Machine:
         file_bytes = self.rng.choice((40_000, 1 << 22))
-        machine = Machine(open_test_engine(path, segment_bytes=file_bytes, cache_bytes=1 << 14, tunables=self.tunables))
+        engine = open_test_engine(path, segment_bytes=file_bytes, cache_bytes=1 << 14, tunables=self.tunables)
+        machine = Machine(engine, clock=SYSTEM_CLOCK)  # keys must expire when those of Redis do
         machine.db.pages.limit(self.rng.choice((1, 1 << 14, 1 << 28)))
         return machine
 

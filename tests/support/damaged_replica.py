@@ -4,38 +4,25 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from unittest.mock import MagicMock
 
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import Shard
-from respkv.config import load
 from respkv.fileio.disk import Disk
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.shard.replica.repair import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
+from tests.support.lone_replica import THREE, lone_replica, small_config
 
 
-def make_replica(root: Path, disk: Disk, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> Replica:
-    small = {"journal-segment-bytes": "64kb", "segment-bytes": "64kb"}
-    config = load(environ={}, flags={"dir": str(root), "read-cache-bytes": "0", **small})
-    shard = Shard(0, (0,), replicas)
-    journal = open_journal(config, [shard], disk)
+def make_replica(root: Path, disk: Disk) -> Replica:
+    config = small_config(root, read_cache_bytes=0)
+    journal = open_journal(config, [Shard(0, (0,), THREE)], disk, clock=stopped_clock(), tunables=DEFAULT_TUNABLES)
     try:
-        return Replica(
-            shard,
-            "n1",
-            config,
-            journal,
-            send=lambda *_: True,
-            wake=lambda _: None,
-            worker=MagicMock(),
-            fatal=lambda _: None,
-            disk=disk,
-            clock=stopped_clock(),
-        )
+        return lone_replica(config, journal, disk=disk, fatal=lambda _: None)
     except BaseException:
         journal.close()
         raise

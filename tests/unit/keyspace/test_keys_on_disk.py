@@ -22,6 +22,7 @@ from respkv.server.verification.coordinator import next_range
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
 from respkv.tunables import Tunables
+from tests.support.clock import stopped_clock
 from tests.support.engines import compact
 from tests.support.one_shard import NOW_MS, OneShard
 
@@ -101,7 +102,7 @@ def test_timers_and_statistics_survive_corrupt_keys(shard: OneShard) -> None:
         shard.db.written.put(script_key(b"0" * 40), b"return 1")
     for number in range(50):
         shard(f"SET key{number} value PX 1000")
-    machine = Machine(engine, lambda: NOW_MS + 2000)
+    machine = Machine(engine, lambda: NOW_MS + 2000, stopped_clock())
     machine.update_read_time()
     compact(engine)
     for file in engine.path.rglob("*.sst"):

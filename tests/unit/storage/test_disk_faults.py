@@ -34,6 +34,7 @@ from tests.support.casks import abandon
 from tests.support.damaged_replica import lay_out, make_replica
 from tests.support.fault_disk import CHANGES, FaultDisk, Hook
 from tests.support.power_loss import CrashDisk, PowerCutError, WriteScenario, contents, open_cask
+from tests.unit.raft.journals import opened, states
 
 CALLS = f"{CHANGES} open"
 FAULTS = [(errno.EIO, 1), (errno.ENOSPC, 1), (errno.EIO, None)]  # the error, and how many calls fail
@@ -194,12 +195,8 @@ def test_opening_refuses_a_file_that_cannot_be_read(tmp_path: Path, bad: str) ->
 # --- journal ---
 
 
-def states(journal: Journal) -> dict[int, Any]:
-    return {shard: (log.term, log.voted_for, list(log)) for shard, log in journal.logs.items()}
-
-
 def test_a_journal_that_cannot_be_read_counts_as_corrupt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    journal = Journal.open(tmp_path, (0,))
+    journal = opened(tmp_path, (0,))
     journal.close()
 
     def fail(fd: int, size_bytes: int, offset: int) -> bytes:
@@ -208,9 +205,9 @@ def test_a_journal_that_cannot_be_read_counts_as_corrupt(tmp_path: Path, monkeyp
     with monkeypatch.context() as patched:
         patched.setattr(segment, "Contents", partial(Contents, read=fail))
         with pytest.raises(JournalCorrupt, match=r"\.journal: offset 0: it cannot be read"):
-            Journal.open(tmp_path, (0,))
+            opened(tmp_path, (0,))
         assert [finding.is_damage for finding in check_journal(tmp_path)[0]] == [True]
-    Journal.open(tmp_path, (0,)).close()
+    opened(tmp_path, (0,)).close()
 
 
 def run_journal_scenario(root: Path, disk: Disk, synced: list[Any]) -> None:
@@ -219,7 +216,7 @@ def run_journal_scenario(root: Path, disk: Disk, synced: list[Any]) -> None:
     `synced` receives the states that recovery may find afterwards.
     """
     reported: list[BaseException] = []  # a node stops at the first error
-    journal = Journal.open(root / "journal", (0,), segment_bytes=1024, disk=disk)
+    journal = opened(root / "journal", (0,), segment_bytes=1024, disk=disk)
     journal.on_failure = reported.append
     shard_log = journal.logs[0]
     synced.append((states(journal), shard_log.voter_status))
@@ -267,7 +264,7 @@ def test_a_failed_call_is_reported_and_loses_no_synced_journal_data(tmp_path: Pa
             refused += 1
         assert fault.hits
         assert not disk.descriptors, "every descriptor is closed"
-        journal = Journal.open(root / "journal", (0,), segment_bytes=1024)
+        journal = opened(root / "journal", (0,), segment_bytes=1024)
         found = (states(journal), journal.logs[0].voter_status)
         assert not synced or found in [*synced, only_checkpoint(synced[0][0][0], synced[-1][0][0], synced[-1][1])]
         journal.close()
@@ -309,7 +306,7 @@ def segment_sizes(root: Path) -> list[int]:
 
 def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -> None:
     disk = Small(tmp_path)
-    start = partial(Journal.open, tmp_path, (0,), segment_bytes=4 * MIB, disk=disk)
+    start = partial(opened, tmp_path, (0,), segment_bytes=4 * MIB, disk=disk)
     journal = start()
     grow(journal, 4)
     before = states(journal)
@@ -339,7 +336,7 @@ def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -
 
 def test_a_rollover_on_a_full_disk_is_reported_and_loses_no_synced_data(tmp_path: Path) -> None:
     disk = Small(tmp_path)
-    journal = Journal.open(tmp_path, (0,), segment_bytes=MIB, disk=disk)
+    journal = opened(tmp_path, (0,), segment_bytes=MIB, disk=disk)
     grow(journal, 10)
     disk.size = disk.used()
     before = states(journal)
@@ -349,14 +346,14 @@ def test_a_rollover_on_a_full_disk_is_reported_and_loses_no_synced_data(tmp_path
     journal.flush()
     assert [getattr(error, "errno", None) for error in reported] == [errno.ENOSPC]
     journal.close()
-    journal = Journal.open(tmp_path, (0,), segment_bytes=MIB, disk=disk)
+    journal = opened(tmp_path, (0,), segment_bytes=MIB, disk=disk)
     assert states(journal) == before
     journal.close()
 
 
 def test_a_journal_opens_without_space_for_a_second_copy(tmp_path: Path) -> None:
     disk = Small(tmp_path)
-    start = partial(Journal.open, tmp_path, (0,), segment_bytes=MIB, disk=disk)
+    start = partial(opened, tmp_path, (0,), segment_bytes=MIB, disk=disk)
     journal = start()
     grow(journal, 60)
     journal.close()
@@ -405,7 +402,7 @@ def test_a_journal_on_a_full_disk_distrusts_cached_pages_after_a_failed_sync(tmp
     root, after = tmp_path / "root", tmp_path / "after"
     root.mkdir()
     disk = Small(root)
-    start = partial(Journal.open, root, (0,), segment_bytes=MIB, disk=disk)
+    start = partial(opened, root, (0,), segment_bytes=MIB, disk=disk)
     journal = start()
     grow(journal, 30)
     disk.failing_sync = disk.syncs
@@ -418,7 +415,7 @@ def test_a_journal_on_a_full_disk_distrusts_cached_pages_after_a_failed_sync(tmp
     before = states(journal)
     disk.power_cut(Random(seed), after)
     journal.close()
-    journal = Journal.open(after, (0,), segment_bytes=MIB)
+    journal = opened(after, (0,), segment_bytes=MIB)
     assert states(journal) == before
     journal.close()
 
@@ -429,7 +426,7 @@ def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_p
     while not started:
         root, after = tmp_path / f"root-{calls}", tmp_path / f"after-{calls}"
         root.mkdir()
-        start = partial(Journal.open, shards=(0,), segment_bytes=1024)
+        start = partial(opened, shards=(0,), segment_bytes=1024)
         journal = start(root)
         grow(journal, 12, size=240)
         journal.close()
@@ -545,7 +542,7 @@ def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, cor
         except Damaged:  # pragma: no cover - a replica with peers repairs itself
             raise AssertionError("refused") from None
         for _ in range(2):  # the data loss must be remembered across restarts
-            replica = make_replica(root, Disk())
+            replica = make_replica(root, FaultDisk())
             assert not replica.group.votes
             if corruption in {"data", "shard"}:
                 assert (replica.group.term, replica.group.log.voted_for) == (7, "n2")
