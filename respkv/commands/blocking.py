@@ -6,6 +6,7 @@ command when one of its keys has data.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from respkv.commands.containers import lists
@@ -33,36 +34,27 @@ def _pop_item(db: Db, args: list[bytes], *, left: bool) -> Reply:
     return NULL_ARRAY
 
 
-@command(
-    "BLPOP",
-    arity=-3,
+_blocking_pop = partial(
+    command,
     flags="write noscript blocking",
     keys=(1, -2, 1),
     access="RW access delete",
     group="list",
     since="2.0.0",
-    summary="Pop the first element of the first non-empty list, blocking if all are empty",
     complexity="O(N) for N keys",
     syntax="key... timeout:double",
     history=_TIMEOUT_HISTORY,
+)
+
+
+@_blocking_pop(
+    "BLPOP", arity=-3, summary="Pop the first element of the first non-empty list, blocking if all are empty"
 )
 def blpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=True)
 
 
-@command(
-    "BRPOP",
-    arity=-3,
-    flags="write noscript blocking",
-    keys=(1, -2, 1),
-    access="RW access delete",
-    group="list",
-    since="2.0.0",
-    summary="Pop the last element of the first non-empty list, blocking if all are empty",
-    complexity="O(N) for N keys",
-    syntax="key... timeout:double",
-    history=_TIMEOUT_HISTORY,
-)
+@_blocking_pop("BRPOP", arity=-3, summary="Pop the last element of the first non-empty list, blocking if all are empty")
 def brpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=False)
 
@@ -129,35 +121,32 @@ def _pop_member(db: Db, args: list[bytes], *, highest: bool) -> Reply:
     return NULL_ARRAY
 
 
-@command(
-    "BZPOPMIN",
-    arity=-3,
+_blocking_zpop = partial(
+    command,
     flags="write noscript fast blocking",
     keys=(1, -2, 1),
     access="RW access delete",
     group="sorted-set",
     since="5.0.0",
     complexity="O(log(N)) for N members",
-    summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty",
     syntax="key... timeout:double",
     history=_TIMEOUT_HISTORY,
+)
+
+
+@_blocking_zpop(
+    "BZPOPMIN",
+    arity=-3,
+    summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty",
 )
 def bzpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_member(db, args, highest=False)
 
 
-@command(
+@_blocking_zpop(
     "BZPOPMAX",
     arity=-3,
-    flags="write noscript fast blocking",
-    keys=(1, -2, 1),
-    access="RW access delete",
-    group="sorted-set",
-    since="5.0.0",
-    complexity="O(log(N)) for N members",
     summary="Pop the highest-scoring member of the first non-empty sorted set, blocking if all are empty",
-    syntax="key... timeout:double",
-    history=_TIMEOUT_HISTORY,
 )
 def bzpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_member(db, args, highest=True)

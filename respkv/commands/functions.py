@@ -5,6 +5,7 @@ Every shard stores a copy of all function libraries. `ctx.scripts` is the shard'
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from respkv import errors
@@ -18,10 +19,24 @@ from respkv.reply import OK, OrderedSet, Reply, Simple
 from respkv.scripting.header import FLAGS
 
 _FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
-_SYNTAX: Final = "function numkeys:integer [key...] [arg...]"
-_COMPLEXITY: Final = "Varies by function"
-_ALL: Final = "request_policy:all_shards response_policy:all_succeeded"
 _POLICIES: Final = (b"append", b"replace", b"flush")
+
+_function_call = partial(
+    command,
+    group="scripting",
+    since="7.0.0",
+    complexity="Varies by function",
+    syntax="function numkeys:integer [key...] [arg...]",
+)
+_function_write = partial(
+    command,
+    flags="write denyoom noscript",
+    group="scripting",
+    since="7.0.0",
+    tips="request_policy:all_shards response_policy:all_succeeded",
+    fan_out=fanout.EVERYWHERE,
+)
+_function = partial(command, flags="noscript", group="scripting", since="7.0.0")
 
 
 def _keys(access: str) -> tuple[KeySpec, ...]:
@@ -39,31 +54,13 @@ def _call(db: Db, args: list[bytes], ctx: Context, *, reads: bool) -> Reply:
     return ctx.scripts.call(db, args[1], args[3 : 3 + count], args[3 + count :], reads=reads)
 
 
-@command(
-    "FCALL",
-    arity=-3,
-    flags=_FLAGS,
-    key_specs=_keys("RW access update"),
-    group="scripting",
-    since="7.0.0",
-    summary="Call a function",
-    complexity=_COMPLEXITY,
-    syntax=_SYNTAX,
-)
+@_function_call("FCALL", arity=-3, flags=_FLAGS, key_specs=_keys("RW access update"), summary="Call a function")
 def fcall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _call(db, args, ctx, reads=False)
 
 
-@command(
-    "FCALL_RO",
-    arity=-3,
-    flags="readonly " + _FLAGS,
-    key_specs=_keys("RO access"),
-    group="scripting",
-    since="7.0.0",
-    summary="Call a read-only function",
-    complexity=_COMPLEXITY,
-    syntax=_SYNTAX,
+@_function_call(
+    "FCALL_RO", arity=-3, flags="readonly " + _FLAGS, key_specs=_keys("RO access"), summary="Call a read-only function"
 )
 def fcall_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _call(db, args, ctx, reads=True)
@@ -83,17 +80,7 @@ def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return reply
 
 
-@command(
-    "FUNCTION|LOAD",
-    arity=-3,
-    flags="write denyoom noscript",
-    group="scripting",
-    since="7.0.0",
-    fan_out=fanout.EVERYWHERE,
-    tips=_ALL,
-    summary="Load a function library",
-    syntax="[REPLACE] function-code",
-)
+@_function_write("FUNCTION|LOAD", arity=-3, summary="Load a function library", syntax="[REPLACE] function-code")
 def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     *options, code = args[2:]
     for option in options:
@@ -102,30 +89,16 @@ def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.libraries.load(code, replace=bool(options))
 
 
-@command(
-    "FUNCTION|DELETE",
-    arity=3,
-    flags="write noscript",
-    group="scripting",
-    since="7.0.0",
-    fan_out=fanout.EVERYWHERE,
-    tips=_ALL,
-    summary="Delete a library",
-    syntax="library-name",
-)
+@_function_write("FUNCTION|DELETE", arity=3, flags="write noscript", summary="Delete a library", syntax="library-name")
 def function_delete(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ctx.scripts.libraries.delete(args[2])
     return OK
 
 
-@command(
+@_function_write(
     "FUNCTION|FLUSH",
     arity=-2,
     flags="write noscript",
-    group="scripting",
-    since="7.0.0",
-    fan_out=fanout.EVERYWHERE,
-    tips=_ALL,
     summary="Delete all libraries",
     complexity="O(N) for N functions",
     syntax="[async: ASYNC | SYNC]",
@@ -139,27 +112,16 @@ def function_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
-    "FUNCTION|DUMP",
-    arity=2,
-    flags="noscript",
-    group="scripting",
-    since="7.0.0",
-    summary="Serialize all libraries for FUNCTION RESTORE",
-    complexity="O(N) for N functions",
+@_function(
+    "FUNCTION|DUMP", arity=2, summary="Serialize all libraries for FUNCTION RESTORE", complexity="O(N) for N functions"
 )
 def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.libraries.dump()
 
 
-@command(
+@_function_write(
     "FUNCTION|RESTORE",
     arity=-3,
-    flags="write denyoom noscript",
-    group="scripting",
-    since="7.0.0",
-    fan_out=fanout.EVERYWHERE,
-    tips=_ALL,
     summary="Load the libraries from a FUNCTION DUMP payload",
     complexity="O(N) for N functions",
     syntax="serialized-value [policy: FLUSH | APPEND | REPLACE]",
@@ -174,12 +136,9 @@ def function_restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
+@_function(
     "FUNCTION|LIST",
     arity=-2,
-    flags="noscript",
-    group="scripting",
-    since="7.0.0",
     tips="nondeterministic_output_order",
     summary="List the libraries and their functions",
     complexity="O(N) for N functions",
@@ -216,12 +175,10 @@ def _describe(functions: dict[bytes, Any]) -> list[dict[bytes, Reply]]:
     ]
 
 
-@command(
+@_function(
     "FUNCTION|STATS",
     arity=2,
     flags="noscript allow_busy",
-    group="scripting",
-    since="7.0.0",
     tips="nondeterministic_output request_policy:all_shards response_policy:special",
     summary="Report the number of functions and the one that is running",
     fan_out=fanout.FUNCTION_STATS,
@@ -235,12 +192,10 @@ def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return {b"running_script": script, b"engines": {b"LUA": counts}}
 
 
-@command(
+@_function(
     "FUNCTION|KILL",
     arity=2,
     flags="noscript allow_busy",
-    group="scripting",
-    since="7.0.0",
     fan_out=fanout.ONE_SUCCEEDS,
     summary="Abort the running function and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",

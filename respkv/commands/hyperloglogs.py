@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from typing import Final
 
 from respkv import errors
@@ -16,6 +17,8 @@ from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, Reply, Simple
 
 _PARTS_MAX: Final = 256  # updating more registers than this in place is slower than rewriting the value
+
+_hyperloglog = partial(command, group="hyperloglog", since="2.8.9")
 
 
 def _value(db: Db, key: bytes) -> bytes | None:
@@ -44,14 +47,12 @@ def _write(db: Db, key: bytes, value: bytes | None, found: Dense | Sparse) -> No
         db.set_string(key, bytes(found.data), db.expire_at_ms(key), raw=True)
 
 
-@command(
+@_hyperloglog(
     "PFADD",
     arity=-2,
     flags="write denyoom fast",
     keys=(1, 1, 1),
     access="RW insert",
-    group="hyperloglog",
-    since="2.8.9",
     summary="Add elements to a HyperLogLog",
     complexity="O(1) per element",
     syntax="key [element...]",
@@ -71,14 +72,12 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command(
+@_hyperloglog(
     "PFCOUNT",
     arity=-2,
     flags="readonly",
     keys=(1, -1, 1),
     access="RW access",
-    group="hyperloglog",
-    since="2.8.9",
     summary="Estimate the number of distinct elements in the union of HyperLogLogs",
     complexity="O(1) for one key, O(N) for N keys",
     syntax="key...",
@@ -111,13 +110,11 @@ def _count(db: Db, key: bytes, value: bytes) -> int:
     return count
 
 
-@command(
+@_hyperloglog(
     "PFMERGE",
     arity=-2,
     flags="write denyoom",
     keys=(1, -1, 1),
-    group="hyperloglog",
-    since="2.8.9",
     key_specs=(KeySpec(1, 0, 1, ("RW", "access", "insert")), KeySpec(2, -1, 1, ("RO", "access"))),
     summary="Merge HyperLogLogs into a destination key",
     complexity="O(N) for N keys",
@@ -138,14 +135,12 @@ def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- debugging ---
 
 
-@command(
+@_hyperloglog(
     "PFDEBUG",
     arity=3,
     flags="write denyoom admin",
     keys=(2, 2, 1),
     access="RW access",
-    group="hyperloglog",
-    since="2.8.9",
     summary="Inspect the representation of a HyperLogLog",
     complexity="N/A",
     doc_flags="syscmd",
@@ -174,13 +169,11 @@ def pfdebug(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return list(hyperloglog.registers_of(dense)) if name == b"getreg" else int(not is_dense)
 
 
-@command(
+@_hyperloglog(
     "PFSELFTEST",
     kind="server",
     arity=1,
     flags="admin",
-    group="hyperloglog",
-    since="2.8.9",
     summary="Test the HyperLogLog encodings and estimator",
     complexity="N/A",
     doc_flags="syscmd",

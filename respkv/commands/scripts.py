@@ -21,7 +21,9 @@ _READ_KEYS: Final = (counted_keys(2, "RO access"),)
 _NOTES: Final = "The script determines how the keys are accessed"
 _SYNTAX: Final = "numkeys:integer [key...] [arg...]"
 _TIPS: Final = "request_policy:all_nodes response_policy:all_succeeded"
-_COMPLEXITY: Final = "Varies by script"
+
+_script_call = partial(command, group="scripting", complexity="Varies by script")
+_script = partial(command, flags="noscript", group="scripting", since="2.6.0")
 
 
 def _run(db: Db, args: list[bytes], ctx: Context, name_of: Callable[[bytes], bytes], *, reads: bool) -> Reply:
@@ -33,60 +35,52 @@ def _run(db: Db, args: list[bytes], ctx: Context, name_of: Callable[[bytes], byt
     return ctx.scripts.run(db, name_of(args[1]), args[3 : 3 + count], args[3 + count :], reads=reads)
 
 
-@command(
+@_script_call(
     "EVAL",
     arity=-3,
     flags=_FLAGS,
     key_specs=(replace(_KEYS[0], notes=_NOTES),),
-    group="scripting",
     since="2.6.0",
     summary="Run a script",
-    complexity=_COMPLEXITY,
     syntax="script " + _SYNTAX,
 )
 def eval_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, partial(ctx.scripts.add, broadcast=True), reads=False)
 
 
-@command(
+@_script_call(
     "EVALSHA",
     arity=-3,
     flags=_FLAGS,
     key_specs=_KEYS,
-    group="scripting",
     since="2.6.0",
     summary="Run a cached script by its SHA-1",
-    complexity=_COMPLEXITY,
     syntax="sha1 " + _SYNTAX,
 )
 def evalsha(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, ctx.scripts.find, reads=False)
 
 
-@command(
+@_script_call(
     "EVAL_RO",
     arity=-3,
     flags="readonly " + _FLAGS,
     key_specs=(replace(_READ_KEYS[0], notes=_NOTES),),
-    group="scripting",
     since="7.0.0",
     summary="Run a read-only script",
-    complexity=_COMPLEXITY,
     syntax="script " + _SYNTAX,
 )
 def eval_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, ctx.scripts.compile, reads=True)
 
 
-@command(
+@_script_call(
     "EVALSHA_RO",
     arity=-3,
     flags="readonly " + _FLAGS,
     key_specs=_READ_KEYS,
-    group="scripting",
     since="7.0.0",
     summary="Run a cached read-only script by its SHA-1",
-    complexity=_COMPLEXITY,
     syntax="sha1 " + _SYNTAX,
 )
 def evalsha_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -107,12 +101,10 @@ def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return reply
 
 
-@command(
+@_script(
     "SCRIPT|LOAD",
     arity=3,
     flags="noscript stale",
-    group="scripting",
-    since="2.6.0",
     fan_out=fanout.EVERYWHERE,
     summary="Cache a script for EVALSHA",
     complexity="O(N) for N bytes",
@@ -123,12 +115,9 @@ def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.add(args[2])
 
 
-@command(
+@_script(
     "SCRIPT|EXISTS",
     arity=-3,
-    flags="noscript",
-    group="scripting",
-    since="2.6.0",
     fan_out=fanout.IN_ALL,
     summary="Check which scripts are cached",
     complexity="O(N) for N scripts",
@@ -139,11 +128,9 @@ def script_exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [int(ctx.scripts.is_loaded(sha)) for sha in args[2:]]
 
 
-@command(
+@_script(
     "SCRIPT|SHOW",
     arity=3,
-    flags="noscript",
-    group="scripting",
     since="8.0.0",
     fan_out=fanout.ONE_SUCCEEDS,
     summary="Return the source of a cached script by its SHA-1",
@@ -153,12 +140,9 @@ def script_show(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.text(args[2])
 
 
-@command(
+@_script(
     "SCRIPT|FLUSH",
     arity=-2,
-    flags="noscript",
-    group="scripting",
-    since="2.6.0",
     fan_out=fanout.EVERYWHERE,
     summary="Clear the script cache",
     complexity="O(N) for N scripts",
@@ -173,12 +157,10 @@ def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
+@_script(
     "SCRIPT|KILL",
     arity=2,
     flags="noscript allow_busy",
-    group="scripting",
-    since="2.6.0",
     fan_out=fanout.ONE_SUCCEEDS,
     summary="Abort the running script and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",

@@ -10,6 +10,7 @@ clock. `base_ms` is `db.now_ms` for a TTL, and `db.ahead_ms` for a Unix time.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from respkv import errors
@@ -153,82 +154,52 @@ def _expire_field(db: Db, value: HashValue, name: bytes, at_ms: int, condition: 
     return _DONE
 
 
-@command(
+_expiry_write = partial(
+    command, flags="write fast", keys=(1, 1, 1), access="RW update", group="hash", since="7.4.0", complexity=_COMPLEXITY
+)
+
+
+@_expiry_write(
     "HEXPIRE",
     arity=-6,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="hash",
-    since="7.4.0",
     summary="Set a time to live for hash fields, in seconds",
-    complexity=_COMPLEXITY,
     syntax="key seconds:integer" + _CONDITION + _FIELDS,
 )
 def hexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hexpire", 1000, db.now_ms)
 
 
-@command(
+@_expiry_write(
     "HPEXPIRE",
     arity=-6,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="hash",
-    since="7.4.0",
     summary="Set a time to live for hash fields, in milliseconds",
-    complexity=_COMPLEXITY,
     syntax="key milliseconds:integer" + _CONDITION + _FIELDS,
 )
 def hpexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hpexpire", 1, db.now_ms)
 
 
-@command(
+@_expiry_write(
     "HEXPIREAT",
     arity=-6,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="hash",
-    since="7.4.0",
     summary="Expire hash fields at a Unix time in seconds",
-    complexity=_COMPLEXITY,
     syntax="key unix-time-seconds:unix-time" + _CONDITION + _FIELDS,
 )
 def hexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hexpireat", 1000, db.ahead_ms)
 
 
-@command(
+@_expiry_write(
     "HPEXPIREAT",
     arity=-6,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="hash",
-    since="7.4.0",
     summary="Expire hash fields at a Unix time in milliseconds",
-    complexity=_COMPLEXITY,
     syntax="key unix-time-milliseconds:unix-time" + _CONDITION + _FIELDS,
 )
 def hpexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hpexpireat", 1, db.ahead_ms)
 
 
-@command(
-    "HPERSIST",
-    arity=-5,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="hash",
-    since="7.4.0",
-    summary="Remove the expiry of hash fields",
-    complexity=_COMPLEXITY,
-    syntax="key" + _FIELDS,
-)
+@_expiry_write("HPERSIST", arity=-5, summary="Remove the expiry of hash fields", syntax="key" + _FIELDS)
 def hpersist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)
@@ -269,68 +240,44 @@ def _times(db: Db, args: list[bytes], unit_ms: int, base_ms: int) -> Reply:
     return found
 
 
-@command(
-    "HTTL",
-    arity=-5,
+_expiry_read = partial(
+    command,
     flags="readonly fast",
     keys=(1, 1, 1),
     access="RO access",
     group="hash",
     since="7.4.0",
-    summary="Return the remaining time to live of hash fields, in seconds",
     complexity=_COMPLEXITY,
-    tips="nondeterministic_output",
     syntax="key" + _FIELDS,
+)
+
+
+@_expiry_read(
+    "HTTL",
+    arity=-5,
+    summary="Return the remaining time to live of hash fields, in seconds",
+    tips="nondeterministic_output",
 )
 def httl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1000, db.now_ms)
 
 
-@command(
+@_expiry_read(
     "HPTTL",
     arity=-5,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="7.4.0",
     summary="Return the remaining time to live of hash fields, in milliseconds",
-    complexity=_COMPLEXITY,
     tips="nondeterministic_output",
-    syntax="key" + _FIELDS,
 )
 def hpttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1, db.now_ms)
 
 
-@command(
-    "HEXPIRETIME",
-    arity=-5,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="7.4.0",
-    summary="Return the expiry of hash fields as a Unix time in seconds",
-    complexity=_COMPLEXITY,
-    syntax="key" + _FIELDS,
-)
+@_expiry_read("HEXPIRETIME", arity=-5, summary="Return the expiry of hash fields as a Unix time in seconds")
 def hexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1000, db.ahead_ms)
 
 
-@command(
-    "HPEXPIRETIME",
-    arity=-5,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="7.4.0",
-    summary="Return the expiry of hash fields as a Unix time in milliseconds",
-    complexity=_COMPLEXITY,
-    syntax="key" + _FIELDS,
-)
+@_expiry_read("HPEXPIRETIME", arity=-5, summary="Return the expiry of hash fields as a Unix time in milliseconds")
 def hpexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1, db.ahead_ms)
 
@@ -391,17 +338,17 @@ def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Opti
     return found
 
 
-@command(
+_fields_write = partial(
+    command, flags="write fast", keys=(1, 1, 1), group="hash", since="8.0.0", complexity=_COMPLEXITY
+)
+
+
+@_fields_write(
     "HGETEX",
     arity=-5,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW access update",
     key_notes="Writes when an expiry changes",
-    group="hash",
-    since="8.0.0",
     summary="Read hash fields and change their expiry",
-    complexity=_COMPLEXITY,
     syntax=f"key [expiration: {_TIMES} | PERSIST]" + _FIELDS,
 )
 def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -426,16 +373,12 @@ def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return found
 
 
-@command(
+@_fields_write(
     "HSETEX",
     arity=-6,
     flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="hash",
-    since="8.0.0",
     summary="Set hash fields and their expiry",
-    complexity=_COMPLEXITY,
     syntax=f"key [key-condition: NX | XX]@9.0.0 [condition: FNX | FXX] [expiration: {_TIMES} | KEEPTTL] "
     "FIELDS (fields: numfields:integer (data: field value)...)",
 )
@@ -464,16 +407,11 @@ def hsetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command(
+@_fields_write(
     "HGETDEL",
     arity=-5,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW access delete",
-    group="hash",
-    since="8.0.0",
     summary="Read fields of a hash and delete them",
-    complexity=_COMPLEXITY,
     syntax="key" + _FIELDS,
 )
 def hgetdel(db: Db, args: list[bytes], ctx: Context) -> Reply:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from operator import itemgetter
 
 from respkv import errors
@@ -17,6 +18,9 @@ from respkv.keyspace.events import HASH
 from respkv.reply import OK, Reply
 from respkv.reply_limit import Meter
 
+_hash_write = partial(command, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0")
+_hash_read = partial(command, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash", since="2.0.0")
+
 
 def _set_all(db: Db, args: list[bytes], name: str) -> int:
     """Sets the field-value pairs of HSET or HMSET, and returns the number of new fields."""
@@ -28,14 +32,10 @@ def _set_all(db: Db, args: list[bytes], name: str) -> int:
     return created
 
 
-@command(
+@_hash_write(
     "HSET",
     arity=-4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="hash",
-    since="2.0.0",
     summary="Set fields of a hash",
     complexity="O(1) per field",
     syntax="key (field_value: field value)...",
@@ -45,14 +45,10 @@ def hset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _set_all(db, args, "hset")
 
 
-@command(
+@_hash_write(
     "HMSET",
     arity=-4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="hash",
-    since="2.0.0",
     summary="Set fields of a hash",
     complexity="O(N) for N fields",
     syntax="key (field_value: field value)...",
@@ -63,16 +59,8 @@ def hmset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
-    "HSETNX",
-    arity=4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW insert",
-    group="hash",
-    since="2.0.0",
-    summary="Set a field of a hash unless it exists",
-    syntax="key field value",
+@_hash_write(
+    "HSETNX", arity=4, access="RW insert", summary="Set a field of a hash unless it exists", syntax="key field value"
 )
 def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.changing(HashValue, args[1], whole=False)
@@ -83,47 +71,24 @@ def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command(
-    "HGET",
-    arity=3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="2.0.0",
-    summary="Read a field of a hash",
-    syntax="key field",
-)
+@_hash_read("HGET", arity=3, summary="Read a field of a hash", syntax="key field")
 def hget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return None if value is None else value.get(args[2])
 
 
-@command(
-    "HMGET",
-    arity=-3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="2.0.0",
-    summary="Read several fields of a hash",
-    complexity="O(N) for N fields",
-    syntax="key field...",
+@_hash_read(
+    "HMGET", arity=-3, summary="Read several fields of a hash", complexity="O(N) for N fields", syntax="key field..."
 )
 def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return [None] * (len(args) - 2) if value is None else Meter().collect(map(value.get, args[2:]))
 
 
-@command(
+@_hash_read(
     "HGETALL",
     arity=2,
     flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="2.0.0",
     summary="Read a whole hash",
     complexity="O(N) for N fields",
     tips="nondeterministic_output_order",
@@ -134,14 +99,10 @@ def hgetall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return {} if value is None else value.listed_items()
 
 
-@command(
+@_hash_read(
     "HKEYS",
     arity=2,
     flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="2.0.0",
     summary="List the fields of a hash",
     complexity="O(N) for N fields",
     tips="nondeterministic_output_order",
@@ -152,14 +113,10 @@ def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [] if value is None else list(value.listed_fields())
 
 
-@command(
+@_hash_read(
     "HVALS",
     arity=2,
     flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
-    since="2.0.0",
     summary="List the values in a hash",
     complexity="O(N) for N fields",
     tips="nondeterministic_output_order",
@@ -170,29 +127,16 @@ def hvals(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [] if value is None else Meter().collect(map(itemgetter(1), value.items()))
 
 
-@command(
-    "HLEN",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO",
-    group="hash",
-    since="2.0.0",
-    summary="Count the fields of a hash",
-    syntax="key",
-)
+@_hash_read("HLEN", arity=2, access="RO", summary="Count the fields of a hash", syntax="key")
 def hlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
     return 0 if value is None else len(value)
 
 
-@command(
+@_hash_read(
     "HSTRLEN",
     arity=3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
     access="RO",
-    group="hash",
     since="3.2.0",
     summary="Return the length of a hash field's value",
     syntax="key field",
@@ -202,30 +146,17 @@ def hstrlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 0 if value is None else len(value.get(args[2]) or b"")
 
 
-@command(
-    "HEXISTS",
-    arity=3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO",
-    group="hash",
-    since="2.0.0",
-    summary="Check whether a hash has a field",
-    syntax="key field",
-)
+@_hash_read("HEXISTS", arity=3, access="RO", summary="Check whether a hash has a field", syntax="key field")
 def hexists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return int(value is not None and args[2] in value)
 
 
-@command(
+@_hash_write(
     "HDEL",
     arity=-3,
     flags="write fast",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="hash",
-    since="2.0.0",
     summary="Delete fields of a hash",
     complexity="O(N) for N fields",
     syntax="key field...",
@@ -241,14 +172,10 @@ def hdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return deleted
 
 
-@command(
+@_hash_write(
     "HINCRBY",
     arity=4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW access update",
-    group="hash",
-    since="2.0.0",
     summary="Increment an integer in a hash",
     syntax="key field increment:integer",
 )
@@ -264,13 +191,10 @@ def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return total
 
 
-@command(
+@_hash_write(
     "HINCRBYFLOAT",
     arity=4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW access update",
-    group="hash",
     since="2.6.0",
     summary="Increment a floating-point number in a hash",
     syntax="key field increment:double",
@@ -295,13 +219,10 @@ def hincrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return text
 
 
-@command(
+@_hash_read(
     "HRANDFIELD",
     arity=-2,
     flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
     since="6.2.0",
     summary="Pick fields of a hash at random",
     complexity="O(N) for N fields",
@@ -312,13 +233,10 @@ def hrandfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return random_members(db, HashValue, args, ctx, b"WITHVALUES")
 
 
-@command(
+@_hash_read(
     "HSCAN",
     arity=-3,
     flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="hash",
     since="2.8.0",
     summary="Scan the fields of a hash with a cursor",
     complexity="O(1) per call, O(N) to scan all N fields",

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -23,6 +24,9 @@ from respkv.reply_limit import Meter
 _SIDES: Final = {b"LEFT": True, b"RIGHT": False}
 _SOURCE: Final = KeySpec(1, 0, 1, ("RW", "access", "delete"))
 _TARGET: Final = KeySpec(2, 0, 1, ("RW", "insert"))
+
+_list_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="list", since="1.0.0")
+_list_write = partial(command, flags="write denyoom", keys=(1, 1, 1), group="list", since="1.0.0")
 
 
 def is_left(text: bytes) -> bool:
@@ -85,68 +89,48 @@ def move(db: Db, source: bytes, target: bytes, *, from_left: bool, to_left: bool
     return item
 
 
-@command(
-    "LPUSH",
-    arity=-3,
+_list_push = partial(
+    command,
     flags="write denyoom fast",
     keys=(1, 1, 1),
     access="RW insert",
     group="list",
     since="1.0.0",
-    summary="Push elements onto the head of a list",
     complexity="O(1) per element",
     syntax="key element...",
-    history=("2.4.0 Accepts several elements",),
+)
+
+
+@_list_push(
+    "LPUSH", arity=-3, summary="Push elements onto the head of a list", history=("2.4.0 Accepts several elements",)
 )
 def lpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=True)
 
 
-@command(
-    "RPUSH",
-    arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW insert",
-    group="list",
-    since="1.0.0",
-    summary="Push elements onto the tail of a list",
-    complexity="O(1) per element",
-    syntax="key element...",
-    history=("2.4.0 Accepts several elements",),
+@_list_push(
+    "RPUSH", arity=-3, summary="Push elements onto the tail of a list", history=("2.4.0 Accepts several elements",)
 )
 def rpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=False)
 
 
-@command(
+@_list_push(
     "LPUSHX",
     arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW insert",
-    group="list",
     since="2.2.0",
     summary="Push elements onto the head of an existing list",
-    complexity="O(1) per element",
-    syntax="key element...",
     history=("4.0.0 Accepts several elements",),
 )
 def lpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=True) if db.exists(args[1]) else 0
 
 
-@command(
+@_list_push(
     "RPUSHX",
     arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW insert",
-    group="list",
     since="2.2.0",
     summary="Push elements onto the tail of an existing list",
-    complexity="O(1) per element",
-    syntax="key element...",
     history=("4.0.0 Accepts several elements",),
 )
 def rpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -166,36 +150,25 @@ def _pop(db: Db, args: list[bytes], name: str, *, left: bool) -> Reply:
     return NULL_ARRAY if found is None else found
 
 
-@command(
-    "LPOP",
-    arity=-2,
+_list_pop = partial(
+    command,
     flags="write fast",
     keys=(1, 1, 1),
     access="RW access delete",
     group="list",
     since="1.0.0",
-    summary="Pop elements from the head of a list",
     complexity="O(N) for N elements returned",
     syntax="key [count:integer@6.2.0]",
     history=("6.2.0 Accepts `count`",),
 )
+
+
+@_list_pop("LPOP", arity=-2, summary="Pop elements from the head of a list")
 def lpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "lpop", left=True)
 
 
-@command(
-    "RPOP",
-    arity=-2,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW access delete",
-    group="list",
-    since="1.0.0",
-    summary="Pop elements from the tail of a list",
-    complexity="O(N) for N elements returned",
-    syntax="key [count:integer@6.2.0]",
-    history=("6.2.0 Accepts `count`",),
-)
+@_list_pop("RPOP", arity=-2, summary="Pop elements from the tail of a list")
 def rpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "rpop", left=False)
 
@@ -229,13 +202,12 @@ def lmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return pop_first(db, args[1:])
 
 
-@command(
+_list_move = partial(command, flags="write denyoom", keys=(1, 2, 1), key_specs=(_SOURCE, _TARGET), group="list")
+
+
+@_list_move(
     "LMOVE",
     arity=5,
-    flags="write denyoom",
-    keys=(1, 2, 1),
-    key_specs=(_SOURCE, _TARGET),
-    group="list",
     since="6.2.0",
     summary="Move an element from one list to another",
     syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT)",
@@ -244,13 +216,9 @@ def lmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return move(db, args[1], args[2], from_left=is_left(args[3]), to_left=is_left(args[4]))
 
 
-@command(
+@_list_move(
     "RPOPLPUSH",
     arity=3,
-    flags="write denyoom",
-    keys=(1, 2, 1),
-    key_specs=(_SOURCE, _TARGET),
-    group="list",
     since="1.2.0",
     summary="Move the last element of a list to the head of another",
     syntax="source:key#0 destination:key#1",
@@ -270,30 +238,15 @@ def _range(start: int, stop: int, length: int) -> tuple[int, int]:
     return (start, end) if start < end else (0, 0)
 
 
-@command(
-    "LLEN",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO",
-    group="list",
-    since="1.0.0",
-    summary="Count the elements of a list",
-    syntax="key",
-)
+@_list_read("LLEN", arity=2, flags="readonly fast", access="RO", summary="Count the elements of a list", syntax="key")
 def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(ListValue, args[1])
     return 0 if value is None else len(value)
 
 
-@command(
+@_list_read(
     "LRANGE",
     arity=4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="list",
-    since="1.0.0",
     summary="Read a range of a list",
     complexity="O(S+N) for N elements returned, where S is the logarithm of the length",
     syntax="key start:integer stop:integer",
@@ -304,18 +257,7 @@ def lrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [] if value is None else value.slice(*_range(start, stop, len(value)), Meter())
 
 
-@command(
-    "LINDEX",
-    arity=3,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="list",
-    since="1.0.0",
-    summary="Read an element of a list",
-    complexity="O(N)",
-    syntax="key index:integer",
-)
+@_list_read("LINDEX", arity=3, summary="Read an element of a list", complexity="O(N)", syntax="key index:integer")
 def lindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(ListValue, args[1])
     if value is None:
@@ -332,14 +274,10 @@ def _index(text: bytes, length: int) -> int | None:
     return index if 0 <= index < length else None
 
 
-@command(
+@_list_write(
     "LSET",
     arity=4,
-    flags="write denyoom",
-    keys=(1, 1, 1),
     access="RW update",
-    group="list",
-    since="1.0.0",
     summary="Replace an element of a list",
     complexity="O(N)",
     syntax="key index:integer element",
@@ -356,14 +294,11 @@ def lset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
+@_list_write(
     "LTRIM",
     arity=4,
     flags="write",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="list",
-    since="1.0.0",
     summary="Keep only a range of a list",
     complexity="O(N) for N elements removed",
     syntax="key start:integer stop:integer",
@@ -381,13 +316,10 @@ def ltrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- access by value ---
 
 
-@command(
+@_list_write(
     "LINSERT",
     arity=5,
-    flags="write denyoom",
-    keys=(1, 1, 1),
     access="RW insert",
-    group="list",
     since="2.2.0",
     summary="Insert an element before or after a pivot",
     complexity="O(N) for N elements before the pivot",
@@ -408,14 +340,11 @@ def linsert(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(value)
 
 
-@command(
+@_list_write(
     "LREM",
     arity=4,
     flags="write",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="list",
-    since="1.0.0",
     summary="Remove list elements that equal a value",
     complexity="O(N+M) for N elements of which M are removed",
     syntax="key count:integer element",
@@ -433,13 +362,9 @@ def lrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(positions)
 
 
-@command(
+@_list_read(
     "LPOS",
     arity=-3,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="list",
     since="6.0.6",
     summary="Find the indexes of a value in a list",
     complexity="O(N)",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import filterfalse, islice, repeat
 
 from respkv import errors
@@ -18,17 +19,17 @@ from respkv.keyspace.suspension import in_chunks
 from respkv.reply import OrderedSet, Reply
 from respkv.reply_limit import Meter
 
+_set_write = partial(command, flags="write fast", keys=(1, 1, 1), group="set", since="1.0.0")
+_set_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="set", since="1.0.0")
+
 # --- one set ---
 
 
-@command(
+@_set_write(
     "SADD",
     arity=-3,
     flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW insert",
-    group="set",
-    since="1.0.0",
     summary="Add members to a set",
     complexity="O(1) per member",
     syntax="key member...",
@@ -41,14 +42,10 @@ def sadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return added
 
 
-@command(
+@_set_write(
     "SREM",
     arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="set",
-    since="1.0.0",
     summary="Remove members from a set",
     complexity="O(N) for N members",
     syntax="key member...",
@@ -62,14 +59,9 @@ def srem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return removed
 
 
-@command(
+@_set_read(
     "SMEMBERS",
     arity=2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="set",
-    since="1.0.0",
     summary="List the members of a set",
     complexity="O(N) for N members",
     tips="nondeterministic_output_order",
@@ -80,14 +72,11 @@ def smembers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OrderedSet(() if value is None else value.listed_fields())
 
 
-@command(
+@_set_read(
     "SISMEMBER",
     arity=3,
     flags="readonly fast",
-    keys=(1, 1, 1),
     access="RO",
-    group="set",
-    since="1.0.0",
     summary="Check whether a value is a member of a set",
     syntax="key member",
 )
@@ -96,13 +85,10 @@ def sismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return int(value is not None and args[2] in value)
 
 
-@command(
+@_set_read(
     "SMISMEMBER",
     arity=-3,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="set",
     since="6.2.0",
     summary="Check which of several values are members of a set",
     complexity="O(N) for N members",
@@ -113,30 +99,16 @@ def smismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [int(value is not None and member in value) for member in args[2:]]
 
 
-@command(
-    "SCARD",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO",
-    group="set",
-    since="1.0.0",
-    summary="Count the members of a set",
-    syntax="key",
-)
+@_set_read("SCARD", arity=2, flags="readonly fast", access="RO", summary="Count the members of a set", syntax="key")
 def scard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
     return 0 if value is None else len(value)
 
 
-@command(
+@_set_write(
     "SPOP",
     arity=-2,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW access delete",
-    group="set",
-    since="1.0.0",
     summary="Remove members of a set at random, and return them",
     complexity="O(1) without a count, otherwise O(N) for N members",
     tips="nondeterministic_output",
@@ -161,14 +133,9 @@ def spop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OrderedSet(found)
 
 
-@command(
+@_set_read(
     "SRANDMEMBER",
     arity=-2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="set",
-    since="1.0.0",
     summary="Pick members of a set at random",
     complexity="O(1) without a count, otherwise O(N) for N members",
     tips="nondeterministic_output",
@@ -181,13 +148,9 @@ def srandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return random_members(db, SetValue, args, ctx)
 
 
-@command(
+@_set_read(
     "SSCAN",
     arity=-3,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="set",
     since="2.8.0",
     summary="Scan the members of a set with a cursor",
     complexity="O(1) per call, O(N) to scan all N members",
@@ -283,39 +246,37 @@ def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Itera
 
 _SOURCES = KeySpec(2, -1, 1, ("RO", "access"))
 _OVERWRITES = (KeySpec(1, 0, 1, ("OW", "update")), _SOURCES)
-_ORDER = "nondeterministic_output_order"
 _INTERSECTION_COMPLEXITY = "O(N*M) for M sets of which the smallest has N members"
 _ALL_COMPLEXITY = "O(N) for N members in total"
 
-
-@command(
-    "SINTER",
-    arity=-2,
+_combination_read = partial(
+    command,
     flags="readonly",
     keys=(1, -1, 1),
     access="RO access",
     group="set",
     since="1.0.0",
-    summary="Return the intersection of sets",
-    complexity=_INTERSECTION_COMPLEXITY,
-    tips=_ORDER,
+    tips="nondeterministic_output_order",
     syntax="key...",
 )
+
+
+@_combination_read("SINTER", arity=-2, summary="Return the intersection of sets", complexity=_INTERSECTION_COMPLEXITY)
 def sinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _set_reply(db, _intersection(db, args[1:]))
 
 
-@command(
+_combination_store = partial(
+    command, flags="write denyoom", keys=(1, -1, 1), group="set", since="1.0.0", syntax="destination:key key#1..."
+)
+
+
+@_combination_store(
     "SINTERSTORE",
     arity=-3,
-    flags="write denyoom",
-    keys=(1, -1, 1),
-    group="set",
-    since="1.0.0",
     key_specs=(KeySpec(1, 0, 1, ("RW", "update")), _SOURCES),
     complexity=_INTERSECTION_COMPLEXITY,
     summary="Store the intersection of sets",
-    syntax="destination:key key#1...",
 )
 def sinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _store(db, args, _intersection, b"sinterstore")
@@ -344,67 +305,34 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(1 for _ in islice(_intersection(db, args[2 : 2 + count]), limit or None))
 
 
-@command(
-    "SUNION",
-    arity=-2,
-    flags="readonly",
-    keys=(1, -1, 1),
-    access="RO access",
-    group="set",
-    since="1.0.0",
-    summary="Return the union of sets",
-    complexity=_ALL_COMPLEXITY,
-    tips=_ORDER,
-    syntax="key...",
-)
+@_combination_read("SUNION", arity=-2, summary="Return the union of sets", complexity=_ALL_COMPLEXITY)
 def sunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _set_reply(db, _union(db, args[1:]))
 
 
-@command(
-    "SUNIONSTORE",
-    arity=-3,
-    flags="write denyoom",
-    keys=(1, -1, 1),
-    group="set",
-    since="1.0.0",
-    key_specs=_OVERWRITES,
-    summary="Store the union of sets",
-    complexity=_ALL_COMPLEXITY,
-    syntax="destination:key key#1...",
+@_combination_store(
+    "SUNIONSTORE", arity=-3, key_specs=_OVERWRITES, summary="Store the union of sets", complexity=_ALL_COMPLEXITY
 )
 def sunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _store(db, args, _union, b"sunionstore")
 
 
-@command(
+@_combination_read(
     "SDIFF",
     arity=-2,
-    flags="readonly",
-    keys=(1, -1, 1),
-    access="RO access",
-    group="set",
-    since="1.0.0",
     summary="Return the members of the first set that are in none of the others",
     complexity=_ALL_COMPLEXITY,
-    tips=_ORDER,
-    syntax="key...",
 )
 def sdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _set_reply(db, _difference(db, args[1:]))
 
 
-@command(
+@_combination_store(
     "SDIFFSTORE",
     arity=-3,
-    flags="write denyoom",
-    keys=(1, -1, 1),
-    group="set",
-    since="1.0.0",
     key_specs=_OVERWRITES,
     summary="Store the members of the first set that are in none of the others",
     complexity=_ALL_COMPLEXITY,
-    syntax="destination:key key#1...",
 )
 def sdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _store(db, args, _difference, b"sdiffstore")

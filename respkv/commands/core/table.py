@@ -8,6 +8,10 @@ time and `ctx.rng` for randomness. It reports invalid input by raising `RespErro
 A *server* command (PING, CLIENT, INFO ...) is declared with `kind="server"`, and the server defines its signature.
 `Spec` holds the metadata that Redis reports in COMMAND INFO and COMMAND DOCS, so that clients locate keys as in Redis.
 
+A *command family* is a `functools.partial` of `command` with the fields that related commands share, such as the hash
+reads or the subcommands of CLIENT. It is defined in the module of its members. Each member passes its arity and its own
+fields, and overrides those that differ.
+
 Names are unique, and `COMMANDS` finds the upper-case and lower-case spellings with one lookup. Checking permissions and
 routing commands to shards are not done here.
 """

@@ -7,6 +7,8 @@ times are estimates.
 
 from __future__ import annotations
 
+from functools import partial
+
 from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
@@ -66,34 +68,26 @@ def object_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return reply
 
 
-@command(
-    "OBJECT|ENCODING",
-    arity=3,
+_object_read = partial(
+    command,
     flags="readonly",
     keys=(2, 2, 1),
     access="RO",
     group="generic",
     since="2.2.3",
-    summary="Return the encoding that Redis would use for a value",
     tips="nondeterministic_output",
     syntax="key",
 )
+
+
+@_object_read("OBJECT|ENCODING", arity=3, summary="Return the encoding that Redis would use for a value")
 def object_encoding(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = encoding(db, args[2])
     return None if found is None else found.encode()
 
 
-@command(
-    "OBJECT|FREQ",
-    arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    access="RO",
-    group="generic",
-    since="4.0.0",
-    summary="Return how often a key is accessed, on a logarithmic scale",
-    tips="nondeterministic_output",
-    syntax="key",
+@_object_read(
+    "OBJECT|FREQ", arity=3, since="4.0.0", summary="Return how often a key is accessed, on a logarithmic scale"
 )
 def object_freq(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not db.exists(args[2]):
@@ -103,18 +97,7 @@ def object_freq(db: Db, args: list[bytes], ctx: Context) -> Reply:
     raise errors.generic(_NOT_LFU)
 
 
-@command(
-    "OBJECT|IDLETIME",
-    arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    access="RO",
-    group="generic",
-    since="2.2.3",
-    summary="Return the number of seconds since a key was last used",
-    tips="nondeterministic_output",
-    syntax="key",
-)
+@_object_read("OBJECT|IDLETIME", arity=3, summary="Return the number of seconds since a key was last used")
 def object_idletime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not db.exists(args[2]):
         return None
@@ -123,18 +106,7 @@ def object_idletime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.idle_ms(args[2]) // 1000
 
 
-@command(
-    "OBJECT|REFCOUNT",
-    arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    access="RO",
-    group="generic",
-    since="2.2.3",
-    summary="Return the reference count that Redis would report for a value",
-    tips="nondeterministic_output",
-    syntax="key",
-)
+@_object_read("OBJECT|REFCOUNT", arity=3, summary="Return the reference count that Redis would report for a value")
 def object_refcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not db.exists(args[2]):
         return None

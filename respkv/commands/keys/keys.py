@@ -7,6 +7,8 @@ argument or reply on that clock: `db.now_ms` for a TTL, `db.ahead_ms` for a Unix
 
 from __future__ import annotations
 
+from functools import partial
+
 from respkv import errors
 from respkv.commands.core import fanout
 from respkv.commands.core.args import INT_MAX, scan_cursor, to_milliseconds
@@ -60,75 +62,54 @@ def _delete(db: Db, keys: list[bytes]) -> int:
     return removed
 
 
-@command(
-    "DEL",
-    arity=-2,
-    flags="write",
+_keys_delete = partial(
+    command,
     keys=(1, -1, 1),
     access="RM delete",
     group="generic",
-    since="1.0.0",
-    summary="Delete keys",
-    complexity="O(N) for N keys",
-    fan_out=fanout.COUNT_WRITE,
     tips="request_policy:multi_shard response_policy:agg_sum",
+    fan_out=fanout.COUNT_WRITE,
     syntax="key...",
 )
+
+
+@_keys_delete("DEL", arity=-2, flags="write", since="1.0.0", summary="Delete keys", complexity="O(N) for N keys")
 def del_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _delete(db, args[1:])
 
 
-@command(
-    "UNLINK",
-    arity=-2,
-    flags="write fast",
-    keys=(1, -1, 1),
-    access="RM delete",
-    group="generic",
-    since="4.0.0",
-    summary="Delete keys, as DEL does",
-    complexity="O(1) per key",
-    fan_out=fanout.COUNT_WRITE,
-    tips="request_policy:multi_shard response_policy:agg_sum",
-    syntax="key...",
+@_keys_delete(
+    "UNLINK", arity=-2, flags="write fast", since="4.0.0", summary="Delete keys, as DEL does", complexity="O(1) per key"
 )
 def unlink(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _delete(db, args[1:])
 
 
-@command(
-    "EXISTS",
-    arity=-2,
+_keys_count = partial(
+    command,
     flags="readonly fast",
     keys=(1, -1, 1),
     access="RO",
     group="generic",
+    complexity="O(N) for N keys",
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    fan_out=fanout.COUNT_READ,
+    syntax="key...",
+)
+
+
+@_keys_count(
+    "EXISTS",
+    arity=-2,
     since="1.0.0",
     summary="Count how many of the keys exist",
-    complexity="O(N) for N keys",
-    fan_out=fanout.COUNT_READ,
-    tips="request_policy:multi_shard response_policy:agg_sum",
-    syntax="key...",
     history=("3.0.3 Accepts several keys",),
 )
 def exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(map(db.exists, args[1:]))
 
 
-@command(
-    "TOUCH",
-    arity=-2,
-    flags="readonly fast",
-    keys=(1, -1, 1),
-    access="RO",
-    group="generic",
-    since="3.2.1",
-    summary="Mark keys as used, and count those that exist",
-    complexity="O(N) for N keys",
-    fan_out=fanout.COUNT_READ,
-    tips="request_policy:multi_shard response_policy:agg_sum",
-    syntax="key...",
-)
+@_keys_count("TOUCH", arity=-2, since="3.2.1", summary="Mark keys as used, and count those that exist")
 def touch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = list(filter(db.exists, args[1:]))
     for key in found:
@@ -195,13 +176,12 @@ def _expire_conditions(options: list[bytes]) -> set[bytes]:
     return found
 
 
-@command(
+_expiry_write = partial(command, flags="write fast", keys=(1, 1, 1), access="RW update", group="generic")
+
+
+@_expiry_write(
     "EXPIRE",
     arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="generic",
     since="1.0.0",
     summary="Set a time to live for a key, in seconds",
     syntax="key seconds:integer " + _CONDITION,
@@ -211,13 +191,9 @@ def expire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "expire", 1000, db.now_ms)
 
 
-@command(
+@_expiry_write(
     "PEXPIRE",
     arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="generic",
     since="2.6.0",
     summary="Set a time to live for a key, in milliseconds",
     syntax="key milliseconds:integer " + _CONDITION,
@@ -227,13 +203,9 @@ def pexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "pexpire", 1, db.now_ms)
 
 
-@command(
+@_expiry_write(
     "EXPIREAT",
     arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="generic",
     since="1.2.0",
     summary="Expire a key at a Unix time in seconds",
     syntax="key unix-time-seconds:unix-time " + _CONDITION,
@@ -243,13 +215,9 @@ def expireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "expireat", 1000, db.ahead_ms)
 
 
-@command(
+@_expiry_write(
     "PEXPIREAT",
     arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="generic",
     since="2.6.0",
     summary="Expire a key at a Unix time in milliseconds",
     syntax="key unix-time-milliseconds:unix-time " + _CONDITION,
@@ -259,17 +227,7 @@ def pexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "pexpireat", 1, db.ahead_ms)
 
 
-@command(
-    "PERSIST",
-    arity=2,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW update",
-    group="generic",
-    since="2.2.0",
-    summary="Remove the expiry of a key",
-    syntax="key",
-)
+@_expiry_write("PERSIST", arity=2, since="2.2.0", summary="Remove the expiry of a key", syntax="key")
 def persist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if db.expire_at_ms(args[1]) == NO_EXPIRY:
         return 0
@@ -289,65 +247,42 @@ def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
     return (at_ms - base_ms + unit_ms // 2) // unit_ms
 
 
-@command(
+_expiry_read = partial(
+    command, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="generic", syntax="key"
+)
+
+
+@_expiry_read(
     "TTL",
     arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="generic",
     since="1.0.0",
     summary="Return the remaining time to live of a key, in seconds",
     tips="nondeterministic_output",
-    syntax="key",
     history=("2.8.0 Returns -2 for a missing key",),
 )
 def ttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.now_ms, 1000)
 
 
-@command(
+@_expiry_read(
     "PTTL",
     arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="generic",
     since="2.6.0",
     summary="Return the remaining time to live of a key, in milliseconds",
     tips="nondeterministic_output",
-    syntax="key",
     history=("2.8.0 Returns -2 for a missing key",),
 )
 def pttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.now_ms, 1)
 
 
-@command(
-    "EXPIRETIME",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="generic",
-    since="7.0.0",
-    summary="Return the expiry of a key as a Unix time in seconds",
-    syntax="key",
-)
+@_expiry_read("EXPIRETIME", arity=2, since="7.0.0", summary="Return the expiry of a key as a Unix time in seconds")
 def expiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.ahead_ms, 1000)
 
 
-@command(
-    "PEXPIRETIME",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="generic",
-    since="7.0.0",
-    summary="Return the expiry of a key as a Unix time in milliseconds",
-    syntax="key",
+@_expiry_read(
+    "PEXPIRETIME", arity=2, since="7.0.0", summary="Return the expiry of a key as a Unix time in milliseconds"
 )
 def pexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.ahead_ms, 1)
@@ -426,49 +361,33 @@ def dbsize(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(db.keys)
 
 
-_FLUSH_SYNTAX = "[async: ASYNC@4.0.0 | SYNC@6.2.0]"
-_FLUSH_HISTORY = ("4.0.0 Accepts `ASYNC`", "6.2.0 Accepts `SYNC`")
-
-
 def _check_flush(args: list[bytes]) -> None:
     if len(args) > 2 or (len(args) == 2 and args[1].upper() not in (b"ASYNC", b"SYNC")):
         raise errors.syntax()
 
 
-@command(
-    "FLUSHALL",
-    arity=-1,
+_keyspace_flush = partial(
+    command,
     flags="write",
     group="server",
-    since="1.0.0",
     categories="keyspace dangerous",
-    summary="Delete all keys of all databases",
-    fan_out=fanout.FLUSH,
+    since="1.0.0",
     complexity="O(N) for N keys",
     tips="request_policy:all_shards response_policy:all_succeeded",
-    syntax=_FLUSH_SYNTAX,
-    history=_FLUSH_HISTORY,
+    fan_out=fanout.FLUSH,
+    syntax="[async: ASYNC@4.0.0 | SYNC@6.2.0]",
+    history=("4.0.0 Accepts `ASYNC`", "6.2.0 Accepts `SYNC`"),
 )
+
+
+@_keyspace_flush("FLUSHALL", arity=-1, summary="Delete all keys of all databases")
 def flushall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _check_flush(args)
     db.flush_all()
     return OK
 
 
-@command(
-    "FLUSHDB",
-    arity=-1,
-    flags="write",
-    group="server",
-    since="1.0.0",
-    categories="keyspace dangerous",
-    summary="Delete all keys of the database",
-    fan_out=fanout.FLUSH,
-    complexity="O(N) for N keys",
-    tips="request_policy:all_shards response_policy:all_succeeded",
-    syntax=_FLUSH_SYNTAX,
-    history=_FLUSH_HISTORY,
-)
+@_keyspace_flush("FLUSHDB", arity=-1, summary="Delete all keys of the database")
 def flushdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _check_flush(args)
     db.flush()

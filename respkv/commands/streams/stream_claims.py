@@ -6,6 +6,7 @@ An entry is *pending* in a consumer group if it has been delivered but not yet a
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -25,6 +26,8 @@ from respkv.reply_limit import Meter
 
 _ATTEMPTS: Final = 10  # XAUTOCLAIM examines up to this many pending entries per entry that it may claim
 _DEFAULT_COUNT: Final = 100
+
+_pending_write = partial(command, flags="write fast", keys=(1, 1, 1), group="stream")
 
 
 class _Claim(NamedTuple):
@@ -76,13 +79,10 @@ class _Claim(NamedTuple):
         return self._replace(delivered_ms=at_ms if 0 <= at_ms <= now_ms else None)
 
 
-@command(
+@_pending_write(
     "XCLAIM",
     arity=-6,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="stream",
     since="5.0.0",
     summary="Transfer pending entries to another consumer",
     tips="nondeterministic_output",
@@ -119,13 +119,10 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return found
 
 
-@command(
+@_pending_write(
     "XAUTOCLAIM",
     arity=-6,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="stream",
     since="6.2.0",
     summary="Transfer idle pending entries to another consumer",
     tips="nondeterministic_output",
@@ -205,13 +202,10 @@ def _release_of(words: Sequence[bytes]) -> _Release:
     return _Release(list(map(parse_id, ids)), deliveries, force)
 
 
-@command(
+@_pending_write(
     "XNACK",
     arity=-7,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="stream",
     since="8.8.0",
     summary="Release pending entries so that any consumer can claim them",
     complexity="O(1) per entry",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from respkv import errors
@@ -23,18 +24,11 @@ deletes only entries that every group has read and acknowledged.
 """
 REFERENCES_SYNTAX: Final = "[condition: KEEPREF | DELREF | ACKED]@8.2.0"
 
+_stream_delete = partial(command, flags="write fast", keys=(1, 1, 1), group="stream", complexity="O(1) per entry")
 
-@command(
-    "XDEL",
-    arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW delete",
-    group="stream",
-    since="5.0.0",
-    summary="Delete entries from a stream",
-    complexity="O(1) per entry",
-    syntax="key id...",
+
+@_stream_delete(
+    "XDEL", arity=-3, access="RW delete", since="5.0.0", summary="Delete entries from a stream", syntax="key id..."
 )
 def xdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = db.collection(StreamValue, args[1])
@@ -75,16 +69,12 @@ _REMOVED: Final = 1
 _ABSENT: Final = -1
 
 
-@command(
+@_stream_delete(
     "XDELEX",
     arity=-5,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="stream",
     since="8.2.0",
     summary="Delete stream entries, with a policy for references from consumer groups",
-    complexity="O(1) per entry",
     syntax=f"key {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
 )
 def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -109,16 +99,12 @@ def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return found
 
 
-@command(
+@_stream_delete(
     "XACKDEL",
     arity=-6,
-    flags="write fast",
-    keys=(1, 1, 1),
     access="RW update delete",
-    group="stream",
     since="8.2.0",
     summary="Acknowledge stream entries and delete them",
-    complexity="O(1) per entry",
     syntax=f"key group {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
 )
 def xackdel(db: Db, args: list[bytes], ctx: Context) -> Reply:

@@ -9,6 +9,7 @@ RespError, a Redis error reply, at the size limit.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice, takewhile
 from typing import Final
 
@@ -360,14 +361,14 @@ def _entries_read(args: Sequence[bytes], *, may_create: bool) -> tuple[int | Non
     return None if read == -1 else read, creates
 
 
-@command(
+_xgroup_write = partial(command, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0")
+
+
+@_xgroup_write(
     "XGROUP|CREATE",
     arity=-5,
     flags="write denyoom",
-    keys=(2, 2, 1),
     access="RW insert",
-    group="stream",
-    since="5.0.0",
     summary="Add a consumer group to a stream",
     syntax="key groupname (id: id | new_id=$) [MKSTREAM] [ENTRIESREAD entries_read:integer]",
     history=("7.0.0 Accepts `ENTRIESREAD`",),
@@ -385,14 +386,10 @@ def xgroup_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
+@_xgroup_write(
     "XGROUP|SETID",
     arity=-5,
-    flags="write",
-    keys=(2, 2, 1),
     access="RW update",
-    group="stream",
-    since="5.0.0",
     summary="Change the last delivered ID of a consumer group",
     syntax="key groupname (id: id | new_id=$) [ENTRIESREAD entries_read:integer]",
     history=("7.0.0 Accepts `ENTRIESREAD`",),
@@ -406,14 +403,10 @@ def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
+@_xgroup_write(
     "XGROUP|DESTROY",
     arity=4,
-    flags="write",
-    keys=(2, 2, 1),
     access="RW delete",
-    group="stream",
-    since="5.0.0",
     summary="Delete a consumer group",
     complexity="O(N) for N pending entries",
     syntax="key groupname",
@@ -428,13 +421,11 @@ def xgroup_destroy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command(
+@_xgroup_write(
     "XGROUP|CREATECONSUMER",
     arity=5,
     flags="write denyoom",
-    keys=(2, 2, 1),
     access="RW insert",
-    group="stream",
     since="6.2.0",
     summary="Add a consumer to a group",
     syntax="key groupname consumername",
@@ -444,14 +435,10 @@ def xgroup_createconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return int(touch_consumer(db, stream, group, args[4], args[2], refresh=False))
 
 
-@command(
+@_xgroup_write(
     "XGROUP|DELCONSUMER",
     arity=5,
-    flags="write",
-    keys=(2, 2, 1),
     access="RW delete",
-    group="stream",
-    since="5.0.0",
     summary="Remove a consumer and its pending entries from a group",
     syntax="key groupname consumername",
 )

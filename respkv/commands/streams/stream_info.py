@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import islice
 
 from respkv import errors
@@ -18,6 +19,8 @@ from respkv.reply import Reply
 from respkv.reply_limit import Meter
 
 _DEFAULT_COUNT = 10
+
+_xinfo_read = partial(command, flags="readonly", keys=(2, 2, 1), access="RO access", group="stream", since="5.0.0")
 
 
 @command(
@@ -42,14 +45,9 @@ def _stream_of(db: Db, key: bytes) -> StreamValue:
     return stream
 
 
-@command(
+@_xinfo_read(
     "XINFO|STREAM",
     arity=-3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    access="RO access",
-    group="stream",
-    since="5.0.0",
     summary="Describe a stream",
     complexity="O(1), and with FULL O(N) for N entries shown",
     syntax="key [FULL (full: [COUNT count:integer])]",
@@ -123,14 +121,9 @@ def _full_consumer(consumer: Consumer, pending_count: int, shown: Iterable[Pendi
     }
 
 
-@command(
+@_xinfo_read(
     "XINFO|GROUPS",
     arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    access="RO access",
-    group="stream",
-    since="5.0.0",
     summary="List the groups of a stream",
     syntax="key",
     history=("7.0.0 Reports `entries-read` and `lag`",),
@@ -150,14 +143,9 @@ def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ]
 
 
-@command(
+@_xinfo_read(
     "XINFO|CONSUMERS",
     arity=4,
-    flags="readonly",
-    keys=(2, 2, 1),
-    access="RO access",
-    group="stream",
-    since="5.0.0",
     summary="List the consumers of a group",
     tips="nondeterministic_output",
     syntax="key groupname",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -37,6 +38,9 @@ _TRIM_SYNTAX: Final = (
     "(strategy: MAXLEN | MINID@6.2.0) [operator: equal==|approximately=~] threshold [LIMIT count:integer@6.2.0]"
 )
 _REFERENCES_HISTORY: Final = "8.2.0 Accepts `KEEPREF`, `DELREF` and `ACKED`"
+
+_stream_write = partial(command, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0")
+_stream_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="stream", since="5.0.0")
 
 
 def entry_reply(entry: Entry) -> list[Reply]:
@@ -153,14 +157,10 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
     return at, _Trim(length_max, least_id, is_approximate, limit, references), must_exist
 
 
-@command(
+@_stream_write(
     "XADD",
     arity=-5,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="stream",
-    since="5.0.0",
     summary="Add an entry to a stream",
     tips="nondeterministic_output",
     key_notes="UPDATE rather than INSERT, because it can also trim",
@@ -198,14 +198,11 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return format_id(entry_id)
 
 
-@command(
+@_stream_write(
     "XTRIM",
     arity=-4,
     flags="write",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="stream",
-    since="5.0.0",
     summary="Remove the oldest entries of a stream",
     complexity="O(N) for N entries removed",
     tips="nondeterministic_output",
@@ -223,14 +220,10 @@ def xtrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return removed
 
 
-@command(
+@_stream_write(
     "XSETID",
     arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="stream",
-    since="5.0.0",
     summary="Set the last ID of a stream",
     syntax="key last-id [ENTRIESADDED entries_added:integer@7.0.0] [MAXDELETEDID max_deleted_entry_id@7.0.0]",
     history=("7.0.0 Accepts `ENTRIESADDED` and `MAXDELETEDID`",),
@@ -266,16 +259,8 @@ def xsetid(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- reading ---
 
 
-@command(
-    "XLEN",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO",
-    group="stream",
-    since="5.0.0",
-    summary="Count the entries of a stream",
-    syntax="key",
+@_stream_read(
+    "XLEN", arity=2, flags="readonly fast", access="RO", summary="Count the entries of a stream", syntax="key"
 )
 def xlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = db.collection(StreamValue, args[1])
@@ -301,14 +286,9 @@ def _range(db: Db, args: list[bytes], start: bytes, end: bytes, *, backwards: bo
 _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
 
 
-@command(
+@_stream_read(
     "XRANGE",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="stream",
-    since="5.0.0",
     summary="Read the entries between two IDs",
     complexity=_RANGE_COMPLEXITY,
     syntax="key start end [COUNT count:integer]",
@@ -318,14 +298,9 @@ def xrange_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _range(db, args, args[2], args[3], backwards=False)
 
 
-@command(
+@_stream_read(
     "XREVRANGE",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="stream",
-    since="5.0.0",
     summary="Read the entries between two IDs, in reverse order",
     complexity=_RANGE_COMPLEXITY,
     syntax="key end start [COUNT count:integer]",

@@ -36,6 +36,8 @@ _AGAINST_OTHERS: Final[dict[bytes, Callable[[int, int], int]]] = {
 _BAD_OFFSET: Final = "bit offset is not an integer or out of range"
 _BAD_BIT: Final = "bit is not an integer or out of range"
 
+_bitmap_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="bitmap")
+
 
 def bit_offset(text: bytes, ctx: Context, width: int = 0) -> int:
     """Parses a bit offset, which must lie within the maximum string size. Raises RespError.
@@ -83,13 +85,10 @@ def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return previous
 
 
-@command(
+@_bitmap_read(
     "GETBIT",
     arity=3,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="bitmap",
     since="2.2.0",
     summary="Read one bit of a string",
     syntax="key offset:integer",
@@ -127,13 +126,9 @@ def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
     return start, min(end, total - 1)
 
 
-@command(
+@_bitmap_read(
     "BITCOUNT",
     arity=-2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="bitmap",
     since="2.6.0",
     summary="Count the set bits of a string",
     complexity="O(N) for N bytes",
@@ -163,13 +158,9 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return popcount(part) - before.bit_count() - after.bit_count()
 
 
-@command(
+@_bitmap_read(
     "BITPOS",
     arity=-3,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="bitmap",
     since="2.8.7",
     summary="Find the first set or clear bit of a string",
     complexity="O(N) for N bytes",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from respkv import errors
@@ -13,22 +14,20 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
 from respkv.reply import Reply, RespError
 
-_RANGE_COMPLEXITY = "O(N) for N bytes returned"
 _CELL_BYTES = 4  # the cell size of Redis's LCS table, which limits the length of the strings
 
-
-@command(
-    "GETRANGE",
-    arity=4,
+_range_read = partial(
+    command,
     flags="readonly",
     keys=(1, 1, 1),
     access="RO access",
     group="string",
-    since="2.4.0",
-    summary="Read part of a string",
-    complexity=_RANGE_COMPLEXITY,
+    complexity="O(N) for N bytes returned",
     syntax="key start:integer end:integer",
 )
+
+
+@_range_read("GETRANGE", arity=4, since="2.4.0", summary="Read part of a string")
 def getrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, end = integer(args[2]), integer(args[3])
     if start < 0 or end < 0:
@@ -40,19 +39,7 @@ def getrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.string_part(args[1], start, end + 1)
 
 
-@command(
-    "SUBSTR",
-    arity=4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="string",
-    since="1.0.0",
-    summary="Read part of a string",
-    complexity=_RANGE_COMPLEXITY,
-    syntax="key start:integer end:integer",
-    deprecated="2.0.0 `GETRANGE`",
-)
+@_range_read("SUBSTR", arity=4, since="1.0.0", summary="Read part of a string", deprecated="2.0.0 `GETRANGE`")
 def substr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return getrange(db, args, ctx)
 

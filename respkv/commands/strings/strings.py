@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from respkv import errors
@@ -34,6 +34,9 @@ _GETEX_OPTIONS = frozenset((*EXPIRE_OPTIONS, b"PERSIST"))
 _MSETEX_OPTIONS = frozenset((*EXPIRE_OPTIONS, b"KEEPTTL", b"NX", b"XX"))
 _SET_OPTIONS = frozenset((*_MSETEX_OPTIONS, *CONDITIONS, b"GET"))
 _CACHED_BYTES_MAX = 20  # the maximum length of a time argument
+
+_string_write = partial(command, flags="write denyoom", keys=(1, 1, 1), group="string")
+_string_read = partial(command, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="string")
 
 
 @dataclass(slots=True)
@@ -93,14 +96,11 @@ def _options(args: Sequence[bytes], known: AbstractSet[bytes]) -> Options:
 _parse_cached: Final = lru_cache(1024)(Options.parse)
 
 
-@command(
+@_string_write(
     "SET",
     arity=-3,
-    flags="write denyoom",
-    keys=(1, 1, 1),
     access="RW access update variable_flags",
     key_notes="Reads only if `GET` is given",
-    group="string",
     since="1.0.0",
     summary="Set a string",
     syntax=f"key value [condition: NX | XX | {COMPARED}]@2.6.12 [GET@6.2.0] "
@@ -142,13 +142,11 @@ def _notify_set(db: Db, key: bytes, *, expires: bool) -> None:
         db.notify(GENERIC, b"expire", key)
 
 
-@command(
+@_string_write(
     "SETNX",
     arity=3,
     flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="OW insert",
-    group="string",
     since="1.0.0",
     summary="Set a string unless the key exists",
     syntax="key value",
@@ -161,13 +159,10 @@ def setnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command(
+@_string_write(
     "SETEX",
     arity=4,
-    flags="write denyoom",
-    keys=(1, 1, 1),
     access="OW update",
-    group="string",
     since="2.0.0",
     summary="Set a string with a time to live in seconds",
     syntax="key seconds:integer value",
@@ -178,13 +173,10 @@ def setex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
+@_string_write(
     "PSETEX",
     arity=4,
-    flags="write denyoom",
-    keys=(1, 1, 1),
     access="OW update",
-    group="string",
     since="2.6.0",
     summary="Set a string with a time to live in milliseconds",
     syntax="key milliseconds:integer value",
@@ -195,28 +187,16 @@ def psetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
-    "GET",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="string",
-    since="1.0.0",
-    summary="Read a string",
-    syntax="key",
-)
+@_string_read("GET", arity=2, since="1.0.0", summary="Read a string", syntax="key")
 def get(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.string(args[1])
 
 
-@command(
+@_string_write(
     "GETSET",
     arity=3,
     flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW access update",
-    group="string",
     since="1.0.0",
     summary="Replace a string and return the old one",
     syntax="key value",
@@ -229,13 +209,11 @@ def getset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return old
 
 
-@command(
+@_string_write(
     "GETDEL",
     arity=2,
     flags="write fast",
-    keys=(1, 1, 1),
     access="RW access delete",
-    group="string",
     since="6.2.0",
     summary="Read a string and delete it",
     syntax="key",
@@ -248,14 +226,12 @@ def getdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return old
 
 
-@command(
+@_string_write(
     "GETEX",
     arity=-2,
     flags="write fast",
-    keys=(1, 1, 1),
     access="RW access update",
     key_notes="Writes when the expiry changes",
-    group="string",
     since="6.2.0",
     summary="Read a string and change its expiry",
     syntax="key [expiration: EX seconds:integer | PX milliseconds:integer | "
@@ -277,13 +253,11 @@ def getex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return value
 
 
-@command(
+@_string_write(
     "APPEND",
     arity=3,
     flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW insert",
-    group="string",
     since="2.0.0",
     summary="Append bytes to a string",
     complexity="O(1) for a short suffix",
@@ -295,16 +269,8 @@ def append(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return length
 
 
-@command(
-    "STRLEN",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO",
-    group="string",
-    since="2.2.0",
-    summary="Return the length of a string in bytes",
-    syntax="key",
+@_string_read(
+    "STRLEN", arity=2, access="RO", since="2.2.0", summary="Return the length of a string in bytes", syntax="key"
 )
 def strlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.string_length(args[1]) or 0
@@ -320,62 +286,27 @@ def _add(db: Db, key: bytes, increment: int) -> int:
     return value
 
 
-@command(
-    "INCR",
-    arity=2,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW access update",
-    group="string",
-    since="1.0.0",
-    summary="Increment an integer by one",
-    syntax="key",
+_counter_write = partial(
+    command, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="string", since="1.0.0"
 )
+
+
+@_counter_write("INCR", arity=2, summary="Increment an integer by one", syntax="key")
 def incr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], 1)
 
 
-@command(
-    "DECR",
-    arity=2,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW access update",
-    group="string",
-    since="1.0.0",
-    summary="Decrement an integer by one",
-    syntax="key",
-)
+@_counter_write("DECR", arity=2, summary="Decrement an integer by one", syntax="key")
 def decr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], -1)
 
 
-@command(
-    "INCRBY",
-    arity=3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW access update",
-    group="string",
-    since="1.0.0",
-    summary="Increment an integer by a given amount",
-    syntax="key increment:integer",
-)
+@_counter_write("INCRBY", arity=3, summary="Increment an integer by a given amount", syntax="key increment:integer")
 def incrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], integer(args[2]))
 
 
-@command(
-    "DECRBY",
-    arity=3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW access update",
-    group="string",
-    since="1.0.0",
-    summary="Decrement an integer by a given amount",
-    syntax="key decrement:integer",
-)
+@_counter_write("DECRBY", arity=3, summary="Decrement an integer by a given amount", syntax="key decrement:integer")
 def decrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     decrement = integer(args[2])
     if decrement == INT_MIN:
@@ -383,13 +314,9 @@ def decrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], -decrement)
 
 
-@command(
+@_counter_write(
     "INCRBYFLOAT",
     arity=3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    access="RW access update",
-    group="string",
     since="2.6.0",
     summary="Increment a floating-point number by a given amount",
     syntax="key increment:double",

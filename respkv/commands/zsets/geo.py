@@ -6,6 +6,7 @@ A search reads only the members of up to nine geohash cells around its centre, r
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -25,6 +26,8 @@ from respkv.reply_limit import Meter
 _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth
 _BATCH_MEMBERS: Final = 1000
+
+_geo_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo")
 
 
 def _parse_point(longitude: bytes, latitude: bytes) -> Point:
@@ -122,13 +125,9 @@ def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
     return [None] * len(members) if value is None else list(map(value.get, members))
 
 
-@command(
+@_geo_read(
     "GEOPOS",
     arity=-2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="geo",
     since="3.2.0",
     summary="Read the coordinates of members",
     complexity="O(N) for N members",
@@ -139,13 +138,9 @@ def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [NULL_ARRAY if score is None else _coordinates(geohash.point_of(score)) for score in scores]
 
 
-@command(
+@_geo_read(
     "GEOHASH",
     arity=-2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="geo",
     since="3.2.0",
     summary="Read the positions of members as standard geohash strings",
     complexity="O(log(N)) per member",
@@ -158,13 +153,9 @@ def geohash_(db: Db, args: list[bytes], ctx: Context) -> Reply:
 _UNITS: Final = "unit: M | KM | FT | MI"
 
 
-@command(
+@_geo_read(
     "GEODIST",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="geo",
     since="3.2.0",
     summary="Return the distance between two members",
     complexity="O(log(N))",
@@ -366,13 +357,9 @@ _UNITS_HISTORY: Final = "7.0.0 Accepts units in upper case"
 _POLYGON_HISTORY: Final = "9.0.0 Accepts `BYPOLYGON`, which needs no centre"
 
 
-@command(
+@_geo_read(
     "GEOSEARCH",
     arity=-7,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="geo",
     since="6.2.0",
     summary="Find the members in an area",
     complexity=_RADIUS_COMPLEXITY,
@@ -469,13 +456,9 @@ def georadius(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _radius(db, args, by_member=False, stores=True)
 
 
-@command(
+@_geo_read(
     "GEORADIUS_RO",
     arity=-6,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="geo",
     since="3.2.10",
     summary="Find the members in a circle",
     complexity=_RADIUS_COMPLEXITY,
@@ -506,13 +489,9 @@ def georadiusbymember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _radius(db, args, by_member=True, stores=True)
 
 
-@command(
+@_geo_read(
     "GEORADIUSBYMEMBER_RO",
     arity=-5,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="geo",
     since="3.2.10",
     summary="Find the members within a radius of a member",
     complexity=_RADIUS_COMPLEXITY,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from functools import partial
 from math import inf, isnan, nextafter
 from typing import Final
 
@@ -192,17 +193,16 @@ def _zrange(db: Db, args: list[bytes], by: bytes | None, reverse: bool | None) -
 _SORT_BY: Final = "[sortby: BYSCORE | BYLEX]"
 _LIMIT: Final = "[LIMIT (offset_count: offset:integer count:integer)]"
 
+_range_read = partial(
+    command, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set", complexity=_COMPLEXITY
+)
 
-@command(
+
+@_range_read(
     "ZRANGE",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="1.2.0",
     summary="Read a range of a sorted set by rank, score or name",
-    complexity=_COMPLEXITY,
     syntax=f"key start stop {_SORT_BY}@6.2.0 [REV@6.2.0] {_LIMIT}@6.2.0 [WITHSCORES]",
     history=("6.2.0 Accepts `REV`, `BYSCORE`, `BYLEX` and `LIMIT`",),
 )
@@ -210,16 +210,11 @@ def zrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, None, None)
 
 
-@command(
+@_range_read(
     "ZREVRANGE",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="1.2.0",
     summary="Read a range of members by rank, highest score first",
-    complexity=_COMPLEXITY,
     syntax="key start:integer stop:integer [WITHSCORES]",
     deprecated="6.2.0 `ZRANGE` with `REV`",
 )
@@ -227,16 +222,11 @@ def zrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"", True)
 
 
-@command(
+@_range_read(
     "ZRANGEBYSCORE",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="1.0.5",
     summary="Read the members in a score range",
-    complexity=_COMPLEXITY,
     syntax=f"key min:double max:double [WITHSCORES@2.0.0] {_LIMIT}",
     history=("2.0.0 Accepts `WITHSCORES`",),
     deprecated="6.2.0 `ZRANGE` with `BYSCORE`",
@@ -245,16 +235,11 @@ def zrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"BYSCORE", False)
 
 
-@command(
+@_range_read(
     "ZREVRANGEBYSCORE",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="2.2.0",
     summary="Read the members in a score range, highest first",
-    complexity=_COMPLEXITY,
     syntax=f"key max:double min:double [WITHSCORES] {_LIMIT}",
     history=("2.1.6 `min` and `max` can be exclusive",),
     deprecated="6.2.0 `ZRANGE` with `REV` and `BYSCORE`",
@@ -263,16 +248,11 @@ def zrevrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"BYSCORE", True)
 
 
-@command(
+@_range_read(
     "ZRANGEBYLEX",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="2.8.9",
     summary="Read the members in a lexicographic range, if all scores are equal",
-    complexity=_COMPLEXITY,
     syntax=f"key min max {_LIMIT}",
     deprecated="6.2.0 `ZRANGE` with `BYLEX`",
 )
@@ -280,16 +260,11 @@ def zrangebylex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"BYLEX", False)
 
 
-@command(
+@_range_read(
     "ZREVRANGEBYLEX",
     arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="2.8.9",
     summary="Read the members in a lexicographic range in reverse, if all scores are equal",
-    complexity=_COMPLEXITY,
     syntax=f"key max min {_LIMIT}",
     deprecated="6.2.0 `ZRANGE` with `REV` and `BYLEX`",
 )
@@ -331,33 +306,24 @@ def _ranks(db: Db, args: list[bytes], by: bytes) -> tuple[SortedSetValue | None,
     return value, start, max(start, end)
 
 
-@command(
-    "ZCOUNT",
-    arity=4,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
-    since="2.0.0",
-    summary="Count the members in a score range",
-    complexity="O(log(N))",
-    syntax="key min:double max:double",
+_range_count = partial(
+    command, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set", complexity="O(log(N))"
+)
+
+
+@_range_count(
+    "ZCOUNT", arity=4, since="2.0.0", summary="Count the members in a score range", syntax="key min:double max:double"
 )
 def zcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _, start, end = _ranks(db, args, b"BYSCORE")
     return end - start
 
 
-@command(
+@_range_count(
     "ZLEXCOUNT",
     arity=4,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="2.8.9",
     summary="Count the members in a lexicographic range, if all scores are equal",
-    complexity="O(log(N))",
     syntax="key min max",
 )
 def zlexcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -377,48 +343,38 @@ def _remove(db: Db, args: list[bytes], by: bytes, event: bytes) -> int:
     return end - start
 
 
-@command(
+_range_delete = partial(
+    command, flags="write", keys=(1, 1, 1), access="RW delete", group="sorted-set", complexity=_COMPLEXITY
+)
+
+
+@_range_delete(
     "ZREMRANGEBYRANK",
     arity=4,
-    flags="write",
-    keys=(1, 1, 1),
-    access="RW delete",
-    group="sorted-set",
     since="2.0.0",
     summary="Remove the members in a range of ranks",
-    complexity=_COMPLEXITY,
     syntax="key start:integer stop:integer",
 )
 def zremrangebyrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _remove(db, args, b"", b"zremrangebyrank")
 
 
-@command(
+@_range_delete(
     "ZREMRANGEBYSCORE",
     arity=4,
-    flags="write",
-    keys=(1, 1, 1),
-    access="RW delete",
-    group="sorted-set",
     since="1.2.0",
     summary="Remove the members in a score range",
-    complexity=_COMPLEXITY,
     syntax="key min:double max:double",
 )
 def zremrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _remove(db, args, b"BYSCORE", b"zremrangebyscore")
 
 
-@command(
+@_range_delete(
     "ZREMRANGEBYLEX",
     arity=4,
-    flags="write",
-    keys=(1, 1, 1),
-    access="RW delete",
-    group="sorted-set",
     since="2.8.9",
     summary="Remove the members in a lexicographic range, if all scores are equal",
-    complexity=_COMPLEXITY,
     syntax="key min max",
 )
 def zremrangebylex(db: Db, args: list[bytes], ctx: Context) -> Reply:

@@ -7,6 +7,7 @@ The blocking commands, such as BZPOPMIN, also use this module's `pop`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from math import isnan
 from typing import Final
 
@@ -23,6 +24,9 @@ from respkv.reply import NULL_ARRAY, Pairs, Reply
 from respkv.reply_limit import Meter
 
 _OPTIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+
+_zset_write = partial(command, flags="write denyoom fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0")
+_zset_read = partial(command, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set")
 
 
 # --- scores ---
@@ -98,14 +102,10 @@ def _increase(db: Db, key: bytes, options: set[bytes], text: bytes, member: byte
     return score
 
 
-@command(
+@_zset_write(
     "ZADD",
     arity=-4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW update",
-    group="sorted-set",
-    since="1.2.0",
     summary="Add members to a sorted set, or change their scores",
     complexity="O(log(N)) per member",
     syntax="key [condition: NX | XX]@3.0.2 [comparison: GT | LT]@6.2.0 [change=CH@3.0.2] [increment=INCR@3.0.2] "
@@ -121,14 +121,10 @@ def zadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _increase(db, args[1], options, *words) if b"INCR" in options else _add(db, args[1], options, words)
 
 
-@command(
+@_zset_write(
     "ZINCRBY",
     arity=4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
     access="RW access update",
-    group="sorted-set",
-    since="1.2.0",
     summary="Increment a member's score",
     complexity="O(log(N))",
     syntax="key increment:integer member",
@@ -137,14 +133,11 @@ def zincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _increase(db, args[1], set(), args[2], args[3])
 
 
-@command(
+@_zset_write(
     "ZREM",
     arity=-3,
     flags="write fast",
-    keys=(1, 1, 1),
     access="RW delete",
-    group="sorted-set",
-    since="1.2.0",
     summary="Remove members from a sorted set",
     complexity="O(M*log(N)) for M members",
     syntax="key member...",
@@ -160,30 +153,16 @@ def zrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return removed
 
 
-@command(
-    "ZSCORE",
-    arity=3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
-    since="1.2.0",
-    summary="Read the score of a member",
-    syntax="key member",
-)
+@_zset_read("ZSCORE", arity=3, since="1.2.0", summary="Read the score of a member", syntax="key member")
 def zscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
     score: float | None = None if value is None else value.get(args[2])
     return score
 
 
-@command(
+@_zset_read(
     "ZMSCORE",
     arity=-3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="6.2.0",
     summary="Read the scores of members",
     complexity="O(N) for N members",
@@ -194,17 +173,7 @@ def zmscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [None] * (len(args) - 2) if value is None else list(map(value.get, args[2:]))
 
 
-@command(
-    "ZCARD",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO",
-    group="sorted-set",
-    since="1.2.0",
-    summary="Count the members of a sorted set",
-    syntax="key",
-)
+@_zset_read("ZCARD", arity=2, access="RO", since="1.2.0", summary="Count the members of a sorted set", syntax="key")
 def zcard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
     return 0 if value is None else len(value)
@@ -229,13 +198,9 @@ def _rank(db: Db, args: list[bytes], name: str, *, from_highest: bool) -> Reply:
     return [rank, score] if with_score else rank
 
 
-@command(
+@_zset_read(
     "ZRANK",
     arity=-3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="2.0.0",
     summary="Return the rank of a member, counting from the lowest score",
     complexity="O(log(N))",
@@ -246,13 +211,9 @@ def zrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _rank(db, args, "zrank", from_highest=False)
 
 
-@command(
+@_zset_read(
     "ZREVRANK",
     arity=-3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="2.0.0",
     summary="Return the rank of a member, counting from the highest score",
     complexity="O(log(N))",
@@ -292,34 +253,24 @@ def _pop(db: Db, args: list[bytes], *, highest: bool) -> Reply:
     return [word for pair in pop(db, args[1], 1, highest=highest) for word in pair]
 
 
-@command(
-    "ZPOPMIN",
-    arity=-2,
+_zset_pop = partial(
+    command,
     flags="write fast",
     keys=(1, 1, 1),
     access="RW access delete",
     group="sorted-set",
     since="5.0.0",
-    summary="Pop the members with the lowest scores",
     complexity="O(log(N)*M) for M members",
     syntax="key [count:integer]",
 )
+
+
+@_zset_pop("ZPOPMIN", arity=-2, summary="Pop the members with the lowest scores")
 def zpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, highest=False)
 
 
-@command(
-    "ZPOPMAX",
-    arity=-2,
-    flags="write fast",
-    keys=(1, 1, 1),
-    access="RW access delete",
-    group="sorted-set",
-    since="5.0.0",
-    summary="Pop the members with the highest scores",
-    complexity="O(log(N)*M) for M members",
-    syntax="key [count:integer]",
-)
+@_zset_pop("ZPOPMAX", arity=-2, summary="Pop the members with the highest scores")
 def zpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, highest=True)
 
@@ -358,13 +309,10 @@ def zmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- random picks and scans ---
 
 
-@command(
+@_zset_read(
     "ZRANDMEMBER",
     arity=-2,
     flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="6.2.0",
     summary="Pick members of a sorted set at random",
     complexity="O(N) for N members",
@@ -375,13 +323,10 @@ def zrandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return random_members(db, SortedSetValue, args, ctx, b"WITHSCORES")
 
 
-@command(
+@_zset_read(
     "ZSCAN",
     arity=-3,
     flags="readonly",
-    keys=(1, 1, 1),
-    access="RO access",
-    group="sorted-set",
     since="2.8.0",
     summary="Scan the members of a sorted set with a cursor",
     complexity="O(1) per call, O(N) to scan all N members",

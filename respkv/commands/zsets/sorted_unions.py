@@ -6,6 +6,7 @@ A *source* is the value at one input key: a sorted set, or a plain set, whose me
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice
 from math import isnan
 from typing import Final, NamedTuple
@@ -177,8 +178,6 @@ def _reply(operands: _Operands, found: Scores) -> Reply:
     return Pairs(ordered) if operands.with_scores else [member for member, _ in ordered]
 
 
-_KEYS: Final = (counted_keys(1, "RO access"),)
-_STORED_KEYS: Final = (KeySpec(1, 0, 1, ("OW", "update")), counted_keys(2, "RO access"))
 _WEIGHTS_SYNTAX: Final = "[WEIGHTS weight:integer...] [AGGREGATE (aggregate: SUM | MIN | MAX | COUNT@8.8.0)]"
 _SYNTAX: Final = f"numkeys:integer key... {_WEIGHTS_SYNTAX} [WITHSCORES]"
 _STORE_SYNTAX: Final = f"destination:key numkeys:integer key#1... {_WEIGHTS_SYNTAX}"
@@ -186,63 +185,45 @@ _UNION: Final = "O(N)+O(M*log(M)) for N members in total, M of them in the resul
 _INTERSECTION: Final = "O(N*K)+O(M*log(M)) for K sets of which the smallest has N members, and M in the result"
 _DIFFERENCE: Final = "O(L + (N-K)log(N)) for L members in total, N of them in the first set and K in the result"
 
-
-@command(
-    "ZUNION",
-    arity=-3,
-    flags="readonly movablekeys",
-    key_specs=_KEYS,
-    group="sorted-set",
-    since="6.2.0",
-    summary="Read the union of sorted sets",
-    complexity=_UNION,
-    syntax=_SYNTAX,
+_combination_read = partial(
+    command, flags="readonly movablekeys", key_specs=(counted_keys(1, "RO access"),), group="sorted-set", since="6.2.0"
 )
+
+
+@_combination_read("ZUNION", arity=-3, summary="Read the union of sorted sets", complexity=_UNION, syntax=_SYNTAX)
 def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     operands = _operands(db, args, 1, "zunion")
     return _reply(operands, _union(db, operands))
 
 
-@command(
-    "ZUNIONSTORE",
-    arity=-4,
+_combination_store = partial(
+    command,
     flags="write denyoom movablekeys",
     keys=(1, 1, 1),
-    key_specs=_STORED_KEYS,
+    key_specs=(KeySpec(1, 0, 1, ("OW", "update")), counted_keys(2, "RO access")),
     group="sorted-set",
     since="2.0.0",
-    summary="Store the union of sorted sets",
-    complexity=_UNION,
-    syntax=_STORE_SYNTAX,
+)
+
+
+@_combination_store(
+    "ZUNIONSTORE", arity=-4, summary="Store the union of sorted sets", complexity=_UNION, syntax=_STORE_SYNTAX
 )
 def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return store(db, SortedSetValue, b"zunionstore", args[1], _union(db, _operands(db, args, 2, "zunionstore")))
 
 
-@command(
-    "ZINTER",
-    arity=-3,
-    flags="readonly movablekeys",
-    key_specs=_KEYS,
-    group="sorted-set",
-    since="6.2.0",
-    summary="Read the intersection of sorted sets",
-    complexity=_INTERSECTION,
-    syntax=_SYNTAX,
+@_combination_read(
+    "ZINTER", arity=-3, summary="Read the intersection of sorted sets", complexity=_INTERSECTION, syntax=_SYNTAX
 )
 def zinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     operands = _operands(db, args, 1, "zinter")
     return _reply(operands, _intersection(db, operands))
 
 
-@command(
+@_combination_store(
     "ZINTERSTORE",
     arity=-4,
-    flags="write denyoom movablekeys",
-    keys=(1, 1, 1),
-    key_specs=_STORED_KEYS,
-    group="sorted-set",
-    since="2.0.0",
     summary="Store the intersection of sorted sets",
     complexity=_INTERSECTION,
     syntax=_STORE_SYNTAX,
@@ -251,12 +232,9 @@ def zinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return store(db, SortedSetValue, b"zinterstore", args[1], _intersection(db, _operands(db, args, 2, "zinterstore")))
 
 
-@command(
+@_combination_read(
     "ZINTERCARD",
     arity=-3,
-    flags="readonly movablekeys",
-    key_specs=_KEYS,
-    group="sorted-set",
     since="7.0.0",
     summary="Count the members of the intersection of sorted sets",
     complexity="O(N*K) for K sets of which the smallest has N members",
@@ -277,13 +255,9 @@ def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(islice(common, limit or None))
 
 
-@command(
+@_combination_read(
     "ZDIFF",
     arity=-3,
-    flags="readonly movablekeys",
-    key_specs=_KEYS,
-    group="sorted-set",
-    since="6.2.0",
     summary="Read the members of the first sorted set that are in none of the others",
     complexity=_DIFFERENCE,
     syntax="numkeys:integer key... [WITHSCORES]",
@@ -293,13 +267,9 @@ def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _reply(operands, _difference(db, operands))
 
 
-@command(
+@_combination_store(
     "ZDIFFSTORE",
     arity=-4,
-    flags="write denyoom movablekeys",
-    keys=(1, 1, 1),
-    key_specs=_STORED_KEYS,
-    group="sorted-set",
     since="6.2.0",
     summary="Store the members of the first sorted set that are in none of the others",
     complexity=_DIFFERENCE,
