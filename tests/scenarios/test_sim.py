@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import re
+from pathlib import Path
+
 import pytest
 import redis
 
 from respkv.raft.messages import APPEND
 from tests.sim.cluster import Sim
 from tests.sim.invariants import Broken
+from tests.sim.mutations import MUTATIONS, scripted
 
 
 def test_a_write_survives_the_loss_of_the_coordinator_during_a_handover():
@@ -85,3 +90,11 @@ def test_a_joined_node_replaces_a_member():
 def test_a_wait_that_never_ends_fails():
     with Sim(nodes=1) as sim, pytest.raises(Broken, match="timed out after 1 simulated seconds: gate_closed"):
         sim.run_until("gate_closed", seconds=1)
+
+
+def test_every_planted_bug_has_a_script_or_a_scenario():
+    sources = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
+    found = {
+        name for names in re.findall(r"^@finds\((.*)\)", sources, re.MULTILINE) for name in json.loads(f"[{names}]")
+    }
+    assert MUTATIONS.keys() - scripted() == found

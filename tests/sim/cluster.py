@@ -207,13 +207,16 @@ class Sim:
 
     # -- clients
 
-    def socket(self, name: str, *, cluster_view: bool = False, sentinel: bool = False) -> Socket:
+    def socket(
+        self, name: str, *, cluster_view: bool = False, sentinel: bool = False, host: str = "127.0.0.1"
+    ) -> Socket:
+        """Opens a connection from `host`."""
         node = self[name]
 
         def accept() -> Any:
             return node.server.sentinel.connect() if sentinel else node.server.connect(cluster_view)
 
-        return Socket(node, accept, next(self._ports))
+        return Socket(node, accept, (host, next(self._ports)))
 
     def connect(self, name: str, *, cluster_view: bool = False, sentinel: bool = False) -> Wire:
         """Opens a connection to the node's standalone view, cluster view or Sentinel port."""
@@ -224,6 +227,18 @@ class Sim:
         connect = partial(self.socket, name, cluster_view=cluster_view)
         options = {"protocol": 2, "socket_timeout": WAIT_S} | options
         return redis.Redis(connection_pool=redis.ConnectionPool(RedisConnection, connect=connect, **options))
+
+    def cluster_client(self, name: str) -> redis.RedisCluster:
+        """Returns a redis-py cluster client that gets its first slot map from this node."""
+        socket = self.socket
+
+        class Connection(RedisConnection):
+            def __init__(self, **options: Any) -> None:
+                super().__init__(partial(socket, options["host"].removeprefix("host-"), cluster_view=True), **options)
+
+        node = self.world.cluster_map.topology.node(name)
+        url = f"redis://{node.host}:{node.cluster_port}"
+        return redis.RedisCluster.from_url(url, connection_class=Connection, protocol=2, socket_timeout=WAIT_S)
 
     def call(self, name: str, command: str | Sequence[bytes]) -> Any:
         """Sends one command on a new connection and returns its reply, as `Wire` does."""

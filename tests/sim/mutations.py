@@ -1,8 +1,8 @@
 """Mutation testing of the simulation: planted bugs, one for each safety mechanism, that it must detect.
 
-Each `Mutation` disables one rule of respkv by replacing a function, and names a scenario in which the rule matters.
-`find` runs seeds until one fails. `python -m tests.sim mutations` searches from seed 0, and the test starts at a seed
-that is known to detect the bug, from `mutation_seeds.txt`.
+Each `Mutation` disables one rule of respkv by replacing a function. Most in this module are named by a scenario
+in `tests/scenarios`, with `finds`. The others name a directed script, which runs beside random clients: `find` runs it
+with one seed after another until it fails, starting at the seed in `mutation_seeds.txt`.
 """
 
 from __future__ import annotations

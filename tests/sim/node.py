@@ -237,6 +237,8 @@ class SimSyncer:
             request, self._inline = self._inline, None
             self._sync(*request, self._node.disk.begin_sync())
 
+    def stop(self) -> None: ...
+
     def _begin(self) -> None:
         assert self._queued is not None
         node, request, self._queued = self._node, self._queued, None

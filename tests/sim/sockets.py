@@ -16,13 +16,16 @@ if TYPE_CHECKING:
 LATENCY_S = 0.0001
 REPLY_S = 60.0
 
+Address = tuple[str, int]
+LOCAL = ("127.0.0.1", 1)
+
 
 class Transport:
     """The server's end of a connection. Its output goes straight to `receive`."""
 
-    def __init__(self, receive: Callable[[bytes], None], port: int = 1) -> None:
+    def __init__(self, receive: Callable[[bytes], None], address: Address = LOCAL) -> None:
         self._receive = receive
-        self._addresses = {"sockname": ("127.0.0.1", 1), "peername": ("127.0.0.1", port)}
+        self._addresses = {"sockname": LOCAL, "peername": address}
         self.closed = False
 
     def write(self, data: bytes) -> None:
@@ -56,13 +59,13 @@ class Transport:
 class _FlowControlledTransport(Transport):
     """A transport that pauses reading, buffers output for a client that does not read, and reports its end."""
 
-    def __init__(self, client: Socket, protocol: asyncio.Protocol, port: int) -> None:
-        super().__init__(client.received.extend, port)
+    def __init__(self, client: Socket, protocol: asyncio.Protocol) -> None:
+        super().__init__(client.received.extend, client.address)
         self.protocol = protocol
         self._loop = client.node.loop
         self._input: deque[bytes] = deque()  # an empty chunk is the client's FIN
         self._is_reading = True
-        self._unsent: bytearray | None = None  # not None while the client does not read
+        self.unsent: bytearray | None = None  # not None while the client does not read
         self._high_bytes = 0
 
     def arrive(self, data: bytes) -> None:
@@ -86,11 +89,11 @@ class _FlowControlledTransport(Transport):
     def write(self, data: bytes) -> None:
         if self.closed:
             return
-        if self._unsent is None:
+        if self.unsent is None:
             super().write(data)
             return
         was_full = self._is_full
-        self._unsent += data
+        self.unsent += data
         if self._is_full and not was_full:
             self.protocol.pause_writing()
 
@@ -102,13 +105,13 @@ class _FlowControlledTransport(Transport):
         self._high_bytes = high
 
     def get_write_buffer_size(self) -> int:
-        return len(self._unsent or b"")
+        return len(self.unsent or b"")
 
     def hold_output(self) -> None:
-        self._unsent = self._unsent or bytearray()
+        self.unsent = self.unsent or bytearray()
 
     def release_output(self) -> None:
-        was_full, unsent, self._unsent = self._is_full, self._unsent, None
+        was_full, unsent, self.unsent = self._is_full, self.unsent, None
         self._receive(unsent or b"")
         if was_full and not self.closed:
             self.protocol.resume_writing()
@@ -119,24 +122,25 @@ class _FlowControlledTransport(Transport):
             self._loop.call_soon(self.protocol.connection_lost, None)
 
     def abort(self) -> None:
-        self._unsent = None
+        self.unsent = None
         self.close()
 
 
 class Socket:
     """The client's end of a connection, with the methods of a blocking socket. Simulated time passes while it waits.
 
-    `accept` returns the server's protocol for the connection. `port` is the client's own.
+    `accept` returns the server's protocol for the connection. `address` is the client's own.
     """
 
-    def __init__(self, node: SimNode, accept: Callable[[], asyncio.Protocol], port: int = 1) -> None:
+    def __init__(self, node: SimNode, accept: Callable[[], asyncio.Protocol], address: Address = LOCAL) -> None:
         if not node.up:
             raise ConnectionRefusedError(f"{node.name} is down")
         self.node = node
+        self.address = address
         self.received = bytearray()
         self._incarnation = node.incarnation
         self._timeout_s: float | None = REPLY_S
-        self._transport = transport = _FlowControlledTransport(self, accept(), port)
+        self._transport = transport = _FlowControlledTransport(self, accept())
         self._at_server(partial(transport.protocol.connection_made, transport))
 
     @property
@@ -147,6 +151,11 @@ class Socket:
     @property
     def is_closed(self) -> bool:
         return self._transport.closed or self.node.incarnation != self._incarnation
+
+    @property
+    def unread(self) -> bytes:
+        """The output that has accumulated since `stop_reading`."""
+        return bytes(self._transport.unsent or b"")
 
     def _at_server(self, action: Callable[[], None]) -> None:
         world = self.node.world
@@ -197,7 +206,12 @@ class RedisConnection(redis.Connection):
 
     def __init__(self, connect: Callable[[], Socket], **options: Any) -> None:
         super().__init__(**options)
-        self._connect = connect
+        self._open = connect
+
+    def _connect(self) -> Socket:
+        socket = self._open()
+        socket.settimeout(self.socket_timeout)
+        return socket
 
     def can_read(self, timeout: float = 0) -> bool:
         if self._sock is None:

@@ -35,6 +35,7 @@ from tests.sim.workload import Workload
 if TYPE_CHECKING:
     from tests.sim.clients import Client
 
+INSTANT_STEPS_MAX = 1_000_000
 _EARLIER = 1 << 60
 Action = Callable[[], None]
 Event = tuple[float, int, SimNode | None, int, Action]
@@ -101,7 +102,7 @@ class World:
         self.clients: list[Client] = []
         self.workload = Workload(scenario)
         self.elected: Callable[[SimNode], None] = lambda _node: None  # called for each new leader
-        self.steps = 0
+        self.steps = self._steps_before_now = 0
         self.faults_ended = False  # faults have ended; a node that dies of an earlier one is restarted
         self._events: list[Event] = []
         self._count = 0
@@ -207,8 +208,12 @@ class World:
             asyncio._set_running_loop(loop)
 
     def _step(self) -> None:
-        self.now, _, node, incarnation, action = heapq.heappop(self._events)
+        now, _, node, incarnation, action = heapq.heappop(self._events)
         self.steps += 1
+        if now > self.now:
+            self.now, self._steps_before_now = now, self.steps
+        elif self.steps - self._steps_before_now > INSTANT_STEPS_MAX:
+            raise Broken(f"no time passes, because {node.name if node else 'the world'} always has more to do")
         if node is None:
             action()
         elif incarnation == node.incarnation and node.up:
