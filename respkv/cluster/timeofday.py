@@ -1,23 +1,22 @@
 """The cluster's estimate of Unix time, so that no single wall clock decides when keys expire.
 
-Wall clocks can be wrong, be set by hand, or jump when a virtual machine resumes, whereas `Clock` (`CLOCK_BOOTTIME`) is
-monotonic. A node therefore keeps time with `Clock` and uses wall clocks only to correct it:
+Wall clocks can be wrong, be set by hand, or jump when a virtual machine resumes, whereas `Clock.now` is monotonic. A
+node therefore keeps time with `Clock.now` and uses wall clocks only to correct it:
 
 - Nodes send each other their wall clock times. A node follows its own wall clock while that is within `NEAR_S` of the
   median (the lower median for an even count), and the median otherwise. One wrong clock out of three has no effect.
 - The processes of one machine share a wall clock, so they count as one clock: the median of their readings. Nodes are
   on one machine if they have the same host and the same explicit zone. A node without a zone counts separately.
 - Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `SLEW_RATE`.
-- A jump of more than `NEAR_S` is accepted only after it has persisted for `JUMP_ACCEPTED_AFTER_S`. A jump that
-  persists, as after a machine was paused, is real; one that is soon undone was an error. At startup, and when a peer
-  first reports its time, there is no reliable baseline, so a jump is accepted immediately.
+- A jump of more than `NEAR_S` is accepted only after it has persisted for `clock_jump_accepted_after_s`. A jump
+  that persists, as after a machine was paused, is real; one that is soon undone was an error. At startup, and when a
+  peer first reports its time, there is no reliable baseline, so a jump is accepted immediately.
 
 The estimate can go backwards. Each shard derives from it a time that does not (`respkv.shard.state.clock`).
 """
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from statistics import median_low
 from typing import Final
@@ -25,7 +24,6 @@ from typing import Final
 import structlog
 
 from respkv.cluster.map import ClusterMap
-from respkv.raft.clock import Clock as GlobalClock
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
@@ -33,22 +31,15 @@ log = structlog.get_logger()
 
 NEAR_S: Final = 1.0
 SLEW_RATE: Final = 0.01
-JUMP_ACCEPTED_AFTER_S: Final = 30.0
 UPDATE_INTERVAL_S: Final = 0.02
 
 
-def wall_ms() -> int:
-    """Returns this machine's wall clock as Unix time in milliseconds."""
-    return time.time_ns() // 1_000_000
-
-
 class TimeOfDay:
-    """One node's estimate of Unix time. All wall clocks are represented as their offset from this node's `Clock`."""
+    """One node's estimate of Unix time. All wall clocks are represented as their offset from its `Clock.now`."""
 
-    def __init__(self, node: str = "", *, clock: Clock | None = None, tunables: Tunables | None = None) -> None:
-        clock = clock or Clock(lambda: GlobalClock.now(), lambda: time.time())  # noqa: PLW0108
+    def __init__(self, node: str = "", *, clock: Clock, tunables: Tunables) -> None:
         self._now, self._unix_s = clock.now, clock.unix_s
-        self._jump_accepted_after_s = min(JUMP_ACCEPTED_AFTER_S, (tunables or Tunables()).clock_jump_accepted_after_s)
+        self._jump_accepted_after_s = tunables.clock_jump_accepted_after_s
         self._node = node
         self._machines: dict[str, tuple[str, str]] = {}  # node id -> zone and host, for the nodes that have a zone
         now = self._updated_at = self._now()
@@ -117,8 +108,8 @@ class TimeOfDay:
     def _track_jump(self, now: float, error_s: float) -> None:
         """Tracks a wall clock jump of `error_s`.
 
-        Once the jump has persisted for `JUMP_ACCEPTED_AFTER_S`, the estimate moves by the smallest error seen in that
-        time.
+        Once the jump has persisted for `clock_jump_accepted_after_s`, the estimate moves by the smallest error seen in
+        that time.
         """
         if self._jumped_at is None or (error_s > 0) is not (self._jump_s > 0):
             self._jumped_at, self._jump_s = now, error_s

@@ -14,7 +14,7 @@ import redis
 
 from tests.support.certificates import Authority
 from tests.support.cluster import free_ports, running_redis, wait_until
-from tests.support.running import embedded_server, running_processes, stable_cluster
+from tests.support.running import embedded_server, stable_cluster
 from tests.support.sentinel import agreed_master, enable_sentinel, sentinel_port
 from tests.support.wire import HOST, Wire
 
@@ -57,12 +57,10 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]
         stack.enter_context(running_redis(directory, "--replicaof", HOST, str(master)))
         with Wire(master) as wire:
             wait_until(lambda: b"slave0:" in wire("INFO replication"), "the replica has connected")
-        first, commands = free_ports(2), []
-        for port in (first, first + 1):
-            file = directory / f"{port}.conf"
-            file.write_text(f"bind {HOST}\nport {port}\nsentinel monitor mymaster {HOST} {master} 2\n")
-            commands.append((["redis-server", str(file), "--sentinel"], port))
-        stack.enter_context(running_processes(commands, directory))
+        for name in ("second", "first"):
+            file = directory / f"{name}.conf"
+            file.write_text(f"sentinel monitor mymaster {HOST} {master} 2\n")
+            first = stack.enter_context(running_redis(directory, "--sentinel", config=file))
         cluster = stack.enter_context(stable_cluster(directory / "cluster", nodes=2, shards=1, start=False))
         enable_sentinel(cluster.nodes)
         cluster.start()

@@ -97,18 +97,6 @@ def with_defaults(tunables: Tunables, defaults: Mapping[str, float]) -> Tunables
     return Tunables(**{**defaults, **msgspec.to_builtins(tunables)})
 
 
-def _with_fields(tunables: Tunables, constants: Mapping[str, float]) -> Tunables:
-    """Applies the entries of `constants` that name a field of `Tunables` instead of a module constant."""
-    return msgspec.structs.replace(tunables, **{name: value for name, value in constants.items() if "." not in name})
-
-
-def _respkv(constants: Mapping[str, float], launcher: str = "") -> list[str]:
-    """Returns the command that runs respkv with other module constants."""
-    if not constants and not launcher:
-        return [sys.executable, "-m", "respkv"]
-    return [sys.executable, "-m", launcher or "tests.support.with_constants", json.dumps(constants)]
-
-
 def free_ports(count: int) -> int:
     """Returns the first of `count` consecutive free ports whose cluster, peer and TLS ports are also free.
 
@@ -139,10 +127,9 @@ def _is_free(port: int) -> bool:
 class NodeProcess:
     """One node of a test cluster: its directory, its ports and, while it runs, its process.
 
-    `arguments` are those of `respkv server`.
-    `prefix` is prepended to the command line (to run the node through a wrapper). `variables` are added to its
-    environment. `tunables` apply from the next start. `constants` overrides module constants by their dotted names.
-    `launcher` is a module that runs instead of `tests.support.with_constants`, with the same arguments.
+    A test may set these attributes before a start. `arguments` are those of `respkv server`. `prefix` is prepended to
+    the command line, to run the node through a wrapper. `launcher` is the module to run. `variables` are added to the
+    environment, and so are `options` and `tunables`.
     """
 
     def __init__(
@@ -154,8 +141,7 @@ class NodeProcess:
         self.prefix: list[str] = []
         self.variables: dict[str, str] = {}
         self.tunables = DEFAULT_TUNABLES
-        self.constants: Mapping[str, float] = {}
-        self.launcher = ""
+        self.launcher = "respkv"
         self.name = name
         self.port = port
         self.cluster_port = port + CLUSTER_PORT_OFFSET
@@ -168,7 +154,7 @@ class NodeProcess:
     def start(self, *, founds_cluster: bool = False) -> None:
         """Starts the node without waiting for it to accept connections."""
         assert not self.running
-        server = [*_respkv(self.constants, self.launcher), "server", *self.arguments]
+        server = [sys.executable, "-m", self.launcher, "server", *self.arguments]
         tunables = with_defaults(self.tunables, _FOUNDING if founds_cluster else {})
         if self.host != "127.0.0.1":
             server += ["--protected-mode", "no"]
@@ -179,7 +165,7 @@ class NodeProcess:
                 stdout=log,
                 stderr=log,
                 cwd=ROOT,
-                env=environment(self.options, _with_fields(tunables, self.constants)) | self.variables,
+                env=environment(self.options, tunables) | self.variables,
             )
 
     @property
@@ -257,20 +243,18 @@ class NodeProcess:
         with Client(Address(self.host, self.port, self.options.get("REQUIREPASS", "")), timeout_s) as client:
             return client.call(*args)
 
-    def operate(
-        self, *words: str, tunables: Tunables = DEFAULT_TUNABLES, constants: Mapping[str, float] | None = None
-    ) -> subprocess.CompletedProcess[str]:
+    def operate(self, *words: str, tunables: Tunables = DEFAULT_TUNABLES) -> subprocess.CompletedProcess[str]:
         """Runs `respkv WORDS --url ...` against this node. `tunables` apply to the command line."""
         password = self.options.get("REQUIREPASS")
         url = f"redis://{f':{password}@' if password else ''}{self.host}:{self.port}"
         return subprocess.run(
-            [*_respkv(constants or {}), *words, "--url", url],
+            [sys.executable, "-m", "respkv", *words, "--url", url],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             timeout=2 * START_S,
             cwd=ROOT,
-            env=environment({}, _with_fields(tunables, constants or {})),
+            env=environment({}, tunables),
             check=False,
         )
 
@@ -313,14 +297,12 @@ class TestCluster:
         hosts: Sequence[str] = (),
         port: int = 0,
         tunables: Tunables = DEFAULT_TUNABLES,
-        constants: Mapping[str, float] | None = None,
         **options: str,
     ) -> None:
         self.directory = directory
         self.shard_ids = list(range(shards))
         self.options = DEFAULT_OPTIONS | options
         self.tunables = tunables
-        self.constants = constants or {}
         self.port = port or free_ports(nodes)
         addresses = ",".join(hosts or ["127.0.0.1"])
         flags = cluster_command.ClusterFlags(nodes, shards, min(replicas, nodes), self.port, addresses, engine=ENGINE)
@@ -332,7 +314,7 @@ class TestCluster:
             for i in range(nodes)
         ]
         for node in self.nodes:
-            node.tunables, node.constants = self.tunables, self.constants
+            node.tunables = self.tunables
 
     def __getitem__(self, name: str) -> NodeProcess:
         return next(node for node in self.nodes if node.name == name)
@@ -381,7 +363,7 @@ class TestCluster:
         """Configures a node that joins through a member when it is started, and adds it to `nodes`."""
         member = through or self.running[0]
         node = NodeProcess(self.directory / f"joined-{name}", name, free_ports(1), self.options | options)
-        node.tunables, node.constants = self.tunables, self.constants
+        node.tunables = self.tunables
         node.directory.mkdir()
         settings = f'node = "{name}"\ndir = "."\nport = {node.port}\njoin = "{member.host}:{member.port}"\n'
         settings += f'engine = "{ENGINE}"\n' if ENGINE else ""
@@ -556,16 +538,13 @@ def running_cluster(
     replicas: int = 3,
     port: int = 0,
     tunables: Tunables = DEFAULT_TUNABLES,
-    constants: Mapping[str, float] | None = None,
     **options: str,
 ) -> Iterator[TestCluster]:
     """Yields a cluster, running with its preferred leaders unless `start` is false. Kills its nodes on exit.
 
     `options` are environment settings without the RESPKV_ prefix, such as `CLUSTER_TIMEOUT_MS="1000"`.
     """
-    cluster = TestCluster(
-        directory, nodes, shards, replicas, port=port, tunables=tunables, constants=constants, **options
-    )
+    cluster = TestCluster(directory, nodes, shards, replicas, port=port, tunables=tunables, **options)
     try:
         if start:
             cluster.start()
@@ -577,10 +556,11 @@ def running_cluster(
 
 
 @contextmanager
-def running_redis(directory: Path, *options: str, port: int = 0) -> Iterator[int]:
+def running_redis(directory: Path, *options: str, port: int = 0, config: Path | None = None) -> Iterator[int]:
     """Runs a real redis-server for comparison and yields its port."""
     port = port or free_ports(1)
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
+    command = ["redis-server", *([str(config)] if config else [])]
+    command += ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
     command += ["--dir", str(directory), "--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0", *options]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:

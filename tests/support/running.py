@@ -6,10 +6,7 @@ journal segments, because a node fills its first segment with zeros at startup.
 
 from __future__ import annotations
 
-import os
-import signal
-import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -17,10 +14,8 @@ from typing import Any
 from respkv import Server
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.cluster import (
-    ROOT,
     STABLE_LEADERS,
     STABLE_LINKS,
-    START_S,
     NodeProcess,
     TestCluster,
     free_ports,
@@ -28,7 +23,7 @@ from tests.support.cluster import (
     wait_until,
     with_defaults,
 )
-from tests.support.wire import Wire
+from tests.support.wire import Wire  # noqa: F401 - some tests still import it from here
 
 TEST_OPTIONS = {"cluster-timeout-ms": "20000", "journal-segment-bytes": "4mb"}
 # Tunables for the timeouts after which a node continues without a slow peer or shard, which changes a reply.
@@ -39,39 +34,6 @@ LONG_TIMEOUTS = {
     "acks_timeout_s": 20.0,
     "cross_shard_settle_overdue_s": 20.0,
 }
-
-
-def accepts_connections(process: subprocess.Popen[bytes], port: int) -> bool:
-    assert process.poll() is None, "the server exited during startup"
-    try:
-        with Wire(port):
-            return True
-    except OSError:
-        return False
-
-
-@contextmanager
-def running_processes(
-    commands: list[tuple[list[str], int]], directory: Path
-) -> Iterator[list[subprocess.Popen[bytes]]]:
-    processes = []
-    environ = os.environ | {"PYTHONPATH": str(ROOT)}
-    try:
-        for command, port in commands:
-            with (directory / f"{port}.log").open("wb") as log:
-                processes.append(subprocess.Popen(command, cwd=directory, env=environ, stdout=log, stderr=log))
-        for process, (_, port) in zip(processes, commands, strict=True):
-            wait_until(lambda process=process, port=port: accepts_connections(process, port))  # type: ignore[misc]
-        yield processes
-    finally:
-        for process in processes:
-            process.send_signal(signal.SIGTERM)
-        for process in processes:
-            try:
-                process.wait(START_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
 
 
 @contextmanager
@@ -106,21 +68,8 @@ def embedded_server(directory: Path | None = None, **options: Any) -> Server:
 
 
 def stable_cluster(
-    directory: Path,
-    nodes: int = 3,
-    shards: int = 3,
-    *,
-    tunables: Tunables = DEFAULT_TUNABLES,
-    constants: Mapping[str, float] | None = None,
-    **options: Any,
+    directory: Path, nodes: int = 3, shards: int = 3, *, tunables: Tunables = DEFAULT_TUNABLES, **options: Any
 ) -> AbstractContextManager[TestCluster]:
     """Works like `running_cluster`, with the options `STABLE_LEADERS` and long timeouts where `tunables` sets none."""
     tunables = with_defaults(tunables, LONG_TIMEOUTS | STABLE_LINKS)
-    return running_cluster(directory, nodes, shards, tunables=tunables, constants=constants, **STABLE_LEADERS | options)
-
-
-@contextmanager
-def respkv_cluster(directory: Path, count: int, *, shards: int, replicas: int) -> Iterator[list[int]]:
-    """Runs a cluster of `count` nodes and yields their ports once the cluster is ready."""
-    with stable_cluster(directory, count, shards, replicas=replicas) as cluster:
-        yield cluster.ports
+    return running_cluster(directory, nodes, shards, tunables=tunables, **STABLE_LEADERS | options)
