@@ -105,7 +105,7 @@ def test_it_warns_if_the_unit_hides_the_installation(
 ) -> None:
     monkeypatch.setattr(sys, "argv", [script])
     monkeypatch.setattr(sys, "executable", python)
-    monkeypatch.setattr(example, "_PACKAGE", Path("/opt/kv/lib/respkv"))
-    monkeypatch.setattr(Path, "read_text", lambda *_, **__: "")
     assert example.run("systemd") == 0
-    assert re.findall(r"cannot read (\S+),", capsys.readouterr().err) == ([hidden] if hidden else [])
+    named = re.findall(r"cannot read (.+?),", capsys.readouterr().err)
+    checkout = (ROOT / "respkv").resolve()  # which may itself be in a hidden directory
+    assert [path for path in named if Path(path).resolve() != checkout] == ([hidden] if hidden else [])

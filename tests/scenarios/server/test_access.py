@@ -19,9 +19,7 @@ def admin(sim: Sim) -> Wire:
 def log_of(admin: Wire) -> list[dict[str, object]]:
     entries = admin("ACL LOG")
     assert isinstance(entries, list)
-    return [
-        {bytes(name).decode(): value for name, value in zip(entry[::2], entry[1::2], strict=True)} for entry in entries
-    ]
+    return [{name.decode(): value for name, value in zip(entry[::2], entry[1::2], strict=True)} for entry in entries]
 
 
 def test_acl_finds_the_keys_of_migrate_after_its_options(admin: Wire) -> None:
@@ -61,8 +59,8 @@ def test_denied_commands_are_rejected_and_recorded_in_the_acl_log(sim: Sim, admi
     assert (b"command", b"toplevel", b"flushall", b"alice", 1) in found
     assert (b"command", b"toplevel", b"config|set", b"alice", 1) in found
     newest = log_of(admin)[0]
-    assert b"cmd=get" in bytes(newest["client-info"])
-    assert b"user=alice" in bytes(newest["client-info"])
+    assert b"cmd=get" in newest["client-info"]
+    assert b"user=alice" in newest["client-info"]
 
 
 def test_acl_changes_apply_immediately_to_connected_clients(sim: Sim, admin: Wire) -> None:
@@ -149,7 +147,6 @@ def test_failed_logins_are_recorded_in_the_acl_log(sim: Sim, admin: Wire) -> Non
 
 
 def test_acl_checks_a_transaction_at_queue_time_and_at_exec(sim: Sim, admin: Wire) -> None:
-    admin("ACL LOG RESET")
     admin("ACL SETUSER judy reset on nopass ~{mine}:* +multi +exec +incr +get +set +ping +acl|setuser")
     with sim.connect("a") as judy:
         judy("AUTH judy x")
@@ -240,8 +237,7 @@ def test_protected_mode_rejects_remote_clients_until_a_password_is_set() -> None
     with Sim(nodes=1, bind="0.0.0.0") as sim, sim.connect("a") as local:
 
         def unauthenticated_reply() -> bytes:
-            remote = sim.socket("a")
-            remote._transport._addresses["peername"] = ("192.0.2.1", 1)
+            remote = sim.socket("a", host="192.0.2.1")
             remote.sendall(b"PING\r\n")
             return remote.recv(4096)
 

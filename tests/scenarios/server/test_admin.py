@@ -65,7 +65,7 @@ def test_config_resetstat_clears_the_counters(wire: Wire) -> None:
 
 def test_info_returns_the_requested_sections(wire: Wire) -> None:
     def titles(*sections: str) -> list[str]:
-        text = bytes(wire(" ".join(["INFO", *sections]))).decode()
+        text = wire(" ".join(["INFO", *sections])).decode()
         return [line[2:] for line in text.split("\r\n") if line.startswith("# ")]
 
     assert titles("raft") == ["Raft"]

@@ -6,7 +6,6 @@ Node `a` has the host `host-a`, the standalone port 1, the cluster port 2 and th
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import pytest
@@ -16,7 +15,6 @@ from respkv.admin.client import parse_info
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import redis_id
 from tests.sim.cluster import Sim
-from tests.sim.sockets import RedisConnection
 from tests.support.replies import error, pairs
 from tests.support.wire import Wire
 
@@ -37,15 +35,7 @@ def wire(sim: Sim) -> Wire:
 
 @pytest.fixture
 def client(sim: Sim) -> RedisCluster:
-    return cluster_client(sim, "d")
-
-
-def cluster_client(sim: Sim, name: str) -> RedisCluster:
-    class Connection(RedisConnection):
-        def __init__(self, **options: Any) -> None:
-            super().__init__(partial(sim.socket, name_of(options["host"]), cluster_view=True), **options)
-
-    return RedisCluster.from_url(f"redis://host-{name}:2", connection_class=Connection, protocol=2)
+    return sim.cluster_client("d")
 
 
 def name_of(host: str) -> str:
@@ -174,7 +164,7 @@ def test_failover_transfers_leadership_to_the_target() -> None:
 
 def test_connected_clients_see_all_keys_after_their_master_has_become_a_replica() -> None:
     with Sim() as sim:
-        client, wire = cluster_client(sim, "a"), sim.connect("a", cluster_view=True)
+        client, wire = sim.cluster_client("a"), sim.connect("a", cluster_view=True)
         client.mset_nonatomic({f"k{number}": 1 for number in range(50)})
         assert wire("SET k0 2") == b"OK"
         sim.call("a", "FAILOVER")
@@ -233,7 +223,7 @@ def test_a_single_node_serves_cluster_clients() -> None:
         line = wire("CLUSTER NODES").decode().split()
         assert line[2] == "myself,master"
         assert line[8:] == ["0-16383"]
-        client = cluster_client(sim, "a")
+        client = sim.cluster_client("a")
         assert client.set("a", 1)
         assert client.dbsize() == 1
 

@@ -25,7 +25,7 @@ def test_a_node_collects_orphans_in_the_background_and_after_a_restart(sim: Sim,
     full = used(wire, "keys")
     wire.send("DEL a", "INFO memory")
     assert wire.reply() == 1
-    after = parse_info(bytes(wire.reply()).decode())
+    after = parse_info(wire.reply().decode())
     assert int(after["used_memory_keys"]) > 0.6 * full, "DEL must leave the parts to the background task"
     sim.run_until(lambda: used(wire, "keys") < 0.6 * full)
     assert wire("DEL b") == 1

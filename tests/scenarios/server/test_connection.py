@@ -27,7 +27,7 @@ def clients(wire: Wire, command: str = "CLIENT LIST") -> list[dict[str, str]]:
 
 
 def address_of(wire: Wire) -> str:
-    return "{}:{}".format(*wire.socket._transport.get_extra_info("peername"))
+    return "{}:{}".format(*wire.socket.address)
 
 
 def pack(*words: str | bytes) -> bytes:
@@ -207,7 +207,7 @@ def test_client_list_counts_a_blocked_command_and_the_replies_queued_after_it(wi
 def test_client_info_counts_its_own_request_and_earlier_unsent_replies(wire: Wire) -> None:
     wire.send("PING", "CLIENT INFO")
     assert wire.reply() == b"PONG"
-    found = dict(pair.split("=", 1) for pair in bytes(wire.reply()).decode().split(" "))
+    found = dict(pair.split("=", 1) for pair in wire.reply().decode().split(" "))
     assert (found["qbuf"], found["argv-mem"]) == (str(len(pack("PING") + pack("CLIENT", "INFO"))), "10")
     assert (found["obl"], found["rbs"], found["omem"]) == (str(len("+PONG\r\n")), found["obl"], "0")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 
 import pytest
 
@@ -26,7 +27,7 @@ REQUESTS = {
 
 def is_answered(client: Socket) -> bool:
     """Whether a client has an error, the start of a large reply, or a closed connection. Reads nothing."""
-    data = (client._transport._unsent or b"")[:1000]
+    data = client.unread[:1000]
     assert not re.search(rb"-(CLUSTERDOWN|TIMEOUT)", data), data
     return client.is_closed or len(data) == 1000 or b"-ERR pending replies" in data
 
@@ -41,5 +42,6 @@ def test_clients_that_do_not_read_hold_a_bounded_total(request_name: str, name: 
         for client in clients:
             client.stop_reading()
             client.sendall(encode_commands(REQUESTS[request_name]))
-        sim.run_until(lambda: all(map(is_answered, clients)))
+        for client in clients:
+            sim.run_until(partial(is_answered, client))
         assert 0 < sum(int(each["omem"]) for each in sim.client(name).client_list()) <= LIMIT_BYTES * 5 // 4
