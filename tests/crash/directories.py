@@ -3,41 +3,12 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-from respkv.keyspace.system import LAYOUT
 from respkv.node import manifest
-from respkv.storage import record
-from respkv.storage.bitcask.chain import links
-from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
-from respkv.storage.opening import open_engine
-from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
-
-Edit = Callable[[int, bytes, bytes], tuple[int, bytes, bytes]]
-"""Maps a record's expiry, key and value to new ones of the same size."""
-
-
-def alter(node: NodeProcess, find_key: Callable[[Any], bytes], edit: Edit) -> None:
-    """Rewrites the base record of a key in the files of a stopped node, with a valid CRC."""
-    directory = next(node.directory.rglob("shard-0"))
-    engine: Any = open_engine(directory, **LAYOUT)
-    with engine:
-        key = find_key(engine)
-        bucket = engine.bucket_of(key)
-        location, base = links(engine.buckets[bucket][key])[-1], engine.base(key, bucket)
-        name = engine.numbered[location >> NUMBER_SHIFT].path
-    with name.open("r+b") as file:
-        file.seek(offset_of(location))
-        file.write(record.encode(base.type, *edit(base.expire_ms, key, base.value)))
-    for hint in directory.glob("*.hint"):
-        hint.unlink()
-
-
-def replacing(old: bytes, new: bytes) -> Edit:
-    return lambda expire_ms, key, value: (expire_ms, key, value.replace(old, new, 1))
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 
 def save(directory: Path, target: Path) -> Path:
@@ -56,18 +27,6 @@ def wipe(node: NodeProcess) -> None:
 def replace_directory(node: NodeProcess, data: Path) -> None:
     wipe(node)
     save(data, node.directory)
-
-
-def startup_error(node: NodeProcess) -> str:
-    """Starts a node that must exit with status 1, and returns what it logged."""
-    logged = len(node.log()) if node.log_file.exists() else 0
-    node.start()
-    assert node.process is not None
-    assert node.process.wait(START_S) == 1
-    output = node.log()[logged:]
-    assert "node_cannot_start" in output
-    assert "Traceback" not in output
-    return output
 
 
 def write(node: NodeProcess, key: str) -> None:

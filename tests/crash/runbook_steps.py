@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from tests.crash.directories import alter, replacing
-from tests.support.cluster import ROOT, NodeProcess
+from tests.support.alterations import alter, replacing
+from tests.support.cluster import ROOT
 from tests.support.runbooks import Site
 
 FOUNDERS = "n1 n2 n3"
@@ -19,8 +19,7 @@ def corrupt_a_replica(site: Site) -> None:
     """Changes a value in the files of n3, in a way that no checksum of its own detects."""
     site.run("any", "until respkv verify --url 10.0.0.1:6379; do sleep 1; done")  # n3 has applied the writes
     site.run("n3", "systemctl stop respkv")
-    stopped = NodeProcess(site["n3"].root / "var/lib/private", "n3", 6379, {})
-    alter(stopped, lambda _: b"key:0", replacing(b"v", b"w"))
+    alter(site["n3"].root / "var/lib/private", lambda _: b"key:0", replacing(b"v", b"w"))
     site.run("n3", f"systemctl start respkv; {WAIT_FOR_STATUS}")
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from respkv.admin.client import ClientError
 from respkv.tunables import Tunables
 from tests.crash.change_faults import lose_disk
-from tests.crash.directories import startup_error
 from tests.crash.growth import UNDISTURBED, MembershipTrial, status
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.support.cluster import STABLE_LINKS, START_S, NodeProcess, running_cluster, wait_until
@@ -45,7 +44,7 @@ def test_one_of_two_simultaneous_changes_is_refused_and_removed_nodes_cannot_ret
         assert "this node was removed from the cluster" in absent.log()
 
         for node in (leaving, absent):
-            assert f"node {node.name} was removed from the cluster" in startup_error(node)
+            assert f"node {node.name} was removed from the cluster" in node.startup_error()
         lose_disk(trial, absent)
         absent.start()
         wait_until(lambda: not absent.running, "the removed node exits")

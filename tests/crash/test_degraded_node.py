@@ -1,4 +1,4 @@
-"""What operators and clients see of a degraded node, and of a founder that has not started."""
+"""What `respkv status` shows of a degraded node, and of a founder that has not started."""
 
 from __future__ import annotations
 
@@ -7,16 +7,6 @@ import shutil
 from pathlib import Path
 
 from tests.support.cluster import running_cluster, wait_until
-from tests.support.sentinel import agreed_master, enable_sentinel
-
-
-def test_a_degraded_sentinel_master_is_replaced(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, shards=1, start=False, ELECTION_TIMEOUT_MS="1000") as cluster:
-        enable_sentinel(cluster.nodes)
-        cluster.start()
-        master = agreed_master(cluster.nodes)
-        master.call("CONFIG", "SET", "maxmemory", "1")
-        wait_until(lambda: agreed_master(cluster.nodes) is not master, "another node is the master")
 
 
 def test_status_names_the_cause_while_writes_continue_through_every_node(tmp_path: Path) -> None:

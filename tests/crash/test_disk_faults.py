@@ -1,43 +1,31 @@
-"""Tests real nodes with failing disks, full disks and clock jumps."""
+"""Tests real nodes with failing and full disks."""
 
 from __future__ import annotations
 
 import errno
-import re
-import shutil
 import subprocess
 import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-import redis
 
-from respkv.admin.client import ClientError
 from respkv.tunables import Tunables
 from tests.crash import full_disk, inject
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, unavailable_reason
-from tests.crash.writers import assert_no_errors, check, on_other_nodes, wait_for_progress, writing
-from tests.support.cluster import (
-    ROOT,
-    SHORT_TRANSFER_BACKOFF,
-    NodeProcess,
-    TestCluster,
-    environment,
-    running_cluster,
-    wait_until,
-)
+from tests.crash.writers import check, wait_for_progress, writing
+from tests.support.cluster import ROOT, SHORT_TRANSFER_BACKOFF, TestCluster, environment, running_cluster, wait_until
+from tests.support.write_log import assert_no_errors, on_other_nodes
 
 HOUR_MS = 3_600_000
 FULL_DISK_S = 500
 
 
 class Faulty:
-    """A running cluster whose disks and clocks can be made to fail."""
+    """A running cluster whose disks can be made to fail."""
 
     def __init__(self, directory: Path) -> None:
         # Without a read cache, every read goes to the file.
@@ -48,7 +36,6 @@ class Faulty:
     def heal(self) -> None:
         for injector in self.injectors.values():
             injector.heal_disk()
-            injector.shift_clock(0)
         self.cluster.start()
 
 
@@ -160,77 +147,18 @@ def test_read_errors_are_treated_as_corruption_and_repaired(faulty: Faulty, at_t
     cluster.assert_replicas_equal()
 
 
-def test_a_slow_disk_on_one_node_does_not_affect_clients_of_others(faulty: Faulty) -> None:
-    """The majority does not wait for the slow node."""
-    cluster = faulty.cluster
-    victim = cluster.nodes[2]
-    with writing(cluster.nodes) as writers:
-        faulty.injectors[victim.name].slow_syncs(200)
-        wait_for_progress(on_other_nodes(writers, victim), 50)
-        faulty.heal()
-        wait_for_progress(writers)
-    for writer in on_other_nodes(writers, victim):
-        assert writer.errors == []
-    check(cluster, writers)
-
-
-def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(faulty: Faulty) -> None:
-    """Works on any file system by requiring more headroom than exists, on every node because any may become leader."""
-    cluster = faulty.cluster
-    (key,) = cluster.keys_of_shard(0, 1, "room")
-    with cluster.leader(0).client() as client, cluster.followers(0)[0].client() as other:
-        assert client.set(key, "before")
-        with _headroom(cluster, 1 << 49):
-            for writer in (client, other):  # on the leader and through another node
-                refusal = _refusal(writer, key, "never")
-                assert re.fullmatch(r"MISCONF .* the command was not applied", refusal)
-                assert writer.get(key) == b"before"
-        wait_until(lambda: not _refusal(client, key, "after"), "writes resume")
-        assert other.get(key) == b"after"
-    cluster.assert_replicas_equal()
-
-
-@contextmanager
-def _headroom(cluster: TestCluster, size: int) -> Iterator[None]:
-    """Makes every node reject writes during the block. A node notices a change at its next disk space check."""
-
-    def require(headroom: int, refused: str) -> None:
-        for node in cluster.nodes:
-            node.call("CONFIG", "SET", "disk-headroom-bytes", str(headroom))
-        wait_until(lambda: all(node.info()["writes_refused"] == refused for node in cluster.nodes), "a space check")
-
-    try:
-        require(size, "1")
-        yield
-    finally:
-        require(1 << 20, "0")
-
-
-def _refusal(client: redis.Redis, key: str, value: str) -> str:
-    """Attempts a write and returns its error, if any."""
-    try:
-        client.set(key, value)
-    except redis.ResponseError as error:
-        return str(error)
-    return ""
-
-
 def test_nodes_with_really_full_disks_reject_writes_and_recover(tmp_path: Path) -> None:
-    """Uses file systems of a few megabytes. Without permission to mount them, the two tests above have to suffice."""
+    """Uses file systems of a few megabytes. Without permission to mount them, injected errors have to suffice."""
     reason = unavailable_reason()
     if reason is not None:
         warnings.warn(
             f"no disk was really filled: {reason}; ENOSPC was only injected, by {Injector.injection_method()}",
             stacklevel=1,
         )
-        assert shutil.disk_usage(tmp_path).free < 1 << 49  # the test above depends on this
         return
     command = isolated([sys.executable, "-m", full_disk.__name__, str(tmp_path / "disks")])
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment({}), timeout=FULL_DISK_S)
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-# -- clocks
 
 
 @pytest.mark.parametrize("injection_method", ["library", "python"])
@@ -253,71 +181,3 @@ def test_both_injectors_can_shift_the_clock_and_fail_the_disk(
             wait_until(lambda: not node.running or not client.set("x", "x"), "the node stops because its disk failed")
         assert injector.hits >= 1
         assert "Input/output error" in node.log()
-
-
-def is_stored(node: NodeProcess, key: str) -> bool:
-    """Whether `key` has a record, which an expired key has until its removal is applied."""
-    try:
-        node.call("DEBUG", "OBJECT", key)
-    except ClientError as error:
-        if str(error) != "ERR no such key":
-            raise
-        return False
-    return True
-
-
-def test_an_expired_key_stays_expired_when_clocks_jump_back_and_leaders_change(faulty: Faulty) -> None:
-    cluster = faulty.cluster
-    keys = [cluster.keys_of_shard(shard, 1, "gone")[0] for shard in range(3)]
-    with cluster.nodes[0].client() as client:
-        for key in keys:
-            assert client.set(key, "x", px=200)
-        wait_until(lambda: not any(client.exists(key) for key in keys), "they expire")
-    for node in cluster.nodes:  # an expiry that is not in the log yet would be judged by the next leader's clock
-        wait_until(lambda node=node: not any(is_stored(node, key) for key in keys), "their removal is applied")
-    for injector in faulty.injectors.values():
-        injector.shift_clock(-HOUR_MS)
-    for _ in range(2):
-        for node in cluster.nodes:
-            with node.client() as client:
-                assert [client.get(key) for key in keys] == [None] * 3
-        cluster.leader(0).stop()
-        cluster.start()
-    cluster.assert_replicas_equal()
-
-
-def test_a_follower_whose_clock_is_ahead_expires_nothing(faulty: Faulty) -> None:
-    """Only leaders read the clock, and the time they read is replicated."""
-    cluster = faulty.cluster
-    keys = [cluster.keys_of_shard(shard, 1, "ahead")[0] for shard in range(3)]
-    follower = cluster.nodes[2]
-    terms = {shard: fields["term"] for shard, fields in follower.shards().items() if fields["role"] == "follower"}
-    with follower.client() as client:
-        for key in keys:
-            assert client.set(key, "x", ex=600)
-        faulty.injectors[follower.name].shift_clock(HOUR_MS)
-        time.sleep(0.3)
-        for shard, term in terms.items():
-            is_intact = client.get(keys[shard]) == b"x" and client.ttl(keys[shard]) > 500
-            assert is_intact or follower.shards()[shard]["term"] != term  # an election may have made it the leader
-    faulty.injectors[follower.name].shift_clock(0)
-
-
-def test_backward_clock_jumps_do_not_shorten_or_undo_acknowledged_writes(faulty: Faulty) -> None:
-    cluster = faulty.cluster
-    keys = [cluster.keys_of_shard(shard, 1, "kept")[0] for shard in range(3)]
-    with cluster.nodes[0].client() as client:
-        for key in keys:
-            assert client.set(key, "x", ex=600)
-        for injector in faulty.injectors.values():
-            injector.shift_clock(-HOUR_MS)
-        for key in keys:
-            assert client.set(key + "later", "y", ex=600)
-            assert 0 < client.ttl(key + "later") <= 600
-    cluster.leader(1).kill()
-    cluster.start()
-    for node in cluster.nodes:
-        with node.client() as client:
-            assert all(500 < client.ttl(key) <= 600 for key in keys)
-            assert client.mget([key + "later" for key in keys]) == [b"y"] * 3
-    cluster.assert_replicas_equal()

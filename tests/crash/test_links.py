@@ -5,14 +5,10 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import time
 from pathlib import Path
 
-from respkv.node import manifest, stamps
-from tests.crash.directories import cluster_with, keys, replace_directory, save, startup_error, wipe, write
+from tests.crash.directories import cluster_with, keys, wipe, write
 from tests.support.cluster import START_S, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
-
-REPORT_S = 1.5  # a node reports how far it has synced within two of its half-second ticks
 
 
 def wait_linked(cluster: TestCluster) -> None:
@@ -62,50 +58,13 @@ def test_a_second_process_with_a_live_id_exits_and_displaces_no_link(tmp_path: P
         second.directory.mkdir()
         shutil.copy(cluster["n1"].directory / "respkv.toml", second.directory)
         try:
-            assert "another running process with the node id n1" in startup_error(second)
+            assert "another running process with the node id n1" in second.startup_error()
         finally:
             if second.running:
                 second.kill()
         wait_until(lambda: "a second process uses the node id n1" in cluster["n2"].log() + cluster["n3"].log())
         assert "peer_history_differs" not in cluster["n2"].log()
         write(cluster["n1"], "second")
-
-
-def test_a_snapshot_from_the_current_run_and_a_mixed_in_shard_are_refused(tmp_path: Path) -> None:
-    with cluster_with(tmp_path / "cluster", "first") as cluster:
-        n1, n2, n3 = cluster.nodes
-        wait_until(lambda: all(stamps.read_all(node.directory) for node in cluster.nodes), "the shards are stamped")
-        n3.freeze()
-        snapshot = save(n3.directory, tmp_path / "snapshot")
-        n3.thaw()
-        last_index = int(n1.shards()[0]["applied"]) + 10  # the snapshot's log ends before this
-
-        def is_remembered() -> bool:
-            """A peer stores the last report when it loses the link, which its own restart does not affect."""
-            for number in range(20):
-                write(n1, f"key{number}")
-            wait_until(lambda: int(n3.shards()[0]["applied"]) > last_index, "n3 has applied the writes")
-            time.sleep(REPORT_S)
-            n3.freeze()
-            wait_until(lambda: n1.info()["peers_connected"] == "1", "n1 has lost n3")
-            n3.thaw()
-            wait_linked(cluster)
-            stored = manifest.read(n1.directory)
-            return stored is not None and stored.seen["n3"].acknowledged.get(0, 0) > last_index
-
-        wait_until(is_remembered, "n1 remembers how far n3 has synced")
-        n3.kill()
-        own = save(n3.directory, tmp_path / "own")
-        replace_directory(n3, snapshot)
-        assert "lacks entries of shard 0 that the node had synced" in startup_error(n3)
-
-        replace_directory(n3, own)
-        shutil.rmtree(n3.directory / "shard-0")
-        shutil.copytree(n2.directory / "shard-0", n3.directory / "shard-0")
-        assert "holds shard 0 of node n2" in startup_error(n3)
-        replace_directory(n3, own)
-        cluster.start()
-        cluster.assert_replicas_equal()
 
 
 def test_nodes_that_were_down_or_wiped_learn_of_a_change_from_their_peers(tmp_path: Path) -> None:
@@ -118,7 +77,7 @@ def test_nodes_that_were_down_or_wiped_learn_of_a_change_from_their_peers(tmp_pa
         assert n3.process is not None
         assert n3.process.wait(START_S) == 0
         assert "node_removed" in n3.log()
-        assert "was removed from the cluster" in startup_error(n3)
+        assert "was removed from the cluster" in n3.startup_error()
         cluster.nodes.remove(n3)
 
         n2.kill()

@@ -9,16 +9,7 @@ import pytest
 from respkv.config.example import EXAMPLE_SECRET
 from respkv.node import manifest, stamps
 from respkv.raft import identity
-from tests.crash.directories import (
-    cluster_with,
-    keys,
-    replace_directory,
-    save,
-    startup_error,
-    wait_identified,
-    wipe,
-    write,
-)
+from tests.crash.directories import cluster_with, keys, replace_directory, save, wait_identified, wipe, write
 from tests.released.version import CURRENT, Version, single
 from tests.support.cluster import TestCluster, running_cluster, wait_until
 
@@ -80,11 +71,11 @@ def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Pat
             (tmp_path / "look" / "data", "was last run as a single node"),
         ):
             replace_directory(n3, wrong)
-            output = startup_error(n3)
+            output = n3.startup_error()
             assert cause in output
             assert "Its data is unchanged" in output
             if wrong == stale:
-                assert cause in startup_error(n3)  # a second attempt does not make it current
+                assert cause in n3.startup_error()  # a second attempt does not make it current
             write(n2, "second")
         with single(save(n3.directory, tmp_path / "kept")) as alone:
             assert keys(alone) == {"first", "forked"}
@@ -120,7 +111,7 @@ def test_directories_without_a_manifest_are_validated_at_their_first_start(tmp_p
             (forked, "applied different entries"),
         ):
             replace_directory(n3, wrong)
-            assert cause in startup_error(n3)
+            assert cause in n3.startup_error()
         replace_directory(n3, own)
         cluster.start()
         wait_identified(cluster)
@@ -152,7 +143,7 @@ def test_a_backup_is_restored_to_all_nodes_but_not_to_some(tmp_path: Path, has_m
         n3.kill()
         for wrong in (backup, later):
             replace_directory(n3, wrong)
-            startup_error(n3)
+            n3.startup_error()
         wipe(n3)
         cluster.start()
         assert keys(n3) == {"first", "after"}
@@ -167,7 +158,7 @@ def test_a_single_node_becomes_a_cluster_only_if_all_nodes_have_its_data(tmp_pat
         replace_directory(n1, tmp_path / "data")
         n2.start()
         n3.start()
-        assert "was last run as a single node" in startup_error(n1)
+        assert "was last run as a single node" in n1.startup_error()
         for node in (n2, n3):
             wait_until(lambda node=node: "node_started" in node.log(), f"{node.name} runs")
             assert node.running
@@ -184,7 +175,7 @@ def test_the_example_secret_cannot_create_a_public_cluster_but_an_existing_one_k
         n1, _, n3 = cluster.nodes
         public = {"RESPKV_BIND": "127.0.0.1 -192.0.2.1"}  # an optional address that this machine does not have
         n3.variables = public
-        assert "the example secret is public" in startup_error(n3)
+        assert "the example secret is public" in n3.startup_error()
         n3.variables = {}
         cluster.start()
         write(n1, "first")
@@ -225,7 +216,7 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
         CURRENT.run(n3)
         for wrong, cause in ((forked, "single node"), (other["n3"].directory, "different history")):
             replace_directory(n3, wrong)
-            assert cause in startup_error(n3)
+            assert cause in n3.startup_error()
         replace_directory(n3, foreign)  # at version 2, so the node refuses the links before it can compare histories
         n3.start()
         wait_until(lambda: n3.log().count("supports only cluster version 1") >= 2, "n3 refuses both peers")
@@ -270,4 +261,4 @@ def test_a_backup_restored_with_the_previous_release_can_be_upgraded_node_by_nod
         assert n3.stop() == 0
         assert n1.stop() == 0
         replace_directory(n1, n3.directory)
-        assert "belongs to node n3, not to n1" in startup_error(n1)
+        assert "belongs to node n3, not to n1" in n1.startup_error()

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from respkv.tunables import Tunables
-from tests.crash.directories import replace_directory, save, startup_error, wipe
+from tests.crash.directories import replace_directory, save, wipe
 from tests.crash.growth import status
 from tests.crash.survivors import fill, has_alice, start, voters
 from tests.released.version import CURRENT, single
@@ -34,7 +34,7 @@ def test_one_survivor_grows_again_and_fences_off_the_old_majority(tmp_path: Path
         start(n3)
         wait_fenced(n1)
         wait_fenced(n2)
-        assert "`respkv recover` has since rebuilt" in startup_error(n1)
+        assert "`respkv recover` has since rebuilt" in n1.startup_error()
         assert read_keys(n3) == KEYS
         write_keys(n3, ["new"])
 
@@ -114,7 +114,7 @@ def test_founders_that_lost_their_disks_stop_when_a_later_member_returns(tmp_pat
         wait_until(lambda: all(status(node)["history_id"] for node in founders), "the second cluster has an id")
         start(n4)
         wait_until(lambda: not any(node.running for node in founders), "the founders stop")
-        assert "belongs to a second cluster" in startup_error(founders[0])
+        assert "belongs to a second cluster" in founders[0].startup_error()
         assert "second_cluster_found" in n4.log()
         done = n4.operate("status")
         assert (done.returncode, "n1, n2, n3 started with empty directories" in done.stdout + done.stderr) == (1, True)
@@ -239,7 +239,7 @@ def test_backups_can_be_inspected_and_restored_after_a_membership_change(tmp_pat
         configuration = n4.directory / "respkv.toml"
         usual = configuration.read_text()
         configuration.write_text(f'dir = "."\nport = {n4.port}\n')
-        assert "copy the directory and run the copy" in startup_error(n4)
+        assert "copy the directory and run the copy" in n4.startup_error()
         configuration.write_text(usual)
 
         for sources in (("n1", "n2", "n4"), ("n4", "n4", "n4")):
@@ -254,7 +254,7 @@ def test_backups_can_be_inspected_and_restored_after_a_membership_change(tmp_pat
             cluster.stop()
 
         replace_directory(n1, tmp_path / "inspect")
-        assert "data of a single node" in startup_error(n1)
+        assert "data of a single node" in n1.startup_error()
         replace_directory(n4, backups["n4"])
         recover(n4.directory, "--yes")
         start(n4)

@@ -16,7 +16,7 @@ from respkv.node import manifest
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import CONFIGURATION
 from respkv.raft.segment import list_segments
-from tests.crash.directories import replace_directory, save, startup_error
+from tests.crash.directories import replace_directory, save
 from tests.crash.survivors import fill, has_alice, start, voters
 from tests.released.version import single
 from tests.support.cluster import TestCluster, running_cluster, wait_until
@@ -101,7 +101,7 @@ def test_a_second_run_completes_an_interrupted_one(cluster: TestCluster, monkeyp
         assert outcome(directories) == expected, count
 
     assert is_killed_after(count // 2)
-    assert "`respkv recover` was interrupted" in startup_error(n2)
+    assert "`respkv recover` was interrupted" in n2.startup_error()
     assert "Resuming" in recover(*directories)
     start(n1, n2)
     wait_until(lambda: voters(n1) == [{"n1", "n2"}] * 2, "the other survivor is refilled")

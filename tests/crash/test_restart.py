@@ -34,18 +34,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
         yield cluster
 
 
-def test_a_node_that_missed_a_few_writes_catches_up_from_the_log(cluster: TestCluster) -> None:
-    missing = cluster.nodes[2]
-    missing.kill()
-    with cluster.nodes[0].client() as client:
-        for number in range(200):
-            assert client.set(f"few:{number}", number)
-    missing.start()
-    cluster.wait_ready()
-    cluster.assert_replicas_equal()
-    assert "snapshot_installed" not in missing.log()
-
-
 def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(cluster: TestCluster) -> None:
     missing = cluster.nodes[1]
     missing.kill()
@@ -66,25 +54,6 @@ def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(c
     with missing.client() as client:
         assert client.mget("much:0", "much:239") == [value + b"0", value + b"239"]
     missing.kill()  # an installed snapshot must be as durable as a write
-    missing.start()
-    cluster.wait_ready()
-    cluster.assert_replicas_equal()
-
-
-def test_a_node_killed_while_installing_a_snapshot_still_catches_up(cluster: TestCluster) -> None:
-    missing = cluster.nodes[1]
-    missing.kill()
-    with cluster.nodes[0].client() as client:
-        for number in range(240):
-            assert client.set(f"again:{number}", b"x" * 65536)
-        wait_until(
-            lambda: all(int(shard["log_bytes"]) < 2 << 20 for shard in cluster.nodes[0].shards().values()),
-            "the journal is trimmed",
-        )
-    for _ in range(3):
-        missing.start()
-        wait_until(lambda: any(missing.directory.glob("shard-*.incoming")) or missing.answers(), "it has begun")
-        missing.kill()
     missing.start()
     cluster.wait_ready()
     cluster.assert_replicas_equal()

@@ -18,7 +18,7 @@ import redis
 from tests.crash.network import Mesh
 from tests.crash.sentinel import FAULTS, failed_master, sentinel_cluster
 from tests.support.cluster import ROOT, NodeProcess, TestCluster, running_cluster, wait_until
-from tests.support.sentinel import agreed_master, enable_sentinel, master_port, sentinel_port
+from tests.support.sentinel import agreed_master, enable_sentinel, sentinel_port
 from tests.support.wire import HOST, Wire
 
 JAVASCRIPT = ROOT / "tests/compat/node"
@@ -131,42 +131,6 @@ def test_every_node_publishes_the_switch_when_the_master_stops(network: tuple[Te
                 assert by_pattern.reply() == [b"pmessage", b"+s*", b"+switch-master", text]
         assert agreed_master(cluster.nodes) is new
         assert channels[cluster.nodes.index(new)]("PING") == [b"pong", b""], "no second switch is published"
-
-
-def test_the_listed_replicas_report_that_role_and_accept_writes(network: tuple[TestCluster, Mesh]) -> None:
-    cluster, _ = network
-    master = agreed_master(cluster.nodes)
-    for node in cluster.nodes:
-        role = [b"master"] if node is master else [b"slave", HOST.encode(), master.port, b"connected"]
-        with Wire(node.port) as wire:
-            assert wire("ROLE")[: len(role)] == role
-            assert b"role:master" in wire("INFO replication")
-            assert wire("SET key value") == wire("CLIENT SETINFO LIB-NAME ioredis") == b"OK"
-            assert b"role:" + role[0] in wire("INFO replication")
-
-
-def test_a_node_without_a_majority_names_no_master_and_closes_data_clients(network: tuple[TestCluster, Mesh]) -> None:
-    cluster, mesh = network
-    master = agreed_master(cluster.nodes)
-    with Wire(master.port) as idle, Wire(master.port) as blocked, Wire(master.cluster_port) as cluster_view:
-        assert idle("PING") == cluster_view("PING") == b"PONG"
-        blocked.send("BLPOP nothing 0")
-        with failed_master(cluster, mesh, "partitioned"):
-            assert idle.rest() == b""
-            blocked.rest()
-            assert master_port(master) is None
-            with redis.Redis(HOST, sentinel_port(master), protocol=2) as client:
-                with pytest.raises(redis.ResponseError, match="IDONTKNOW"):
-                    client.sentinel_master("mymaster")
-                assert client.sentinel_masters()["mymaster"]["is_sdown"]
-                assert all(each["is_sdown"] and "s-down-time" in each for each in client.sentinel_slaves("mymaster"))
-            with Wire(master.port) as operator:
-                for command in ("SET key value", "SUBSCRIBE channel"):
-                    with Wire(master.port) as returning:
-                        returning.send(command)
-                        assert b"CLUSTERDOWN" not in returning.rest()
-                assert b"ready:0" in operator("INFO respkv")
-            assert cluster_view("PING") == b"PONG"
 
 
 def test_a_master_that_is_removed_from_the_cluster_names_its_successor(tmp_path: Path) -> None:

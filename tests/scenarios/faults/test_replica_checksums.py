@@ -1,0 +1,108 @@
+"""Comparisons of replicas find the one that was altered, and equal replicas never differ."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from functools import partial
+
+import pytest
+
+from tests.scenarios.faults.controls import rejoin
+from tests.scenarios.faults.files import edited
+from tests.scenarios.faults.load import Client, Round, running
+from tests.sim.cluster import Sim
+from tests.support.alterations import ALTERATIONS, LARGE, alter, fill
+
+
+def status(sim):
+    (shard,) = json.loads(sim.call("a", "CLUSTER VERIFY STATUS"))
+    return shard
+
+
+def compare(sim):
+    """Returns the report of the first comparison that has skipped no replica, as one may that is still catching up."""
+
+    def complete_report():
+        sim.call("a", "CLUSTER VERIFY START")
+        sim.run_until(lambda: not status(sim)["is_pending"], "the comparison has ended")
+        report = status(sim)["report"]
+        return report if report["last"] and not report["last"]["skipped"] else None
+
+    return sim.run_until(complete_report, "all replicas are compared")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("alteration", ALTERATIONS)
+def test_every_kind_of_difference_is_attributed_to_its_replica(alteration):
+    with Sim(engine="bitcask") as sim:
+        fill(partial(sim.client, "a"))
+        assert compare(sim)["mismatch"] is None
+        with edited(sim, "c") as root:
+            alter(root, *ALTERATIONS[alteration])
+        rejoin(sim, "c")
+        mismatch = compare(sim)["last"]["mismatch"]
+        assert (mismatch["suspects"], mismatch["has_majority"]) == (["c"], True)
+        assert not sim.events("replica_damaged")
+
+
+def test_comparisons_of_an_idle_cluster_write_nothing():
+    with Sim(verify_interval_s=1) as sim:
+        fill(partial(sim.client, "a"))
+        log = sim.replica("a").group.log
+        last_index, compared_ms = log.last_index, status(sim)["report"]["compared_ms"]
+        sim.run_until(lambda: status(sim)["report"]["compared_ms"] > compared_ms, "a background comparison has ended")
+        compare(sim)
+        assert log.last_index == last_index
+
+
+class MixedWriter(Client):
+    def round(self) -> Round:
+        rng, n = self.random, self.random.randrange(50)
+        commands = [
+            ("INCR", "counter"),
+            ("SET", f"volatile{n}", "value", "PX", rng.randrange(1, 300)),
+            ("DEL", f"filler{n}"),
+            ("HSET", "hash", f"field{rng.randrange(3000)}", rng.random()),
+            ("EXPIRE", "hash", 100_000 + n),
+            ("SETRANGE", "large", rng.randrange(len(LARGE)), rng.randbytes(100)),
+            ("APPEND", "log", rng.randbytes(50)),
+            ("LPUSH", "list", rng.randbytes(200)),
+            ("LTRIM", "list", 0, 20),
+            ("XADD", "stream", "MAXLEN", 20, "*", "n", n),
+            ("ZADD", "scores", n, f"member{rng.randrange(900)}"),
+            ("SET", f"churn{n}", rng.randbytes(5000)),
+            ("EVAL", "redis.call('select', 2); redis.call('set', KEYS[1], 1)", 1, f"other{n}"),
+        ]
+        if self.acks % 50 == 5:
+            commands += [("SET", "chunked", LARGE * 2), ("EVAL", "redis.call('select', 2); redis.call('flushdb')", 0)]
+        self.burst(1 if self.acks % 5 else 0)
+        yield commands
+        self.acks += 1
+
+
+@pytest.mark.slow
+def test_equal_replicas_never_differ_under_writes_failovers_snapshots_and_membership_changes():
+    with Sim(verify_interval_s=1, journal_keep_bytes=0) as sim:
+        fill(partial(sim.client, "a"))
+        sim.client("a").mset({f"filler{n}": n for n in range(25_000)})  # more than one range
+        with running(sim, [writer := MixedWriter(sim, "a", "writer")]):
+
+            def assert_all_match(names):
+                writer.burst(0.1)
+                assert compare(sim)["last"]["replicas"] == list(names)
+                assert not sim.events("replicas_differ")
+
+            assert_all_match("abc")
+            sim.call("a", "CLUSTER VERIFY START")
+            assert sim.call("a", "FAILOVER") == b"OK"
+            sim.kill("b")
+            rejoin(sim, "b")
+            assert_all_match("abc")
+            with edited(sim, "c") as root:
+                shutil.rmtree(root / "shard-0")
+            rejoin(sim, "c")
+            assert_all_match("abc")
+            sim.operate(f"MOVE 0 b {sim.join()}")
+            assert_all_match("acd")
+        assert sim.events("snapshot_installed", on="d")

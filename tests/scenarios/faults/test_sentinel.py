@@ -1,0 +1,75 @@
+"""What the Sentinel port and the data clients see when the master is partitioned or degraded."""
+
+from __future__ import annotations
+
+import pytest
+import redis
+
+from tests.sim.cluster import Sim
+from tests.sim.node import address_of
+from tests.sim.sockets import RedisConnection
+
+
+@pytest.fixture
+def sim():
+    with Sim(sentinel_port=26379) as sim:
+        yield sim
+
+
+def master_of(sim, name):
+    """Returns the master that a node names, or None if it names none."""
+    with sim.connect(name, sentinel=True) as wire:
+        address = wire("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
+    return address and next(each for each in sim.world.names if address_of(each).host.encode() == address[0])
+
+
+def agreed_master(sim, names="abc"):
+    """Waits until all of these nodes name the same one of them as the master, and returns it."""
+
+    def agreed():
+        first, *others = (master_of(sim, name) for name in names)
+        return first if first in list(names) and set(others) == {first} else None
+
+    return sim.run_until(agreed, "the nodes agree on a master")
+
+
+def test_the_listed_replicas_report_that_role_and_accept_writes(sim):
+    master = address_of(agreed_master(sim))
+    for name in "abc":
+        role = [b"master"] if name == master.id else [b"slave", master.host.encode(), master.port, b"connected"]
+        with sim.connect(name) as wire:
+            assert wire("ROLE")[: len(role)] == role
+            assert b"role:master" in wire("INFO replication")
+            assert wire("SET key value") == wire("CLIENT SETINFO LIB-NAME ioredis") == b"OK"
+            assert b"role:" + role[0] in wire("INFO replication")
+
+
+def test_a_node_without_a_majority_names_no_master_and_closes_data_clients(sim):
+    master = agreed_master(sim)
+    idle, blocked, cluster_view = sim.connect(master), sim.connect(master), sim.connect(master, cluster_view=True)
+    assert idle("PING") == cluster_view("PING") == b"PONG"
+    blocked.send("BLPOP nothing 0")
+    sim.isolate(master)
+    agreed_master(sim, "abc".replace(master, ""))
+    assert idle.rest() == b""
+    blocked.rest()
+    assert master_of(sim, master) is None
+    pool = redis.ConnectionPool(RedisConnection, connect=lambda: sim.socket(master, sentinel=True), protocol=2)
+    client = redis.Redis(connection_pool=pool)
+    with pytest.raises(redis.ResponseError, match="IDONTKNOW"):
+        client.sentinel_master("mymaster")
+    assert client.sentinel_masters()["mymaster"]["is_sdown"]
+    assert [each["is_sdown"] and "s-down-time" in each for each in client.sentinel_slaves("mymaster")] == [True] * 2
+    operator = sim.connect(master)
+    for command in ("SET key value", "SUBSCRIBE channel"):
+        returning = sim.connect(master)
+        returning.send(command)
+        assert b"CLUSTERDOWN" not in returning.rest()
+    assert b"ready:0" in operator("INFO respkv")
+    assert cluster_view("PING") == b"PONG"
+
+
+def test_a_degraded_sentinel_master_is_replaced(sim):
+    master = agreed_master(sim)
+    assert sim.call(master, "CONFIG SET maxmemory 1") == b"OK"
+    sim.run_until(lambda: agreed_master(sim) != master, "another node is the master")
