@@ -64,9 +64,10 @@ def test_lowering_the_headroom_lets_a_waiting_replica_be_created_and_filled():
     """`CONFIG SET disk-headroom-bytes` takes effect for new replicas and for incoming snapshots."""
     with Sim(nodes=1, **SMALL_FILES) as sim:
         sim.trim_log("a")
-        new = sim.join(disk_headroom_bytes=1 << 50)
+        new = sim.join(disk_headroom_bytes=2 << 30)
+        sim[new].disk.reported_free_bytes = 1 << 30
         sim.operate("REPLICAS 2", wait=False)
-        sim.run_until("invitation_postponed", on=new)
+        sim.run_until(lambda: sim.events("invitation_postponed", on=new), "the new replica is postponed")
         assert sim.call(new, "CONFIG SET disk-headroom-bytes 1mb") == b"OK"
         sim.wait_for_change()
         assert sim.events("snapshot_installed", on=new)
