@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.crash.bank import BankTrial
+
+pytestmark = pytest.mark.campaign
 
 
 def test_money_and_jobs_are_neither_lost_nor_duplicated_when_nodes_are_killed(tmp_path: Path) -> None:

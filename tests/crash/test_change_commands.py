@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from tests.crash.growth import command_line, status
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
@@ -47,6 +49,7 @@ def test_the_coordinator_is_removed_through_its_own_port_and_a_dead_node_is_repl
         wait_until(lambda: status(cluster["n5"])["removed"] == ["n1", "n2"], "n5 has the last map")
 
 
+@pytest.mark.campaign
 def test_a_stuck_change_outlives_the_command_line_and_the_coordinator_and_is_cancelled(tmp_path: Path) -> None:
     with four_nodes(tmp_path / "cluster", shards=1) as cluster:
         first, second, output = cluster["n1"], cluster["n2"], tmp_path / "output"
@@ -74,6 +77,7 @@ def test_a_stuck_change_outlives_the_command_line_and_the_coordinator_and_is_can
         assert_has_the_keys(second)
 
 
+@pytest.mark.campaign
 def test_a_node_returns_at_a_new_address(tmp_path: Path) -> None:
     with four_nodes(tmp_path, shards=1) as cluster:
         node, port = cluster["n4"], free_ports(1)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.crash.change_faults import Strike, path, run_change
 from tests.crash.growth import MembershipTrial
+
+pytestmark = pytest.mark.campaign
 
 KILLS = (
     Strike("kill", "coordinator", "promotion"),

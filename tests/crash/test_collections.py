@@ -32,6 +32,8 @@ from tests.support.cluster import (
     wait_until,
 )
 
+pytestmark = pytest.mark.campaign
+
 SIZE = 15_000
 STEP = 100
 PAUSE_S = 0.03

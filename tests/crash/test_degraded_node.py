@@ -6,6 +6,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster import running_cluster, wait_until
 
 
@@ -26,6 +28,7 @@ def test_status_names_the_cause_while_writes_continue_through_every_node(tmp_pat
         assert 0 < node["disk_free_bytes"] <= shutil.disk_usage(tmp_path).total
 
 
+@pytest.mark.campaign
 def test_status_names_the_founder_that_a_new_cluster_waits_for(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, start=False) as cluster:
         n1, n2, _ = cluster.nodes

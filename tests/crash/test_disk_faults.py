@@ -147,6 +147,7 @@ def test_read_errors_are_treated_as_corruption_and_repaired(faulty: Faulty, at_t
     cluster.assert_replicas_equal()
 
 
+@pytest.mark.campaign
 def test_nodes_with_really_full_disks_reject_writes_and_recover(tmp_path: Path) -> None:
     """Uses file systems of a few megabytes. Without permission to mount them, injected errors have to suffice."""
     reason = unavailable_reason()
@@ -161,6 +162,7 @@ def test_nodes_with_really_full_disks_reject_writes_and_recover(tmp_path: Path) 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("injection_method", ["library", "python"])
 def test_both_injectors_can_shift_the_clock_and_fail_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, injection_method: str

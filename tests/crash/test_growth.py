@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.crash.application import ClusterClient
 from tests.crash.growth import UNDISTURBED, MembershipTrial
 from tests.support.cluster import START_S
+
+pytestmark = pytest.mark.campaign
 
 
 def test_no_command_fails_while_all_nodes_are_replaced(tmp_path: Path) -> None:

@@ -17,6 +17,8 @@ import redis
 import respkv
 from tests.support.cluster import ROOT, free_ports, running_cluster, running_redis, wait_until
 
+pytestmark = pytest.mark.campaign
+
 
 def write(port: int, is_over: threading.Event) -> None:
     """Sends non-idempotent writes to a few keys in two databases. Some of them involve two keys."""

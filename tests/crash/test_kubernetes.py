@@ -16,9 +16,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.cluster import ROOT, START_S, STOP_S, wait_until
 from tests.support.deployment import TOOLS, manifest
 from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, require, run_isolated
+
+pytestmark = pytest.mark.campaign
 
 NAMESPACE = "shop"
 NEW_SECRET = "a7" * 32

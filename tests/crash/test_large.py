@@ -16,6 +16,8 @@ from respkv.tunables import Tunables
 from tests.bench.large import Content, Pauses, bystanders, check_get, send_set
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, NodeProcess, TestCluster, running_cluster
 
+pytestmark = pytest.mark.campaign
+
 BYTES = 40 << 20
 TIMEOUT_S = 60.0
 

@@ -14,7 +14,7 @@ import pytest
 from tests.support.cluster import TestCluster, running_cluster
 from tests.support.wire import Wire
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="prlimit is specific to Linux")
+pytestmark = [pytest.mark.campaign, pytest.mark.skipif(sys.platform != "linux", reason="prlimit is specific to Linux")]
 
 VALUE = b"v" * (1 << 20)
 OPTIONS: dict[str, Any] = {

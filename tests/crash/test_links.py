@@ -7,6 +7,8 @@ import re
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.crash.directories import cluster_with, keys, wipe, write
 from tests.support.cluster import START_S, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
@@ -67,6 +69,7 @@ def test_a_second_process_with_a_live_id_exits_and_displaces_no_link(tmp_path: P
         write(cluster["n1"], "second")
 
 
+@pytest.mark.campaign
 def test_nodes_that_were_down_or_wiped_learn_of_a_change_from_their_peers(tmp_path: Path) -> None:
     with cluster_with(tmp_path, "first") as cluster:
         n1, n2, n3 = cluster.nodes
@@ -89,6 +92,7 @@ def test_nodes_that_were_down_or_wiped_learn_of_a_change_from_their_peers(tmp_pa
         assert keys(n2) == {"first", "second"}
 
 
+@pytest.mark.campaign
 def test_a_wiped_node_is_refilled_although_its_configuration_contradicts_the_map(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=2, replicas=1) as cluster:
         n1, n2, _ = cluster.nodes

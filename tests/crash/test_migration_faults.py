@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.crash.breakpoints import Point
 from tests.crash.migration_faults import BETWEEN_OTHERS, FROM_0, TO_0, Kill, run
 from tests.crash.scaling import ScalingTrial
+
+pytestmark = pytest.mark.campaign
 
 KILLS = (
     Kill("target", Point("copying", FROM_0)),

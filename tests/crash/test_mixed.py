@@ -12,6 +12,7 @@ from tests.crash import mixed
 from tests.crash.mixed_commands import EXCLUDED, Generator, specs
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("seed", range(len(mixed.TOPOLOGIES)))
 def test_nodes_survive_a_mix_of_all_features(tmp_path: Path, seed: int) -> None:
     assert mixed.run(tmp_path, seed, seconds=5)["commands"]

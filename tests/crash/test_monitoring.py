@@ -33,6 +33,8 @@ from tests.support.cluster import (
     wait_until,
 )
 
+pytestmark = pytest.mark.campaign
+
 RESPKV = [sys.executable, "-m", "respkv"]
 
 

@@ -86,6 +86,7 @@ def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Pat
         assert keys(n3) == {"first", "second"}
 
 
+@pytest.mark.campaign
 def test_directories_without_a_manifest_are_validated_at_their_first_start(tmp_path: Path, foreign: Path) -> None:
     with cluster_with(tmp_path / "cluster", "first") as cluster:
         n1, n2, n3 = cluster.nodes
@@ -149,6 +150,7 @@ def test_a_backup_is_restored_to_all_nodes_but_not_to_some(tmp_path: Path, has_m
         assert keys(n3) == {"first", "after"}
 
 
+@pytest.mark.campaign
 def test_a_single_node_becomes_a_cluster_only_if_all_nodes_have_its_data(tmp_path: Path) -> None:
     with single(tmp_path / "data") as alone:
         write(alone, "first")
@@ -170,6 +172,7 @@ def test_a_single_node_becomes_a_cluster_only_if_all_nodes_have_its_data(tmp_pat
         assert keys(n3) == {"first"}
 
 
+@pytest.mark.campaign
 def test_the_example_secret_cannot_create_a_public_cluster_but_an_existing_one_keeps_working(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, start=False, CLUSTER_SECRET=EXAMPLE_SECRET) as cluster:
         n1, _, n3 = cluster.nodes
@@ -190,6 +193,7 @@ def test_the_example_secret_cannot_create_a_public_cluster_but_an_existing_one_k
         assert keys(n3) == {"first"}
 
 
+@pytest.mark.campaign
 def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_path: Path, foreign: Path) -> None:
     program = Version("bf34db6").program(tmp_path / "program")
     with running_cluster(tmp_path / "other", shards=1, start=False) as other:
@@ -233,6 +237,7 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
         assert keys(n3) == {"first", "second"}
 
 
+@pytest.mark.campaign
 def test_a_backup_restored_with_the_previous_release_can_be_upgraded_node_by_node(tmp_path: Path) -> None:
     program = Version("bf34db6").program(tmp_path / "program")
     with running_cluster(tmp_path / "cluster", shards=1, start=False) as cluster:

@@ -11,9 +11,13 @@ import warnings
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from tests.crash.isolated import unavailable_reason
 from tests.crash.network import Mesh
 from tests.support.cluster import ROOT, START_S, NodeProcess, environment, free_ports
+
+pytestmark = pytest.mark.campaign
 
 KERNEL_S = 400
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from respkv.admin.client import Address
 from respkv.admin.overview import gather
 from respkv.admin.summary import summarize
 from tests.support.cluster import START_S, free_ports, running_cluster, wait_until
 from tests.support.prometheus import scrape
+
+pytestmark = pytest.mark.campaign
 
 # Shard 0's leader must still lead when the transaction arrives, and the waiting write must outlast the outage.
 OPTIONS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "5000", "CLUSTER_TIMEOUT_MS": "120000"}

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.crash import queues
 from tests.support.cluster import running_cluster
+
+pytestmark = pytest.mark.campaign
 
 SECONDS = 10.0
 

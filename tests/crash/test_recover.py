@@ -5,6 +5,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from respkv.tunables import Tunables
 from tests.crash.directories import replace_directory, save, wipe
 from tests.crash.growth import status
@@ -46,6 +48,7 @@ def test_one_survivor_grows_again_and_fences_off_the_old_majority(tmp_path: Path
         assert has_alice(n4)
 
 
+@pytest.mark.campaign
 def test_a_serving_majority_is_spared_and_a_forced_recovery_can_be_undone(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, REQUIREPASS="password") as cluster:
         n1, n2, n3 = cluster.nodes
@@ -68,6 +71,7 @@ def test_a_serving_majority_is_spared_and_a_forced_recovery_can_be_undone(tmp_pa
         write_keys(n2, ["again"])
 
 
+@pytest.mark.campaign
 def test_a_majority_with_mutual_tls_and_no_default_user_is_spared(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     users = tmp_path / "users.acl"
@@ -85,6 +89,7 @@ def test_a_majority_with_mutual_tls_and_no_default_user_is_spared(tmp_path: Path
         assert "--cacert" in recover(n3.directory, "--yes", "--cacert", users, status=2)
 
 
+@pytest.mark.campaign
 def test_members_that_run_without_their_data_do_not_prevent_a_recovery(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1) as cluster:
         n1, n2, n3 = cluster.nodes
@@ -100,6 +105,7 @@ def test_members_that_run_without_their_data_do_not_prevent_a_recovery(tmp_path:
         assert read_keys(n1) == {"key"}
 
 
+@pytest.mark.campaign
 def test_founders_that_lost_their_disks_stop_when_a_later_member_returns(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", shards=1) as cluster:
         founders, n4 = list(cluster.nodes), cluster.join("n4")
@@ -126,6 +132,7 @@ def test_founders_that_lost_their_disks_stop_when_a_later_member_returns(tmp_pat
         wait_until(lambda: not n4.info()["members_refounded"], "the warning ends")
 
 
+@pytest.mark.campaign
 def test_a_survivor_that_missed_the_removal_of_a_shard_keeps_its_keys(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=2) as cluster:
         fill(cluster)
@@ -141,6 +148,7 @@ def test_a_survivor_that_missed_the_removal_of_a_shard_keeps_its_keys(tmp_path: 
         assert read_keys(spare) == KEYS
 
 
+@pytest.mark.campaign
 def test_survivors_on_several_machines_keep_the_most_recent_log_of_each_shard(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", nodes=5) as cluster:
         fill(cluster)
@@ -172,6 +180,7 @@ def test_survivors_on_several_machines_keep_the_most_recent_log_of_each_shard(tm
         assert "Already recovered" in recover(stale.directory, "--summaries", *files, "--yes")
 
 
+@pytest.mark.campaign
 def test_a_lost_shard_is_recreated_only_on_request(tmp_path: Path) -> None:
     with running_cluster(tmp_path, replicas=1, tunables=Tunables(no_majority_log_after_s=1.0)) as cluster:
         n1, n2, n3 = cluster.nodes
@@ -190,6 +199,7 @@ def test_a_lost_shard_is_recreated_only_on_request(tmp_path: Path) -> None:
         assert has_alice(cluster.join("n4"))
 
 
+@pytest.mark.campaign
 def test_a_loss_in_the_middle_of_a_change(tmp_path: Path) -> None:
     with running_cluster(tmp_path, JOURNAL_KEEP_BYTES="1mb", JOURNAL_SEGMENT_BYTES="1mb") as cluster:
         n1, n2, n3 = cluster.nodes
@@ -264,6 +274,7 @@ def test_backups_can_be_inspected_and_restored_after_a_membership_change(tmp_pat
         assert read_keys(n4) == KEYS
 
 
+@pytest.mark.campaign
 def test_the_backup_of_a_removed_node_can_be_recovered_after_it_was_started_by_mistake(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", shards=1) as cluster:
         fill(cluster)

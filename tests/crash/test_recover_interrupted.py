@@ -124,6 +124,7 @@ def test_a_corrupt_replica_is_passed_over_and_data_without_a_journal_is_used(clu
     assert has_alice(n1)
 
 
+@pytest.mark.campaign
 def test_a_copy_of_an_unchanged_cluster_runs_alone_or_is_recovered(cluster: TestCluster, tmp_path: Path) -> None:
     n2 = cluster["n2"]
     backup = save(n2.directory, tmp_path / "backup")

@@ -33,6 +33,7 @@ def mismatches(nodes: TestCluster) -> list[str]:
     return [node.info()["replica_mismatches"] for node in nodes.running]
 
 
+@pytest.mark.campaign
 def test_a_mismatch_is_reported_everywhere_until_the_replica_is_refilled(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, start=False, **STABLE) as nodes:
         first, second, victim = nodes.nodes
@@ -83,6 +84,7 @@ def test_two_replicas_that_differ_are_both_suspects(tmp_path: Path) -> None:
         assert outsider.info()["mismatch_shard0"] == "differs="
 
 
+@pytest.mark.campaign
 def test_a_single_node_has_nothing_to_compare_and_the_command_needs_admin_rights(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1, shards=1) as nodes:
         done = nodes.operate("verify")

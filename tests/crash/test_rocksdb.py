@@ -131,6 +131,7 @@ def test_a_flipped_bit_is_never_served_and_is_repaired(cluster: TestCluster) -> 
     cluster.assert_replicas_equal()
 
 
+@pytest.mark.campaign
 def test_nodes_are_converted_one_by_one_and_refill_each_other_across_engines(cluster: TestCluster) -> None:
     n1, n2, n3 = cluster.nodes
 
@@ -164,6 +165,7 @@ def test_nodes_are_converted_one_by_one_and_refill_each_other_across_engines(clu
     assert verified.returncode == 0, verified.stdout + verified.stderr
 
 
+@pytest.mark.campaign
 def test_a_full_disk_refuses_writes_or_stops_the_node_and_loses_nothing(tmp_path: Path) -> None:
     if (reason := unavailable_reason()) is not None:
         warnings.warn(f"no disk was really filled: {reason}; tests/contract covers failed flushes", stacklevel=1)

@@ -230,6 +230,7 @@ def upgrade_from_the_release(directory: Path) -> None:
     assert site.status()["version"] == 2
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     "scenario", [tutorial, replace_and_regain_access, grow_and_resize, cancel_replace_and_recover, repair, maintain]
 )
@@ -238,6 +239,7 @@ def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
     run_isolated(scenario, tmp_path)
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     ("scenario", "release"),
     [

@@ -20,6 +20,8 @@ from tests.released import datatypes
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 from tests.support.wire import Wire
 
+pytestmark = pytest.mark.campaign
+
 OPTIONS = UNDISTURBED | {"ELECTION_TIMEOUT_MS": "6000"}
 EXTRA_MOVED_MAX = 0.02
 TAGS = "abcd"  # "a" stays on shard 0, and the others move up to three times

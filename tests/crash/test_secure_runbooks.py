@@ -170,6 +170,7 @@ def test_every_runbook_is_in_the_secure_scenario() -> None:
     assert set(executed_sections()) - followed == WITH_OLD_TOOLS | WITH_TUTORIAL_CA
 
 
+@pytest.mark.campaign
 @pytest.mark.timeout(TIMEOUT_S + 100)
 def test_a_cluster_with_tls_and_users_goes_through_every_runbook(tmp_path: Path) -> None:
     require("bash", "openssl")

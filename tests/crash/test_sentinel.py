@@ -92,6 +92,7 @@ def wait_for_write(writes: Writes, node: NodeProcess) -> None:
     wait_until(lambda: node.port in dict(writes()[before:]).values(), f"the client writes to {node.name}")
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     ("client", "fault"),
     [*itertools.product([redis_py, ioredis], FAULTS), (node_redis, "partitioned"), (node_redis, "frozen")],
@@ -133,6 +134,7 @@ def test_every_node_publishes_the_switch_when_the_master_stops(network: tuple[Te
         assert channels[cluster.nodes.index(new)]("PING") == [b"pong", b""], "no second switch is published"
 
 
+@pytest.mark.campaign
 def test_a_master_that_is_removed_from_the_cluster_names_its_successor(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, replicas=2, start=False, ELECTION_TIMEOUT_MS="1000") as cluster:
         enable_sentinel(cluster.nodes)

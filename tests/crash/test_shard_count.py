@@ -16,6 +16,7 @@ def remove_shard_count(node: NodeProcess) -> None:
     file.write_text("".join(line for line in lines if not line.startswith("shards = ")))
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize(("order", "replicas"), [("123", 3), ("321", 3), ("231", 1)])
 def test_new_nodes_agree_on_one_shard_in_any_start_order(order: str, replicas: int, tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, replicas=replicas, start=False) as cluster:

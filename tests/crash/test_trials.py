@@ -16,6 +16,8 @@ from tests.crash.clients import FAR_EXPIRY_S
 from tests.crash.trial import Trial
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, wait_until
 
+pytestmark = pytest.mark.campaign
+
 SHORT_S = 1.2  # usually longer than an election
 
 PROCESSES = (

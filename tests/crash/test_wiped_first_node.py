@@ -43,6 +43,7 @@ def test_it_is_refilled_if_a_member_dials_it_at_startup(cluster: TestCluster) ->
     wait_until(lambda: cluster.operate("status").returncode == 0, "the cluster is healthy")
 
 
+@pytest.mark.campaign
 def test_it_stops_and_keeps_its_data_if_a_member_dials_it_later(cluster: TestCluster) -> None:
     n1, others = cluster["n1"], cluster.running
     for node in others:
