@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
 import shutil
 import tempfile
@@ -16,9 +15,7 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import backup, files
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
-from respkv.shard.cross_shard.cuts import UNCLAIMED_MAX
 from tests.support.cluster import TestCluster, wait_until
-from tests.support.nodes import running_nodes, single_node_config
 from tests.support.running import stable_cluster
 
 KEYS = [b"key %d" % number for number in range(30)]  # on all shards
@@ -34,7 +31,6 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 @pytest.fixture
 def cluster(running: TestCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TestCluster:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(backup, "_RETRY_S", 0)
     set_all(running, b"before")
     return running
 
@@ -151,24 +147,3 @@ def test_a_cut_includes_the_writes_pipelined_before_it(cluster: TestCluster, clu
         assert b"later " + value not in data
         with pytest.raises(ClientError, match="TRYAGAIN this node has no snapshot of shard 1"):
             client.call("BACKUP", "CLAIM", "1", str(cut[1][1]))
-
-
-def open_data_files(directory: Path) -> list[Path]:
-    targets = [link.resolve() for link in Path("/proc/self/fd").iterdir()]
-    return [target for target in targets if target.parent == directory / "shard-1" and target.suffix == ".data"]
-
-
-def test_unclaimed_snapshots_are_limited_and_are_closed_at_shutdown(tmp_path: Path) -> None:
-    config = single_node_config(tmp_path, **{"cluster-timeout-ms": "30000"})
-
-    def take_cuts() -> None:
-        with Pipeline(Address("127.0.0.1", config.port)) as client:
-            client.checked([("BACKUP", "CUT")] * (UNCLAIMED_MAX + 3))
-
-    async def scenario() -> None:
-        async with running_nodes(config):
-            await asyncio.to_thread(take_cuts)
-            assert len(open_data_files(tmp_path)) == 1 + UNCLAIMED_MAX
-        assert open_data_files(tmp_path) == []
-
-    asyncio.run(scenario())

@@ -18,7 +18,7 @@ from respkv.cluster.planner import Refused
 from respkv.cluster.topology import Node, Topology
 from respkv.config import load
 from tests.support.cluster import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET, free_ports
-from tests.unit.node.test_recovery_plan import survivor
+from tests.unit.node.support import survivor
 
 
 class Members:

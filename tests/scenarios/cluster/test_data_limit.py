@@ -6,26 +6,22 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.test_server_limits import info
-from tests.support.cluster import wait_until
-from tests.support.running import Wire, respkv
+from tests.sim.cluster import Sim
+from tests.support.wire import Wire
 
 VALUE = bytes(10_000)
 LIMIT = 1_000_000
 
 
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node")) as port:
-        yield port
+@pytest.fixture
+def sim() -> Iterator[Sim]:
+    with Sim(nodes=1) as sim:
+        yield sim
 
 
 @pytest.fixture
-def wire(port: int) -> Iterator[Wire]:
-    with Wire(port) as wire:
-        wire("CONFIG SET max-data-bytes 0 maxmemory-policy noeviction")
-        wire("FLUSHALL")
-        yield wire
+def wire(sim: Sim) -> Wire:
+    return sim.connect("a")
 
 
 def fill(wire: Wire, numbers: range, *options: bytes) -> None:
@@ -33,38 +29,38 @@ def fill(wire: Wire, numbers: range, *options: bytes) -> None:
         assert wire([b"SET", b"key:%d" % number, VALUE, *options]) == b"OK"
 
 
-def used_bytes(wire: Wire) -> int:
-    return int(info(wire, "memory")["used_data_bytes"])
+def used_bytes(sim: Sim) -> int:
+    return int(sim.info("a", "memory")["used_data_bytes"])
 
 
-def test_noeviction_rejects_writes_until_keys_are_deleted(wire: Wire) -> None:
+def test_noeviction_rejects_writes_until_keys_are_deleted(sim: Sim, wire: Wire) -> None:
     fill(wire, range(101))
     wire(f"CONFIG SET max-data-bytes {LIMIT}")
-    assert info(wire, "memory")["max_data_bytes"] == str(LIMIT)
+    assert sim.info("a", "memory")["max_data_bytes"] == str(LIMIT)
     assert str(wire("SET a 1")).startswith("OOM command not allowed when stored data > 'max-data-bytes'")
     assert (wire("GET key:0"), wire("DEL key:0 key:1 key:2")) == (VALUE, 3)
-    wait_until(lambda: wire("SET a 1") == b"OK")
+    sim.run_until(lambda: wire("SET a 1") == b"OK")
 
 
-def test_overwritten_values_do_not_count(wire: Wire) -> None:
+def test_overwritten_values_do_not_count(sim: Sim, wire: Wire) -> None:
     wire(f"CONFIG SET max-data-bytes {LIMIT}")
     for _ in range(4):
         fill(wire, range(50))
-    assert used_bytes(wire) == pytest.approx(50 * len(VALUE), rel=0.01)
+    assert used_bytes(sim) == pytest.approx(50 * len(VALUE), rel=0.01)
 
 
-def test_a_policy_evicts_down_to_the_limit_and_no_further(wire: Wire) -> None:
+def test_a_policy_evicts_down_to_the_limit_and_no_further(sim: Sim, wire: Wire) -> None:
     wire(f"CONFIG SET max-data-bytes {LIMIT} maxmemory-policy allkeys-lru")
     fill(wire, range(300))
-    wait_until(lambda: used_bytes(wire) <= LIMIT)
-    assert used_bytes(wire) > 0.85 * LIMIT
+    sim.run_until(lambda: used_bytes(sim) <= LIMIT)
+    assert used_bytes(sim) > 0.85 * LIMIT
 
 
-def test_a_volatile_policy_evicts_only_keys_with_a_ttl_and_then_rejects_writes(wire: Wire) -> None:
+def test_a_volatile_policy_evicts_only_keys_with_a_ttl_and_then_rejects_writes(sim: Sim, wire: Wire) -> None:
     fill(wire, range(110))
     fill(wire, range(110, 150), b"EX", b"1000")
     wire(f"CONFIG SET max-data-bytes {LIMIT} maxmemory-policy volatile-ttl")
-    wait_until(lambda: str(wire("SET key:0 1 NX")).startswith("OOM"))
+    sim.run_until(lambda: str(wire("SET key:0 1 NX")).startswith("OOM"))
     assert wire("DBSIZE") == 110
 
 
@@ -86,9 +82,9 @@ def test_a_value_above_the_limit_is_refused_and_evicts_nothing(wire: Wire) -> No
     assert wire("DBSIZE") == 10
 
 
-def test_the_pages_of_an_evicted_collection_are_freed(wire: Wire) -> None:
+def test_the_pages_of_an_evicted_collection_are_freed(sim: Sim, wire: Wire) -> None:
     for number in range(150):
         wire([b"HSET", b"large", b"%d" % number, VALUE])
     wire(f"CONFIG SET max-data-bytes {LIMIT} maxmemory-policy allkeys-random")
-    wait_until(lambda: used_bytes(wire) < len(VALUE))
-    wait_until(lambda: wire("SET a 1") == b"OK")  # admission control follows at the next poll
+    sim.run_until(lambda: used_bytes(sim) < len(VALUE))
+    sim.run_until(lambda: wire("SET a 1") == b"OK")  # admission control follows at the next poll

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from pathlib import Path
-
 import pytest
 
 from respkv.shard.pipeline.pace import HOLD_MAX_S, TRUSTED, BatchPacer
-from tests.support.nodes import Waiter, running_nodes, single_node_config
 
 
 @pytest.mark.parametrize(
@@ -62,24 +58,3 @@ def test_a_batch_is_released_after_the_maximum_delay() -> None:
         now = 7.0 + after_s * HOLD_MAX_S
         pace.poll(count)
         assert pace.holds is holds
-
-
-def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with running_nodes(single_node_config(tmp_path)) as (node,):
-            node.pace._now = lambda: 0.0  # freeze the clock so that the delay never expires
-            handles = node.handles
-            before = [handle.leader_role.proposed for handle in handles]
-            part = Waiter()
-            for commands_per_iteration, proposed in (1, [0, 0, 0]), (2, [0, 0, 0]), (0, [1, 1, 0]):
-                for handle in handles[:2]:
-                    for _ in range(commands_per_iteration):
-                        handle.write(part, 0, [b"INCR", b"key"])
-                node.scheduler.run()
-                assert [
-                    each.leader_role.proposed - last for each, last in zip(handles, before, strict=True)
-                ] == proposed
-            await part.wait()
-            assert part.replies == [1, 2, 3] * 2
-
-    asyncio.run(scenario())

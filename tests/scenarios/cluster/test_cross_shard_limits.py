@@ -1,0 +1,125 @@
+"""Cross-shard commands that copy large values or have large replies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import redis
+from msgspec.structs import replace
+
+from respkv import reply_limit
+from respkv.cluster import codec
+from respkv.keyspace.view import ReadView
+from respkv.net.schema import Message
+from respkv.server.dispatch.cross_shard_read import _Gather
+from respkv.shard.cross_shard.messages import ANNOUNCING_ROUNDS_FROM, Executed, ReplySizes
+from respkv.tunables import Tunables
+from tests.scenarios.cluster.rounds import Node
+
+VALUE = "v" * 1000
+LIMIT_BYTES = 500_000
+MGET_SCRIPT = "redis.call('INCR', 'count') return redis.call('MGET', unpack(ARGV))"
+WAYS = ("mget", "multi", "write", "script")
+
+
+@pytest.mark.parametrize("tunables", [Tunables(cross_shard_copy_bytes_max=20_000)], ids=["small limit"])
+def test_a_copy_above_the_limit_applies_nothing(node: Node) -> None:
+    node.client.rpush(node.b, *range(20_000))
+    node.client.set(node.a, "x" * 20_001)
+    for source in (node.a, node.b):
+        with pytest.raises(redis.ResponseError, match="copy at most"):
+            node.client.pipeline().incr(node.c).rename(source, node.key(2, "target")).execute()
+    assert sorted(node.client.keys()) == sorted([node.a, node.b])
+
+
+@contextmanager
+def small_limits() -> Iterator[list[Any]]:
+    """Lowers the limits, and yields the list that collects the shards' replies to reads without locks."""
+    parts, put = [], _Gather.put
+    with (
+        patch.object(reply_limit, "REPLY_BYTES_MAX", LIMIT_BYTES),
+        patch.object(reply_limit, "PART_BYTES_MAX", 10_000),
+        patch.object(_Gather, "put", lambda self, token, value: (parts.append(value), put(self, token, value))),
+    ):
+        yield parts
+
+
+def filled(node: Node, count: int, shards: tuple[int, ...] = (0, 1, 2)) -> list[str]:
+    keys = [f"{{{node.key(shard)}}}{number}" for shard in shards for number in range(count)]
+    node.client.mset(dict.fromkeys(keys, VALUE))
+    node.wait_settled()
+    node.messages.clear()
+    return keys
+
+
+def read(node: Node, way: str, keys: list[str]) -> Any:
+    pipeline = node.client.pipeline()
+    if way == "script":
+        return node.client.eval(MGET_SCRIPT, 0, *keys)
+    if way == "mget":
+        return node.client.mget(keys)
+    if way == "write":
+        return (pipeline.incr("count").mget(keys).execute())[1]
+    for key in keys:
+        pipeline.getrange(key, 0, -1)
+    return pipeline.execute()
+
+
+def test_parts_that_are_too_large_together_are_refused_before_they_are_sent(node: Node) -> None:
+    for shards, count in (((0, 1, 2), 200), ((0, 2), 300)):
+        keys = filled(node, count, shards)
+        for way in WAYS:
+            with small_limits() as parts, pytest.raises(redis.ResponseError, match="reply exceeds maximum"):
+                read(node, way, keys)
+            replies = [message.replies for message in node.messages if isinstance(message, Executed)]
+            assert len(codec.encode([parts, replies])) < 1000, way
+    assert node.client.get("count") is None
+
+
+def test_an_oversized_mget_loads_few_of_its_values(node: Node) -> None:
+    keys = filled(node, 200)
+    with (
+        small_limits(),
+        patch.object(ReadView, "strings", autospec=True, side_effect=ReadView.strings) as strings,
+        pytest.raises(redis.ResponseError, match="reply exceeds maximum"),
+    ):
+        node.client.mget(keys)
+    assert 0 < sum(len(call.args[1]) for call in strings.call_args_list) < len(keys) / 3
+
+
+def test_large_parts_that_fit_together_are_fetched(node: Node) -> None:
+    keys = filled(node, 100)
+    with small_limits():
+        for way in WAYS:
+            assert read(node, way, keys) == [VALUE] * len(keys), way
+    assert ReplySizes in map(type, node.messages)
+    assert node.client.get("count") == "2"
+
+
+def test_a_coordinator_of_an_earlier_release_gets_no_announcement(node: Node) -> None:
+    keys, deliver = filled(node, 100), node.deliver
+
+    def deliver_with_low_id(peer: str, message: Message) -> None:
+        """Lowers the round's id on the way to a participant, and restores it on the way back."""
+        if hasattr(message, "round"):
+            message = replace(message, round=message.round ^ (ANNOUNCING_ROUNDS_FROM - 1))
+        deliver(peer, message)
+
+    node.deliver = deliver_with_low_id
+    with small_limits():
+        assert read(node, "write", keys) == [VALUE] * len(keys)
+    assert ReplySizes not in map(type, node.messages)
+
+
+def test_keys_is_measured_before_it_is_sent(node: Node) -> None:
+    names = [f"{number}{VALUE}" for number in range(600)]
+    node.client.mset(dict.fromkeys(names, 1))
+    with small_limits() as parts:
+        with pytest.raises(redis.ResponseError, match="reply exceeds maximum"):
+            node.client.keys()
+        assert [type(part[2]) for part in parts] == [int] * 3
+        assert sorted(node.client.keys("1*")) == sorted(name for name in names if name[0] == "1")

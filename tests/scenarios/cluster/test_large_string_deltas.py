@@ -1,0 +1,67 @@
+"""A small change to a large string is written and replicated as a small delta, also after a restart."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from respkv.cluster.codec import encode
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from tests.scenarios.cluster.controls import replies
+from tests.sim.cluster import Sim
+
+VALUE_BYTES = 8 << 20
+KEY = b"bitmap"
+
+
+def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
+    """Sets the bits in batches of `at_once`, and asserts that each costs few bytes on disk and on the network."""
+    nodes, client = sim.world.up(), sim.connect("a")
+    written: Counter[str] = Counter()  # by directory
+    sent: list[int] = []
+
+    def count_write(write: Any, fd: int, data: bytes, offset: int) -> None:
+        assert len(data) < 64 << 10
+        written[Path(f"/proc/self/fd/{fd}").readlink().parent.name] += len(data)
+        write(fd, data, offset)
+
+    sim.settle()
+    with ExitStack() as stack:
+        stack.callback(sim.hold(where=lambda message: sent.append(len(encode(message)))).release)
+        for disk in (node.disk for node in nodes):
+            stack.enter_context(patch.object(disk, "write", partial(count_write, disk.write)))
+        for first in range(0, len(offsets), at_once):
+            client.send(*(["SETBIT", KEY, offset, 1] for offset in offsets[first : first + at_once]))
+            assert replies(client, at_once) == [0] * at_once
+        sim.settle()
+    assert written.keys() >= {"journal", "shard-0"}
+    assert max(written.values()) / len(nodes) / len(offsets) < 500
+    assert sum(sent) / len(offsets) < 500 * (len(nodes) - 1) + 1
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize(
+    ("tunables", "at_once"), [(DEFAULT_TUNABLES, 1), (Tunables(large_string_cache_bytes=0), 25)], ids=["cached", "not"]
+)
+def test_setbit_on_a_large_string_never_rewrites_the_whole_value(nodes: int, tunables: Tunables, at_once: int) -> None:
+    offsets = random.Random(nodes).sample(range(8 * VALUE_BYTES), 400)
+    tunables = replace(tunables, journal_page_bytes=64)  # padding would hide the size of the entries
+    with Sim(nodes, tunables=tunables, segment_bytes=4 * VALUE_BYTES) as sim:
+        for node in sim.world.up():
+            node.disk.clear = lambda *_: None  # the zeroing of new journal segments does not count
+        assert sim.call("a", ["SET", KEY, bytes(VALUE_BYTES)]) == b"OK"
+        set_bits(sim, offsets[:200], at_once)
+        sim.restart(sim.running)
+        set_bits(sim, offsets[200:], at_once)
+        expected = bytearray(VALUE_BYTES)
+        for offset in offsets:
+            expected[offset >> 3] |= 0x80 >> (offset & 7)
+        assert all(replica.engine.get(KEY).value == expected for replica in sim.world.replicas_of(0))

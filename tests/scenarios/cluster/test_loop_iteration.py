@@ -1,0 +1,215 @@
+"""One loop iteration of a node: what is batched and synced by its end, and the order of syncs, replies and applies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
+from respkv.raft.messages import ACK
+from respkv.shard.pipeline import applier
+from respkv.shard.protocol import validation
+from respkv.shard.protocol.entry import decode_entry
+from respkv.tunables import Tunables
+from tests.scenarios.cluster.controls import RecordingCaller, replies, send
+from tests.sim.cluster import Sim
+from tests.sim.node import SimNode
+
+
+def sync_inline(node: SimNode) -> None:
+    """Makes the node's disk count as fast, so that every sync that may run on the event loop does."""
+    syncer = node.core.journal_sync.syncer
+    syncer.request_inline = lambda *request: setattr(syncer, "_inline", request)
+
+
+@pytest.fixture
+def sim() -> Iterator[Sim]:
+    """One idle node with a fast disk."""
+    with Sim(nodes=1) as sim:
+        sim.run(0.1)
+        sync_inline(sim["a"])
+        yield sim
+
+
+def submit(sim: Sim, *args: bytes) -> RecordingCaller:
+    """Submits a write to shard 0 on `a`."""
+    caller = RecordingCaller()
+    sim.act("a", lambda: sim["a"].core.handles[0].write(caller, 0, list(args)))
+    return caller
+
+
+def run_iteration(sim: Sim) -> None:
+    sim.act("a", sim["a"].core.scheduler.run)
+
+
+def before(target: object, method: str, action: Callable[..., object]) -> None:
+    """Makes each call of a method call `action` first, with the same arguments."""
+    original = getattr(target, method)
+    setattr(target, method, lambda *args: (action(*args), original(*args))[1])
+
+
+def record(events: list[str], **methods: tuple[object, str]) -> None:
+    """Appends the keyword to `events` whenever its method is called."""
+    for event, (target, method) in methods.items():
+        before(target, method, lambda *_, event=event: events.append(event))
+
+
+# --- syncs
+
+
+@pytest.mark.parametrize(("key_bytes", "at_once"), [(1, True), (INLINE_SYNC_BYTES_MAX, False)])
+def test_small_writes_to_a_fast_disk_are_synced_within_the_loop_iteration(
+    sim: Sim, key_bytes: int, at_once: bool
+) -> None:
+    node, caller = sim["a"].core, submit(sim, b"INCR", b"k" * key_bytes)
+    run_iteration(sim)
+    assert (node.journal.synced == node.journal.sequence) is at_once
+    assert caller.is_done is at_once  # a single node also replies within the iteration
+    assert not (at_once and node.scheduler._dirty)
+    sim.run_until(lambda: caller.is_done)
+    assert caller.replies == [1]
+
+
+def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(sim: Sim) -> None:
+    first, later = submit(sim, b"INCR", b"a"), []
+    before(sim["a"].core.journal_sync.syncer, "_sync", lambda *_: later or later.append(submit(sim, b"INCR", b"a")))
+    run_iteration(sim)
+    [second] = later
+    assert (first.replies, second.is_done) == ([1], False)
+    sim.run_until(lambda: second.is_done)
+    assert second.replies == [2]
+
+
+def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(sim: Sim) -> None:
+    client, journal = sim.client("a"), sim["a"].journal
+    for policy in ("no", "always", "no"):
+        client.config_set("appendfsync", policy)
+        synced = journal.synced
+        client.incr("key")
+        assert journal.synced == (journal.sequence if policy == "always" else synced)
+        assert synced < journal.sequence
+
+
+def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration() -> None:
+    with Sim() as sim:
+        sim.run(0.1)
+        follower, index = sim["b"].core, sim.replica("a").group.log.last_index + 1
+        sync_inline(sim["b"])
+        steps: dict[str, int] = {}  # the simulation runs one callback per step
+
+        def note_entry() -> None:
+            if follower.replicas[0].group.log.last_index == index:
+                steps.setdefault("written", sim.world.steps)
+
+        def note_acknowledgement() -> None:
+            if any(message[0] == ACK and message[3] == index + 1 for message in follower.peers.queued("a")):
+                steps.setdefault("acknowledged", sim.world.steps)
+
+        before(follower.journal, "flush", note_entry)
+        before(follower.journal_sync.syncer, "_sync", lambda *_: steps.setdefault("synced", sim.world.steps))
+        before(follower.peers, "flush", note_acknowledgement)
+        submit(sim, b"INCR", b"k" * (64 << 10))
+        sim.run_until(lambda: "acknowledged" in steps)
+        assert list(steps) == ["written", "synced", "acknowledged"]
+        assert len(set(steps.values())) == 1
+
+
+# --- replies
+
+
+def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim) -> None:
+    node, handle, caller, events = sim["a"].core, sim["a"].core.handles[0], RecordingCaller(), []
+    record(
+        events,
+        synced=(node.journal_sync.syncer, "_sync"),
+        sent=(node.server.writer, "send_queued"),
+        applied=(handle.applier, "apply"),
+        answered=(caller, "done"),
+    )
+    sim.act("a", lambda: (handle.batcher.join(caller), handle.batcher.put(0, b"key", b"value")))
+    run_iteration(sim)
+    assert events == ["sent", "synced", "answered", "sent", "applied", "sent"]
+    assert sim.act("a", lambda: handle.get_plain(0, b"key")) == b"value"
+    assert handle.group.lease_until > sim["a"].clock()  # the lease is valid after the apply
+
+
+@pytest.mark.parametrize("own", [True, False])
+def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(sim: Sim, own: bool) -> None:
+    invalidation, sent = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$3\r\nkey\r\n", []
+    caching, writer = send(sim, "a", "HELLO 3", "CLIENT TRACKING ON", "GET key"), sim["a"].server.writer
+    assert replies(caching, 3)[1:] == [b"OK", None]
+    before(writer, "send_queued", lambda: sent.extend(data for _, data in writer.queued))
+    assert (caching if own else sim.connect("a"))("SET key value") == b"OK"
+    assert sent == ([b"+OK\r\n" + invalidation] if own else [invalidation, b"+OK\r\n"])
+
+
+@pytest.mark.parametrize("is_suspended", [True, False])
+def test_replies_are_sent_before_a_suspended_execution_resumes(sim: Sim, is_suspended: bool) -> None:
+    node, replica, events = sim["a"].core, sim.replica("a"), []
+    replica.pump = lambda: events.append("resumed")
+    record(events, sent=(node.server.writer, "send_queued"))
+    with patch.object(replica.leader_role, "is_suspended", is_suspended):
+        sim.act("a", partial(node.scheduler.wake, replica))
+        run_iteration(sim)
+    assert events[:2] == (["sent", "resumed"] if is_suspended else ["resumed", "sent"])
+
+
+# --- batches and deadlines
+
+
+def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing() -> None:
+    with Sim(nodes=1, shards=3) as sim:
+        node, caller = sim["a"].core, RecordingCaller()
+        del node.pace.poll  # the simulation disables pacing
+        first = [handle.leader_role.proposed for handle in node.handles]
+        for commands_per_iteration, proposed in (1, [0, 0, 0]), (2, [0, 0, 0]), (0, [1, 1, 0]):
+            for shard in [0, 1] * commands_per_iteration:
+                incr = [b"INCR", sim.keys_of_shard(shard)[0].encode()]
+                sim.act("a", partial(node.handles[shard].write, caller, 0, incr))
+            run_iteration(sim)
+            assert [each.leader_role.proposed - first[each.shard] for each in node.handles] == proposed
+        sim.run_until(lambda: caller.is_done)
+        assert caller.replies == [1, 2, 3] * 2
+
+
+def test_a_large_write_completes_over_several_loop_iterations(sim: Sim) -> None:
+    client = sim.client("a")
+    for value_bytes in (1 << 10, 9 << 20, 1 << 10):
+        assert client.set("key", b"v" * value_bytes)
+        assert len(client.get("key")) == value_bytes
+
+
+def test_a_large_write_extends_its_deadline(sim: Sim) -> None:
+    handle = sim["a"].core.handles[0]
+    client = send(sim, "a", f"SETRANGE key {32 << 20} end")
+    [proposal] = sim.run_until(lambda: handle.inflight.proposals).values()
+    assert proposal.batches[0].deadline > sim["a"].clock() + handle.timeout_s + 2
+    assert client.reply() == (32 << 20) + 3
+
+
+def test_queued_commands_do_not_time_out_while_slow_commands_make_progress() -> None:
+    with Sim(nodes=1, tunables=Tunables(slow_run_s=-1)) as sim:  # each entry takes only one command
+        handle, began, callers = sim["a"].core.handles[0], sim.world.now, []
+        sim.slow_disk("a", handle.timeout_s / 5)
+        for _ in range(20):
+            callers.append(submit(sim, b"INCR", b"k"))
+            sim.act("a", partial(handle.inflight.close, handle.batcher))
+        sim.run_until(lambda: all(caller.is_done for caller in callers))
+        assert [caller.replies for caller in callers] == [[number] for number in range(1, 21)]
+        assert sim.world.now - began > 3 * handle.timeout_s
+
+
+def test_a_follower_decodes_an_entry_once() -> None:
+    with (
+        Sim() as sim,
+        patch.object(validation, "decode_entry", wraps=decode_entry) as on_receipt,
+        patch.object(applier, "decode_entry", wraps=decode_entry) as on_apply,
+    ):
+        sim.call("a", "INCR key")
+        sim.settle()
+        command = sim.replica("a").group.log[-1][0]
+        assert [call.args for call in on_receipt.call_args_list] == [(command,)] * 2
+        assert not on_apply.called
