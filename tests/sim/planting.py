@@ -12,7 +12,7 @@ Plant = Callable[[Callable[[Any, str, Any], None]], None]
 
 @dataclass(frozen=True)
 class Mutation:
-    """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`; `bias` selects its script."""
+    """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`; `bias` names its script."""
 
     about: str
     plant: Plant
