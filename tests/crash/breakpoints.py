@@ -208,4 +208,4 @@ class _Hooks:
 
 if __name__ == "__main__":
     _Hooks(Path(os.environ[_DIRECTORY])).install()
-    sys.exit(main(sys.argv[sys.argv.index("server") :]))
+    sys.exit(main(sys.argv[1:]))
