@@ -83,10 +83,6 @@ class Connection(threading.Thread):
         """Omits the think time for `replies` replies and a few more, so that a fault finds commands in flight."""
         self._burst_until = self.replies + replies + BURST_REPLIES
 
-    def restart_clock(self) -> None:
-        """Resets `pause_s`, the longest time without a reply."""
-        self.pause_s, self._last_reply_at = 0.0, time.monotonic()
-
     def step(self) -> None:
         """Performs one request-reply exchange."""
         raise NotImplementedError
