@@ -11,6 +11,7 @@ from functools import partial
 from respkv.cluster.map import FIRST_VERSION
 from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.protocol.entry import columns_of, decode_entry, is_entry
+from tests.sim.network import kind
 from tests.sim.sockets import REPLY_S
 from tests.support.wire import Wire
 
@@ -86,7 +87,7 @@ def submit(sim, name, args, *, shard=0, is_read=False, client=""):
 
 def hold(sim, *kinds, sources="", targets=""):
     """Holds back the messages of these kinds."""
-    return sim.hold(sources, targets, lambda message: message[0] in kinds)
+    return sim.hold(sources, targets, kind(*kinds))
 
 
 def record(sim, *kinds, sources="", targets=""):
@@ -117,9 +118,9 @@ def begin_transfer(sim, leader, successor, shard=0):
     sim.act(leader, partial(sim.replica(leader, shard).group.transfer, successor))
 
 
-def trim_logs(sim, names):
+def trim_logs(sim, names, shard=0):
     for name in names:
-        group = sim.replica(name).group
+        group = sim.replica(name, shard).group
         sim.act(name, partial(group.log.trim, group.applied))
 
 

@@ -93,6 +93,7 @@ def test_appending_pauses_during_a_leadership_transfer_and_then_resumes(sim):
     assert_converged(sim, bytes(20_000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_large_values_have_one_outcome_and_leak_nothing_under_any_faults(seed):
     with Sim(seed=seed, tunables=SMALL_CHUNKS, cluster_timeout_ms=2000) as sim:
@@ -133,14 +134,14 @@ def test_a_replica_is_idle_while_another_thread_writes_a_slice(sim):
     client = put(sim, "a", log=5_000)
     sim.run_until(lambda: leader.group.appending)
     sim.run_until(lambda: not leader.group.appending)
-    sim["a"].sync_s = (0.6, 0.6)  # also the delay of the worker thread's jobs
+    sim.slow_disk("a", 0.6)
     sim.run_until(lambda: leader.group.commit == last_index(sim, "a"))
     leader.pump = count_and_pump
     sim.run(0.5)
     assert iterations
     assert not client.has_reply
     del leader.pump
-    sim["a"].sync_s = sim.world.sync_s
+    sim.repair_disk("a")
     assert client.outcome() == b"OK"
     assert_converged(sim, bytes(5_000))
 

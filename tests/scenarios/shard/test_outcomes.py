@@ -10,7 +10,7 @@ from respkv import errors
 from respkv.cluster.codec import encode
 from respkv.net.schema import BadMessage
 from respkv.raft import chunking
-from respkv.raft.messages import ACK, APPEND, REPLICA_KIND_MAX
+from respkv.raft.messages import ACK, APPEND
 from respkv.reply import Simple
 from respkv.shard.pipeline.batcher import TrackedCaller
 from respkv.shard.pipeline.forward_client import SCRIPTS_MAX
@@ -38,6 +38,7 @@ from tests.scenarios.shard.support import (
     trim_logs,
 )
 from tests.sim.cluster import Sim
+from tests.sim.network import raft
 
 
 @pytest.fixture
@@ -57,10 +58,6 @@ def forward(sim, *commands, lose=None, name="d"):
     client.lost = [message for _, _, message in loss.messages]
     loss.discard()
     return client
-
-
-def deliver(sim, source, target, message):
-    sim.act(target, partial(sim[target].deliver, source, message))
 
 
 def assert_applied(sim, log, name="d"):
@@ -103,7 +100,7 @@ def test_a_delayed_batch_is_refused_after_it_was_reported_as_not_applied(sim, is
         sim.transfer(0, name)
     reconnect(sim, "d", "a")
     assert client.outcome() == 1
-    deliver(sim, "d", "a", *client.lost)
+    sim.deliver("d", "a", *client.lost)
     assert_applied(sim, b"1")
 
 
@@ -132,12 +129,14 @@ def test_the_leader_gives_no_outcome_while_an_entry_is_being_built(sim, state):
     leader, (request,) = sim.replica("a"), forward(sim, "APPEND log 1", lose=FORWARD).lost
     if state == "executing":
         make_next_run_endless(sim, "a")
-        deliver(sim, "d", "a", request)
+        sim.deliver("d", "a", request)
     else:
         send(sim, "a", [b"SET", b"large", bytes(5000)])
     sim.run_until(lambda: leader.leader_role.is_suspended or leader.group.appending)
-    deliver(sim, "d", "a", [OUTCOME_QUERY, 0, [[request[2], request[3], leader.group.applied]], []])
-    report = parse(sim["a"].core.peers.queued("d")[-1])
+    reports = record(sim, OUTCOME_REPORT, sources="a")
+    hold(sim, ACK)
+    sim.deliver("d", "a", [OUTCOME_QUERY, 0, [[request[2], request[3], leader.group.applied]], []])
+    report = parse(sim.run_until(lambda: reports)[0])
     assert (report.leader, report.batches) == (("a", request[3]), [])
 
 
@@ -270,7 +269,7 @@ def test_the_parts_of_a_split_batch_are_retried_in_order(sim):
     client = forward(sim, *[script("s")] * count, lose=FORWARD)
     assert len(client.lost) == 2
     for request in client.lost:
-        deliver(sim, "a", "d", [FORWARDED, 0, request[2], REFUSED, ["a", request[3]]])
+        sim.deliver("a", "d", [FORWARDED, 0, request[2], REFUSED, ["a", request[3]]])
     assert client.outcomes() == list(range(1, count + 1))
     assert_applied(sim, b"s" * count)
 
@@ -326,7 +325,7 @@ def test_a_report_with_invalid_replies_changes_nothing(sim):
     (request,) = handle.inflight.forwards
     for replies in (b"\xc1", encode(1), encode([1, 2]), encode([Simple(b"a\r\nb")])):
         with pytest.raises(BadMessage):
-            deliver(sim, "b", "d", [OUTCOME_REPORT, 0, None, 5, -1, [[request, APPLIED, replies]], []])
+            sim.deliver("b", "d", [OUTCOME_REPORT, 0, None, 5, -1, [[request, APPLIED, replies]], []])
         assert (client.socket.wait(0.0001), list(handle.inflight.forwards)) == (False, [request])
 
 
@@ -346,7 +345,7 @@ def write_tracked(sim, name):
 def test_a_tracked_caller_learns_the_outcome_of_an_entry_that_is_not_committed_in_time(sim, through, is_applied):
     for name in "abc":
         handle_of(sim, name).timeout_s = 0.1
-    entries = sim.hold("a", "", lambda message: message[0] <= REPLICA_KIND_MAX)
+    entries = sim.hold("a", "", raft)
     other = submit(sim, through, "INCR other")
     calls = write_tracked(sim, through)
     sim.run_until(lambda: other)

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from respkv.raft.messages import ACK, APPEND, PREVOTE
+from respkv.raft.messages import ACK, APPEND
 from respkv.shard.protocol.messages import FORWARDED, READ_DONE
 from tests.scenarios.shard.support import (
     append,
@@ -194,10 +194,9 @@ def test_reads_sent_to_a_leader_that_dies_are_retried(sim):
 
 
 def test_a_read_sent_to_a_paused_leader_is_retried_at_the_next_leader(sim):
-    hold(sim, PREVOTE, sources="b")  # the origin is not elected
     sim["a"].pause(60)
     client = send(sim, "b", "STRLEN log")
-    sim.run_until("leader_elected", on="c")
+    sim.elect("c")
     assert client.outcome(within_s=0.2) == 0
     assert sim.world.network.linked("a", "b")
 
