@@ -1,4 +1,4 @@
-"""The limit on the size of replies, and how they are measured.
+"""The limit on the size of replies, `Tunables.reply_bytes_max`, and how they are measured.
 
 The size of a reply is the bytes of its strings plus `ELEMENT_BYTES` for each element of an array or map. It does not
 depend on the protocol, and it is known before the reply is encoded: a string that is repeated a million times costs
@@ -8,7 +8,7 @@ little memory until then. A reply is *undelivered* from when it is produced unti
 - `respkv.shard.state.reply_budget` measures each finished reply on the shard, and rolls back a write whose reply is
 refused.
 - A shard announces the size of a large part of a cross-shard reply, and sends it only if all parts fit together.
-- `overflows` applies the same limit to all replies that a node holds for one client.
+- `overflows` limits the total of the replies that a node holds for one client.
 - `respkv.server.clients.reply_memory` limits the replies of all clients together.
 """
 
@@ -20,20 +20,19 @@ from typing import Any, Final, TypeVar
 
 from respkv import errors
 from respkv.reply import Encoded, LargeBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
-REPLY_BYTES_MAX = 513 << 20
-"""The maximum string size, 512 MiB, plus room for the key and field names around it."""
+CLIENT_BYTES_MAX: Final = DEFAULT_TUNABLES.reply_bytes_max
+"""The limit on a client's undelivered replies in total. It has room for one reply of the maximum size."""
 ELEMENT_BYTES: Final = 32
 """Approximately the memory that a decoded element takes in addition to its bytes."""
-LARGE_REPLY_BYTES = 64 << 10
+LARGE_REPLY_BYTES: Final = 64 << 10
 """A reply up to this size is never refused because of its client's undelivered replies.
 
 The limit on a client's commands in flight already bounds the total of such small replies.
 """
-BACKLOG_BYTES = 16 << 20
+BACKLOG_BYTES: Final = 16 << 20
 """A client whose undelivered replies total at most this many bytes can get a reply of any permitted size."""
-PART_BYTES_MAX = 16 << 20
-"""A shard sends its part of a cross-shard reply unannounced if it has at most this size."""
 ALLOWANCE_BYTES: Final = 1 << 20
 """The bytes of undelivered replies that a client may have even if the node's limit for all clients is reached."""
 
@@ -61,7 +60,7 @@ _STRING_BYTES: Final[dict[type, Callable[[Any], int]]] = {
 
 
 def size_of(reply: Any) -> int:
-    """The size of a reply in bytes. Counting stops once the size exceeds `REPLY_BYTES_MAX`."""
+    """The size of a reply in bytes. Counting stops once the size exceeds `CLIENT_BYTES_MAX`, as no reply may."""
     if type(reply) is bytes:
         return len(reply)
     if reply is None:
@@ -71,7 +70,7 @@ def size_of(reply: Any) -> int:
     while arrays:
         elements = arrays.pop()
         size += ELEMENT_BYTES * len(elements)
-        if size > REPLY_BYTES_MAX:
+        if size > CLIENT_BYTES_MAX:
             break
         if len(elements) >= _MANY_ELEMENTS and set(map(type, elements)) == _ONLY_STRINGS:
             size += sum(map(len, elements))
@@ -91,25 +90,26 @@ def size_of(reply: Any) -> int:
     return size
 
 
-def too_large() -> RespError:
+def too_large(tunables: Tunables) -> RespError:
     """The error for a reply that exceeds the limit."""
-    return errors.reply_too_large(REPLY_BYTES_MAX)
+    return errors.reply_too_large(tunables.reply_bytes_max)
 
 
 def backlog_full() -> RespError:
     """The error for a reply that is refused because its client, or the whole node, has too many undelivered bytes."""
-    return errors.reply_backlog_full(REPLY_BYTES_MAX)
+    return errors.reply_backlog_full(CLIENT_BYTES_MAX)
 
 
-def check_size(size: int) -> None:
+def check_size(size: int, tunables: Tunables) -> None:
     """Raises RespError if a reply of `size` bytes exceeds the limit."""
-    if size > REPLY_BYTES_MAX:
-        raise too_large()
+    if size > tunables.reply_bytes_max:
+        raise too_large(tunables)
 
 
-def check_readable(strings: Collection[bytes]) -> None:
+def check_readable(strings: Collection[bytes], tunables: Tunables) -> None:
     """Raises RespError if `strings`, the fields and values of one stream entry, could never fit into a reply."""
-    bytes_max = REPLY_BYTES_MAX - REPLY_BYTES_MAX // 1024  # the rest is for the key and the enclosing arrays
+    bytes_max = tunables.reply_bytes_max
+    bytes_max -= bytes_max // 1024  # for the key and the enclosing arrays
     if sum(map(len, strings)) + ELEMENT_BYTES * len(strings) > bytes_max:
         raise errors.generic(f"entry exceeds maximum allowed size ({bytes_max >> 20} MiB), split it into several")
 
@@ -122,15 +122,16 @@ def is_large(size: int) -> bool:
 
 def overflows(undelivered_bytes: int, size: int) -> bool:
     """Whether a reply of `size` bytes must be refused because of the replies that its client has not received yet."""
-    return undelivered_bytes > BACKLOG_BYTES and undelivered_bytes + size > REPLY_BYTES_MAX
+    return undelivered_bytes > BACKLOG_BYTES and undelivered_bytes + size > CLIENT_BYTES_MAX
 
 
 class Meter:
-    """Adds up the size of one reply while it is built. Every method raises RespError above `REPLY_BYTES_MAX`."""
+    """Adds up the size of one reply while it is built. Every method raises RespError above the limit."""
 
-    __slots__ = ("_size",)
+    __slots__ = ("_bytes_max", "_size")
 
-    def __init__(self) -> None:
+    def __init__(self, tunables: Tunables) -> None:
+        self._bytes_max = tunables.reply_bytes_max
         self._size = 0
 
     @property
@@ -140,8 +141,8 @@ class Meter:
     def add(self, part: T) -> T:
         """Adds the size of `part`, a reply value of any type, and returns `part`."""
         self._size += len(part) if isinstance(part, bytes) else size_of(part)
-        if self._size > REPLY_BYTES_MAX:
-            raise too_large()
+        if self._size > self._bytes_max:
+            raise errors.reply_too_large(self._bytes_max)
         return part
 
     def add_strings(self, strings: Collection[bytes], other_bytes: int = 0) -> None:
@@ -150,15 +151,15 @@ class Meter:
         `other_bytes` is the size of further reply elements that accompany them, such as a stream entry's ID and arrays.
         """
         self._size += sum(map(len, strings)) + ELEMENT_BYTES * len(strings) + other_bytes
-        if self._size > REPLY_BYTES_MAX:
-            raise too_large()
+        if self._size > self._bytes_max:
+            raise errors.reply_too_large(self._bytes_max)
 
     def each(self, strings: Iterable[bytes]) -> Iterator[bytes]:
         """Yields the lazily loaded `strings`, adding each one's size to the reply's before the next is loaded."""
         for string in strings:
             self._size += ELEMENT_BYTES + len(string)
-            if self._size > REPLY_BYTES_MAX:
-                raise too_large()
+            if self._size > self._bytes_max:
+                raise errors.reply_too_large(self._bytes_max)
             yield string
 
     def collect(self, values: Iterable[bytes | None]) -> list[bytes | None]:
@@ -166,8 +167,8 @@ class Meter:
         found, size = [], self._size
         for value in values:
             size += ELEMENT_BYTES if value is None else ELEMENT_BYTES + len(value)
-            if size > REPLY_BYTES_MAX:
-                raise too_large()
+            if size > self._bytes_max:
+                raise errors.reply_too_large(self._bytes_max)
             found.append(value)
         self._size = size
         return found

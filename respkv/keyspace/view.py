@@ -201,7 +201,7 @@ class ReadView:
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """The values of string keys; None for those that are absent or hold another type. Raises RespError when the
         values exceed the reply size limit. Outside a write transaction, cached values do not count towards it."""
-        one, meter = self._string_or_none, Meter()
+        one, meter = self._string_or_none, Meter(self.tunables)
         if self.batch is not None:
             return meter.collect(map(one, keys))
         found = zip(keys, map(self.engine.cache.get_cached, keys), strict=True)

@@ -47,6 +47,7 @@ from respkv.scripting.values import (
     words_of,
 )
 from respkv.scripting.watchdog import Watchdog
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.version import REDIS_VERSION
 
 _ARGUMENTS_MAX: Final = 1_000  # per call into Lua, whose stack holds fewer than 8,000; more are passed in tables
@@ -156,9 +157,12 @@ class Engine:
             collection. The owner should replace the engine.
     """
 
-    def __init__(self, now: Callable[[], float], memory_bytes: int = LIMIT_BYTES) -> None:
+    def __init__(
+        self, now: Callable[[], float], memory_bytes: int = LIMIT_BYTES, tunables: Tunables = DEFAULT_TUNABLES
+    ) -> None:
         self.is_exhausted = False
         self._now = now
+        self._tunables = tunables
         self._host: Host
         self._is_interruptible = False  # whether Lua runs a script, as opposed to the engine's own code
         self._protocol = 2
@@ -202,7 +206,7 @@ class Engine:
             b"last_error": self._last_error,
             b"exchange": self._exchange,
             b"bind": guarded(self._bind),
-            b"reply_bytes_max": reply_limit.REPLY_BYTES_MAX,
+            b"reply_bytes_max": self._tunables.reply_bytes_max,
             b"element_bytes": reply_limit.ELEMENT_BYTES,
             b"limit_bytes": self._memory.limit_bytes,
             b"few_arguments": FEW_ARGUMENTS,
@@ -346,7 +350,7 @@ class Engine:
         """
         kind = result[1]
         if kind == b"too large":
-            raise Ended(reply_limit.too_large())
+            raise Ended(reply_limit.too_large(self._tunables))
         if kind == b"error":
             text, is_counted, source, line = result[2:]
             if source:

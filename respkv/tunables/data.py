@@ -51,3 +51,11 @@ class DataTunables(msgspec.Struct, frozen=True, kw_only=True):
     therefore need no index."""
     orphan_scan_collections_max: int = 100_000
     """The number of removed collections whose pages one scan on disk looks for."""
+
+    # --- replies
+
+    reply_bytes_max: int = 513 << 20
+    """The maximum size of a reply: the maximum string size, 512 MiB, plus room for the key and field names around it.
+    It can be lowered as far as `reply_limit.LARGE_REPLY_BYTES`, but not raised."""
+    reply_part_bytes_max: int = 16 << 20
+    """A shard sends its part of a cross-shard reply unannounced if it has at most this size."""

@@ -359,7 +359,7 @@ def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
         return [None] * len(options.fields)
     found: list[bytes | None] = []
     done: set[int] = set()
-    meter = Meter()
+    meter = Meter(db.tunables)
     for name in options.fields:
         found.append(meter.add(value.get(name)))
         if options.expiry == b"PERSIST":
@@ -417,7 +417,7 @@ def hsetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def hgetdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)
-    found = Meter().collect(None if value is None else value.pop(name) for name in names)
+    found = Meter(db.tunables).collect(None if value is None else value.pop(name) for name in names)
     if any(text is not None for text in found):
         notify_removal(db, HashValue, b"hdel", args[1])
     return found

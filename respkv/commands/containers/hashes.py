@@ -82,7 +82,7 @@ def hget(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
-    return [None] * (len(args) - 2) if value is None else Meter().collect(map(value.get, args[2:]))
+    return [None] * (len(args) - 2) if value is None else Meter(db.tunables).collect(map(value.get, args[2:]))
 
 
 @_hash_read(
@@ -124,7 +124,7 @@ def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hvals(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
-    return [] if value is None else Meter().collect(map(itemgetter(1), value.items()))
+    return [] if value is None else Meter(db.tunables).collect(map(itemgetter(1), value.items()))
 
 
 @_hash_read("HLEN", arity=2, access="RO", summary="Count the fields of a hash", syntax="key")

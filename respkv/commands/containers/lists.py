@@ -254,7 +254,7 @@ def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def lrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, stop = integer(args[2]), integer(args[3])
     value = db.collection(ListValue, args[1])
-    return [] if value is None else value.slice(*_range(start, stop, len(value)), Meter())
+    return [] if value is None else value.slice(*_range(start, stop, len(value)), Meter(db.tunables))
 
 
 @_list_read("LINDEX", arity=3, summary="Read an element of a list", complexity="O(N)", syntax="key index:integer")

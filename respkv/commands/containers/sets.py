@@ -212,7 +212,7 @@ def _intersection(db: Db, keys: list[bytes]) -> Iterable[bytes]:
 
 def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     """Returns the members of the union of the sets at `keys`. Raises RespError at the reply size limit."""
-    members, meter = set[bytes](), Meter()
+    members, meter = set[bytes](), Meter(db.tunables)
     for value in _sets(db, dict.fromkeys(keys)):
         if value is not None:
             members.update(meter.each(filterfalse(members.__contains__, value.fields())))
@@ -222,7 +222,7 @@ def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
 def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     """Returns the members of the first set that are in none of the others."""
     first, *others = _sets(db, [keys[0], *dict.fromkeys(keys[1:])])
-    members = set(() if first is None else Meter().each(first.fields()))
+    members = set(() if first is None else Meter(db.tunables).each(first.fields()))
     for value in others:
         if value is not None:
             smaller = len(value) < len(members)
@@ -232,7 +232,7 @@ def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
 
 def _set_reply(db: Db, members: Iterable[bytes]) -> OrderedSet:
     """Builds a set reply. As in Redis, a small set of integers is sorted in ascending order."""
-    found = list(Meter().each(members))
+    found = list(Meter(db.tunables).each(members))
     return OrderedSet(db.encodings.as_intset(found, len(found)) or found)
 
 
@@ -241,7 +241,7 @@ def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Itera
 
     `combine` computes the members from the source keys. `event` is the name of the keyspace notification to emit.
     """
-    return store(db, SetValue, event, args[1], list(Meter().each(combine(db, args[2:]))))
+    return store(db, SetValue, event, args[1], list(Meter(db.tunables).each(combine(db, args[2:]))))
 
 
 _SOURCES = KeySpec(2, -1, 1, ("RO", "access"))

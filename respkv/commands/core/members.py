@@ -101,4 +101,4 @@ def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context,
     if not with_values:
         return found
     values = map(value.get, found)
-    return Pairs(zip(found, Meter().collect(values) if kind is HashValue else values, strict=True))
+    return Pairs(zip(found, Meter(db.tunables).collect(values) if kind is HashValue else values, strict=True))

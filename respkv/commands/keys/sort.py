@@ -103,13 +103,13 @@ class _Order:
         return start, length if self.count < 0 else min(start + self.count, length)
 
 
-def _slice(value: ListValue | SetValue | SortedSetValue, start: int, stop: int) -> list[bytes]:
+def _slice(db: Db, value: ListValue | SetValue | SortedSetValue, start: int, stop: int) -> list[bytes]:
     """Returns a range of elements in collection order. Sets, which are unordered, are sorted bytewise."""
     if isinstance(value, ListValue):
         return value.slice(start, stop)
     if isinstance(value, SortedSetValue):
         return value.names(start, stop)
-    return sorted(Meter().each(value.fields()))[start:stop]
+    return sorted(Meter(db.tunables).each(value.fields()))[start:stop]
 
 
 def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
@@ -122,9 +122,11 @@ def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
     length = len(value)
     start, stop = order.limit_range(length)
     if not order.sorts:
-        return _slice(value, length - stop, length - start)[::-1] if order.descends else _slice(value, start, stop)
-    elements = _slice(value, 0, length)
-    weights = elements if order.by is None else _look_up(db, order.by, elements, Meter())
+        if order.descends:
+            return _slice(db, value, length - stop, length - start)[::-1]
+        return _slice(db, value, start, stop)
+    elements = _slice(db, value, 0, length)
+    weights = elements if order.by is None else _look_up(db, order.by, elements, Meter(db.tunables))
     weight_of: Callable[[int], Any]
     if not order.alpha:
         numbers = _numbers(db, weights)
@@ -197,7 +199,7 @@ def indirect_keys(db: Db, args: Sequence[bytes]) -> list[bytes]:
     """Returns the keys that the BY and GET patterns of a SORT derive from its elements. Raises RespError."""
     order = _Order(args, may_store=args[0].lower() == b"sort")
     value = db.any_collection(args[1])
-    elements = _slice(value, 0, len(value)) if isinstance(value, ListValue | SetValue | SortedSetValue) else []
+    elements = _slice(db, value, 0, len(value)) if isinstance(value, ListValue | SetValue | SortedSetValue) else []
     patterns = filter(None, map(_split_pattern, [order.by or b"", *order.gets]))
     keys = (before + element + after for before, after, _ in patterns for element in elements)
     return [key for key in dict.fromkeys(keys) if len(key) <= KEY_BYTES_MAX and not key.startswith(RESERVED)]
@@ -218,7 +220,7 @@ def _sort(db: Db, key: bytes, order: _Order) -> list[bytes | None]:
     elements = _elements(db, key, order)
     if not order.gets:
         return list(elements)
-    meter = Meter()
+    meter = Meter(db.tunables)
     columns = [_look_up(db, pattern, elements, meter) for pattern in order.gets]
     return [value for row in zip(*columns, strict=True) for value in row]
 

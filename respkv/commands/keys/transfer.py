@@ -185,8 +185,8 @@ def copy(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.any_collection(args[1])
-    if value is not None and value.is_larger_than(reply_limit.REPLY_BYTES_MAX):
-        raise reply_limit.too_large()
+    if value is not None and value.is_larger_than(db.tunables.reply_bytes_max):
+        raise reply_limit.too_large(db.tunables)
     return payload_of(db, args[1])
 
 

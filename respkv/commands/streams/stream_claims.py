@@ -99,7 +99,7 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
         group = group._replace(last_id=claim.last_id)
         stream.set_group(group)
     found: list[Reply] = []
-    meter = Meter()
+    meter = Meter(db.tunables)
     for entry_id in claim.ids:
         entry, pending = stream.entry(entry_id), stream.pending_entry(group, entry_id)
         if entry is None:
@@ -149,7 +149,7 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     claimed: list[Reply] = []
     deleted: list[Reply] = []
     examined = list(islice(stream.pending(group, start), count * _ATTEMPTS + 1))
-    next_id, meter = b"0-0", Meter()
+    next_id, meter = b"0-0", Meter(db.tunables)
     for index, pending in enumerate(examined):
         if index == count * _ATTEMPTS or len(claimed) + len(deleted) == count:
             next_id = format_id(pending.id)

@@ -134,7 +134,7 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     name = reading.group or b""
     starts = group_read_starts(db, reading)
     found: list[tuple[bytes, list[Reply]]] = []
-    meter = Meter()
+    meter = Meter(db.tunables)
     for key, last in zip(reading.keys, starts, strict=True):
         db.suspender.check()
         stream, group = find_group(db, key, name)

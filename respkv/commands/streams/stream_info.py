@@ -75,7 +75,7 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
         found[b"first-entry"] = next(map(entry_reply, stream.entries()), None)
         found[b"last-entry"] = next(map(entry_reply, stream.entries_backwards()), None)
         return found
-    found[b"entries"] = list(map(entry_reply, metered(islice(stream.entries(), count or None), Meter())))
+    found[b"entries"] = list(map(entry_reply, metered(islice(stream.entries(), count or None), Meter(db.tunables))))
     found[b"groups"] = [_full_group(stream, group, count or None) for group in stream.groups()]
     return found
 

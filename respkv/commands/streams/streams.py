@@ -179,7 +179,7 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     fields = args[at + 1 :]
     if not fields or len(fields) % 2:
         raise errors.arity("xadd")
-    check_readable(fields)
+    check_readable(fields, db.tunables)
     if new_id == (0, 0):
         raise errors.generic("The ID specified in XADD must be greater than 0-0")
     if must_exist and not db.exists(args[1]):
@@ -280,7 +280,7 @@ def _range(db: Db, args: list[bytes], start: bytes, end: bytes, *, backwards: bo
     if not count:
         return NULL_ARRAY
     entries = stream.entries_backwards(first, last) if backwards else stream.entries(first, last)
-    return list(map(entry_reply, metered(entries if count < 0 else islice(entries, count), Meter())))
+    return list(map(entry_reply, metered(entries if count < 0 else islice(entries, count), Meter(db.tunables))))
 
 
 _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
@@ -402,7 +402,7 @@ def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
 def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
     found: list[tuple[bytes, list[Reply]]] = []
-    meter = Meter()
+    meter = Meter(db.tunables)
     starts = [read_from(db, key, text) for key, text in zip(reading.keys, reading.ids, strict=True)]
     for key, last in zip(reading.keys, starts, strict=True):
         stream, start = db.collection(StreamValue, key), after(last)

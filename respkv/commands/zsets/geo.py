@@ -185,6 +185,7 @@ class _Search:
     """The parameters of a GEOSEARCH or GEORADIUS query. `value` is the sorted set, or None if the key is missing."""
 
     def __init__(self, db: Db, key: bytes) -> None:
+        self._tunables = db.tunables
         self.value = db.collection(SortedSetValue, key)
         self.center: Point | None = None
         self.shape: Shape | None = None
@@ -244,12 +245,12 @@ class _Search:
         if self.value is None:
             return []
         found: list[_Found] = []
-        keeps_best, meter = bool(self.count and not self.takes_any), Meter()
+        keeps_best, meter = bool(self.count and not self.takes_any), Meter(self._tunables)
         for each in islice(self._all(self.value), self.count if self.takes_any else None):
             found.append(each)
             meter.add(each.member)
             if keeps_best and len(found) >= 2 * self.count:
-                found, meter = self._sorted(found), Meter()
+                found, meter = self._sorted(found), Meter(self._tunables)
                 meter.add_strings([kept.member for kept in found])
         return self._sorted(found) if self.order or keeps_best else found
 

@@ -186,8 +186,8 @@ def _zrange(db: Db, args: list[bytes], by: bytes | None, reverse: bool | None) -
     value, start, end = _select(db, args[1], args[2], args[3], options)
     step = -1 if options.reverse else 1
     if options.with_scores:
-        return Pairs([] if value is None else value.slice(start, end, Meter())[::step])
-    return [] if value is None else value.names(start, end, Meter())[::step]
+        return Pairs([] if value is None else value.slice(start, end, Meter(db.tunables))[::step])
+    return [] if value is None else value.names(start, end, Meter(db.tunables))[::step]
 
 
 _SORT_BY: Final = "[sortby: BYSCORE | BYLEX]"

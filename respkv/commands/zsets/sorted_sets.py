@@ -236,10 +236,10 @@ def pop(db: Db, key: bytes, count: int, *, highest: bool) -> list[tuple[bytes, f
     if value is None or not count:
         return []
     if highest:
-        found = value.take(max(0, len(value) - count), count, Meter())
+        found = value.take(max(0, len(value) - count), count, Meter(db.tunables))
         found.reverse()
     else:
-        found = value.take(0, count, Meter())
+        found = value.take(0, count, Meter(db.tunables))
     notify_removal(db, SortedSetValue, b"zpopmax" if highest else b"zpopmin", key)
     return found
 

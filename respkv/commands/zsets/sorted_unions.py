@@ -127,7 +127,7 @@ def _present(operands: _Operands) -> list[tuple[Source, float]]:
 
 
 def _union(db: Db, operands: _Operands) -> Scores:
-    found, meter = Scores(), Meter()
+    found, meter = Scores(), Meter(db.tunables)
     for source, weight in _present(operands):
         db.suspender.check()
         for member, score in source.items():
@@ -140,7 +140,7 @@ def _union(db: Db, operands: _Operands) -> Scores:
 
 
 def _intersection(db: Db, operands: _Operands) -> Scores:
-    present, found, meter = _present(operands), Scores(), Meter()
+    present, found, meter = _present(operands), Scores(), Meter(db.tunables)
     if len(present) < len(operands.sources):
         return found
     (first, first_weight), *others = present
@@ -161,7 +161,7 @@ def _intersection(db: Db, operands: _Operands) -> Scores:
 def _difference(db: Db, operands: _Operands) -> Scores:
     """Returns the members of the first source that are in none of the others."""
     first, *others = operands.sources
-    meter = Meter()
+    meter = Meter(db.tunables)
     found = {} if first is None else {meter.add(member): score for member, score in first.items()}
     if isinstance(first, SetValue):
         found = dict.fromkeys(found, 1.0)

@@ -48,7 +48,7 @@ class HashValue(Mapping):
         if type(root) is not Root:
             return dict(root.data)
         items: dict[bytes, bytes] = {}
-        meter = Meter()
+        meter = Meter(self._db.tunables)
         for page, _ in self._pages(root, 0):
             meter.add_strings(page.data)
             meter.add_strings(page.data.values())

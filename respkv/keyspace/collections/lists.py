@@ -53,7 +53,7 @@ class ListValue(Collection):
                 count_items(path, len(items) - here)
             page.splice(offset, here, items, taken)
             if taken and here < removed:  # the removed items span pages
-                meter = meter or Meter()
+                meter = meter or Meter(self._db.tunables)
                 meter.add_strings(taken[len(taken) - here :])
             start, left, items = start + len(items), left - here, []
         if removed and not page.data:

@@ -84,7 +84,7 @@ class SortedSetValue(Mapping):
 
     def listed_fields(self) -> Iterable[bytes]:
         """All members from the highest score down, as ZRANDMEMBER lists a whole sorted set in Redis."""
-        return self.names(0, len(self), Meter())[::-1]
+        return self.names(0, len(self), Meter(self._db.tunables))[::-1]
 
     def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
         if isinstance(self.root, Root) and self._db.encodings.of(self) != "listpack":

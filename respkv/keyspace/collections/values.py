@@ -252,7 +252,7 @@ class Mapping(Collection):
         if not isinstance(root, Root):
             return self.fields()
         fields: list[bytes] = []
-        meter = Meter()
+        meter = Meter(self._db.tunables)
         for page, _ in self._pages(root, 0):
             meter.add_strings(page.data)
             fields += page.data
@@ -276,7 +276,7 @@ class Mapping(Collection):
             return list(self.listed_fields())
         if isinstance(self.root, Root) and count * 8 < total:
             found: dict[bytes, None] = {}
-            meter = Meter()
+            meter = Meter(self._db.tunables)
             while len(found) < count:
                 if (field := self.pick(rng)) not in found:
                     found[meter.add(field)] = None
@@ -285,7 +285,7 @@ class Mapping(Collection):
 
     def pick_repeatedly(self, count: int, rng: random.Random) -> list[bytes]:
         """`count` random fields, possibly repeated. Raises RespError at the reply size limit."""
-        meter = Meter()
+        meter = Meter(self._db.tunables)
         if isinstance(self.root, Root) and count * 8 < len(self):
             return [meter.add(self.pick(rng)) for _ in range(count)]
         fields, found = list(self.fields()), []
@@ -298,7 +298,7 @@ class Mapping(Collection):
     def listed_scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
         """Like `scan`, for a reply: in Redis's order where it defines one. Raises RespError at the reply size limit."""
         ordered = None if cursor else self._in_redis_order()
-        return self.scan(cursor, count, Meter()) if ordered is None else (0, ordered)
+        return self.scan(cursor, count, Meter(self._db.tunables)) if ordered is None else (0, ordered)
 
     def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
         """All items in Redis's order, if Redis would return them in one sorted SSCAN or ZSCAN reply (an intset or a

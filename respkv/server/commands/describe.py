@@ -19,6 +19,7 @@ from respkv.resp.encoder import encode
 from respkv.server.auth.renaming import RenamedCommands, callable_specs, named
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.call import Call
+from respkv.tunables import Tunables
 
 _ORDER = "nondeterministic_output_order"
 
@@ -53,14 +54,14 @@ def command_count(call: Call, renamed: RenamedCommands) -> Reply:
     syntax="[command-name...]",
     history=("7.0.0 Describes all commands when none is named",),
 )
-def command_info(call: Call, renamed: RenamedCommands) -> Reply:
+def command_info(call: Call, renamed: RenamedCommands, tunables: Tunables) -> Reply:
     names = call.args[2:]
     if not names:
         return command_(call, renamed)
     specs = {name: named(renamed, name) for name in set(names)}
     infos = {spec: None if spec is None else describe.info(spec) for spec in set(specs.values())}
     sizes = {spec: size_of(info) for spec, info in infos.items()}
-    check_size(sum(sizes[specs[name]] for name in names))
+    check_size(sum(sizes[specs[name]] for name in names), tunables)
     return [infos[specs[name]] for name in names]
 
 

@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from respkv import reply_limit
 from respkv.cluster.slots import slot_of
 from respkv.commands.core.fanout import Part
 from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import size_of, too_large
 from respkv.server.clients.connection import Connection
 from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
@@ -162,6 +162,7 @@ class OptimisticRead:
     ) -> None:
         self._router = router
         self._handles = router.handles
+        self._tunables = router.handles[0].tunables
         self._slot_table = router.shard_of_slot  # by which `split` was made
         self._gate = gate
         self._stats = stats
@@ -198,11 +199,8 @@ class OptimisticRead:
     def _on_sizes(self) -> None:
         """Refuses the read if its parts are too large together, and otherwise fetches them."""
         parts, self._replies = self._replies.values(), {}
-        if (
-            sum(part if type(part) is int else reply_limit.size_of(part) for part in parts)
-            > reply_limit.REPLY_BYTES_MAX
-        ):
-            self._done(reply_limit.too_large())
+        if sum(part if type(part) is int else size_of(part) for part in parts) > self._tunables.reply_bytes_max:
+            self._done(too_large(self._tunables))
         else:
             self._is_measured, self._attempts = True, self._attempts - 1
             self._continue(self.attempt)
@@ -233,4 +231,4 @@ class OptimisticRead:
     def _succeed(self) -> None:
         replies = self._split.join(self._replies)
         self._stats.commands += len(replies) * self._split.is_atomic
-        self._done(reply_limit.too_large() if reply_limit.size_of(replies) > reply_limit.REPLY_BYTES_MAX else replies)
+        self._done(too_large(self._tunables) if size_of(replies) > self._tunables.reply_bytes_max else replies)

@@ -11,6 +11,7 @@ from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import Call
 from respkv.server.events.flushes import FLUSHES, flush_logger
 from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.tunables import Tunables
 
 
 class FanOutCall(Caller):
@@ -22,7 +23,7 @@ class FanOutCall(Caller):
 
     __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_strategy", "_values")
 
-    def __init__(self, call: Call, strategy: FanOut, parts: list[Part]) -> None:
+    def __init__(self, call: Call, strategy: FanOut, parts: list[Part], tunables: Tunables) -> None:
         super().__init__(call.batch.size // max(1, len(parts)))
         self.handles = call.batch.handles
         self.pending = 1  # released by `all_submitted`
@@ -32,7 +33,7 @@ class FanOutCall(Caller):
         self._parts = parts
         self._values: list[Reply] = [None] * len(parts)
         self._holds = False
-        self._meter = Meter()
+        self._meter = Meter(tunables)
         name = call.spec.name
         self._log = flush_logger(call.session, name, call.session.database) if name in FLUSHES else None
 

@@ -407,7 +407,7 @@ class GeneralRoute:
             for handle in targets:
                 check_admission(handle, spec, call.args)
         self._timekeeper.is_remote = True
-        fan_out = FanOutCall(call, strategy, parts)
+        fan_out = FanOutCall(call, strategy, parts, targets[0].tunables)
         for token, (handle, (_, args)) in enumerate(zip(targets, parts, strict=True)):
             handle.command_counts[connection.session.cluster_view] += 1
             if spec.is_write or has_writes_in_flight(connection, call.batch, handle):

@@ -300,14 +300,14 @@ class Participant:
 
         The run calls this with `local`, which executes commands on this shard.
         """
-        part, meter = self._part, Meter()
+        part, meter = self._part, Meter(self._tunables)
         assert part is not None
         while True:
             request, size_before = self._next_request(part), meter.size
             if request.size >= SLOW_BYTES or names_many_keys(request.commands, request.size):
                 self._before_large_step(part)
             replies = [self._execute(part, local, args, meter) for args in request.commands]
-            if meter.size - size_before > reply_limit.PART_BYTES_MAX and part.round >= ANNOUNCING_ROUNDS_FROM:
+            if meter.size - size_before > self._tunables.reply_part_bytes_max and part.round >= ANNOUNCING_ROUNDS_FROM:
                 sizes = list(map(reply_limit.size_of, replies))
                 self._send(part.coordinator, ReplySizes(self._shard, part.round, sizes))
                 self._next_request(part)

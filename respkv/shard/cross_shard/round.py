@@ -39,6 +39,7 @@ from respkv.shard.cross_shard.messages import (
 from respkv.shard.cross_shard.steps import names_many_keys
 from respkv.shard.protocol.cross_shard import shard_unavailable
 from respkv.shard.state.cross_shard_hooks import EarlierCommandFailed
+from respkv.tunables import Tunables
 
 Deferred = Callable[[], Reply]
 """Returns a command's reply. It may be called only after the next `Round.wait`."""
@@ -114,7 +115,12 @@ class Round:
     """
 
     def __init__(
-        self, suspender: Suspender, states: Mapping[int, TransactionState], send: Send, wake: Callable[[], None]
+        self,
+        suspender: Suspender,
+        states: Mapping[int, TransactionState],
+        send: Send,
+        wake: Callable[[], None],
+        tunables: Tunables,
     ) -> None:
         self.id = ANNOUNCING_ROUNDS_FROM + (random.getrandbits(61) >> 1)
         self.branches: dict[int, Branch] = {}
@@ -122,6 +128,7 @@ class Round:
         self._states = states
         self._send = send
         self._wake = wake
+        self._tunables = tunables
         self._failure: tuple[int, RespError] | None = None
         self.is_aborted = False
         self._bytes = 0
@@ -173,8 +180,8 @@ class Round:
             for position, size in zip(branch.positions[start:], sizes, strict=True):
                 totals[position] += size
         for position, size in totals.items():
-            if size + self._states[position].local_bytes > reply_limit.REPLY_BYTES_MAX:
-                self.fail(position, RespError(reply_limit.too_large().text))
+            if size + self._states[position].local_bytes > self._tunables.reply_bytes_max:
+                self.fail(position, RespError(reply_limit.too_large(self._tunables).text))
 
     def _request(self, branch: Branch, is_last: bool) -> None:
         commands, is_first = codec.encode(branch.buffered), not branch.is_open

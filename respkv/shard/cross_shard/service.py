@@ -180,7 +180,7 @@ class _ShardHooks:
         self._coordinator.prepare()
         for position, args, deferred in unanswered:
             try:
-                replies[position] = bounded(args, deferred(), admit, position)
+                replies[position] = bounded(args, deferred(), local.db.tunables, admit, position)
             except Ended as ended:
                 raise EarlierCommandFailed(position, ended.reply) from None
             except Exception as fault:

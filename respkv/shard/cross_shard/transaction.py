@@ -53,7 +53,7 @@ class CrossShardTransaction:
         self._local = local
         self._coordinator = coordinator
         self._position = position
-        self._meter = Meter()
+        self._meter = Meter(self.tunables)
         self._state = coordinator.states[position] = TransactionState()
         coordinator.begin_transaction()
 

@@ -40,7 +40,7 @@ class Transaction(msgspec.Struct, array_like=True, omit_defaults=True, gc=False)
     Release 0.2 ignores the remaining fields, so the sender must accept the usual reply too.
 
     Attributes:
-        announces_size: a read replies with its size in place of replies above `reply_limit.PART_BYTES_MAX`.
+        announces_size: a read replies with its size in place of replies above `Tunables.reply_part_bytes_max`.
         explains_refusal: the reply to a cross-shard transaction whose shard is unavailable includes the cause.
     """
 

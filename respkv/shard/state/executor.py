@@ -290,7 +290,7 @@ class Executor:
                 except RespError as failure:
                     reply = failure.with_traceback(None)
             if type(reply) not in SCALARS:
-                reply = bounded(args, reply, self._admit, len(replies))
+                reply = bounded(args, reply, db.tunables, self._admit, len(replies))
             if ready:
                 self._wait_queues.serve(db, self.run_bounded)
             replies.append(reply)
@@ -318,7 +318,7 @@ class Executor:
 
         If the reply of a write exceeds the limit, raises `Ended`, which aborts the command and discards the run.
         """
-        return bounded(args, self.run_command(args, db))
+        return bounded(args, self.run_command(args, db), self._db.tunables)
 
     def count_lookups(self, reply: Reply) -> None:
         """Counts the hits and misses of a command whose reply has None for each missing key."""
@@ -374,7 +374,7 @@ class Executor:
         else:
             reply = self._run_with_lookups(db, spec, args) if does_lookups(spec) else self._call(db, spec, args)
         if type(reply) not in SCALARS:
-            reply = bounded(args, reply)
+            reply = bounded(args, reply, db.tunables)
         if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
             flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.host.user)
             result.script_flushes.append(flush)
@@ -420,7 +420,7 @@ class Executor:
         if not all(map(self._is_untouched, transaction.watched)):
             return NULL_ARRAY
         replies: list[Reply] = []
-        meter = Meter()
+        meter = Meter(self._db.tunables)
         try:
             for command in transaction.commands:
                 reply = self.run_command(command)

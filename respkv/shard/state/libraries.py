@@ -101,7 +101,7 @@ class Libraries:
         if self._engine is None:
             from respkv.scripting.engine import Engine
 
-            self._engine = Engine(self._clock.now)
+            self._engine = Engine(self._clock.now, tunables=self._db.tunables)
         return self._engine
 
     def _compile(self, code: bytes) -> Library:

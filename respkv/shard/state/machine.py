@@ -332,7 +332,7 @@ class Machine:
         finally:
             self.suspender.end_read()
         if type(reply) not in SCALARS and type(reply) is not bytes:
-            check_size(size_of(reply))
+            check_size(size_of(reply), db.tunables)
         if spec.name == "mget":
             self.count_lookups(reply)
         else:

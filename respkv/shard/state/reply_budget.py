@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from respkv import reply_limit
 from respkv.keyspace.db import Db
 from respkv.reply import Reply, RespError
-from respkv.reply_limit import ELEMENT_BYTES, backlog_full, check_size, size_of, too_large
+from respkv.reply_limit import ELEMENT_BYTES, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
 from respkv.scripting import Ended
 from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import command_of, wrap_like
+from respkv.tunables import Tunables
 
 _MGET_KEYS: Final = 32  # how many values `replies_or_size` loads before it checks their size
 
@@ -25,7 +25,9 @@ Admit = Callable[[int, int], bool]
 """Takes a command's position among those executed together and its reply's size. Returns whether it is allowed."""
 
 
-def bounded(args: list[bytes], reply: Reply, admit: Admit | None = None, position: int = 0) -> Reply:
+def bounded(
+    args: list[bytes], reply: Reply, tunables: Tunables, admit: Admit | None = None, position: int = 0
+) -> Reply:
     """Returns `reply`, the reply to the command `args`, or an error if it is too large or `admit` refuses it.
 
     `admit` is called only for a reply above `LARGE_REPLY_BYTES`. `position` is the command's index in its batch.
@@ -34,28 +36,26 @@ def bounded(args: list[bytes], reply: Reply, admit: Admit | None = None, positio
         Ended: the reply is refused, and the command may have written.
     """
     if type(reply) is RespError and reply.is_oversize:
-        return _refuse(args, too_large())
+        return _refuse(args, too_large(tunables))
     size = len(reply) if type(reply) is bytes else size_of(reply)
-    if size <= reply_limit.LARGE_REPLY_BYTES:
+    if size <= LARGE_REPLY_BYTES:
         return reply
-    try:
-        check_size(size)
-    except RespError:
-        return _refuse(args, too_large())
+    if size > tunables.reply_bytes_max:
+        return _refuse(args, too_large(tunables))
     return reply if admit is None or admit(position, size) else _refuse(args, backlog_full())
 
 
 def replies_or_size(db: Db, commands: list[list[bytes]], run: Callable[[list[bytes]], Reply]) -> Reply:
-    """Executes reads with `run`, and returns their replies or, if those exceed `PART_BYTES_MAX`, only their size.
+    """Executes reads with `run`, and returns their replies or, above `reply_part_bytes_max`, only their size.
 
     Past that size, the values of GET and MGET are measured without being loaded. Returns an error above the limit.
     """
     replies: list[Reply] = []
-    size = 0
+    size, tunables = 0, db.tunables
     for command in commands:
         whole: Any = None
         for piece in _pieces(command):
-            if size > reply_limit.PART_BYTES_MAX and (measured := _measure_strings(db, piece)) is not None:
+            if size > tunables.reply_part_bytes_max and (measured := _measure_strings(db, piece)) is not None:
                 size += measured
             else:
                 reply = run(piece)
@@ -66,11 +66,11 @@ def replies_or_size(db: Db, commands: list[list[bytes]], run: Callable[[list[byt
                     whole = reply
                 else:
                     whole += reply
-            if size > reply_limit.REPLY_BYTES_MAX:
-                return too_large()
-        if size <= reply_limit.PART_BYTES_MAX:
+            if size > tunables.reply_bytes_max:
+                return too_large(tunables)
+        if size <= tunables.reply_part_bytes_max:
             replies.append(whole)
-    return replies if size <= reply_limit.PART_BYTES_MAX else size
+    return replies if size <= tunables.reply_part_bytes_max else size
 
 
 def _pieces(command: list[bytes]) -> Iterator[list[bytes]]:

@@ -130,7 +130,7 @@ class Scripts:
         if self._engine is None:
             from respkv.scripting.engine import Engine
 
-            self._engine = Engine(self._now)
+            self._engine = Engine(self._now, tunables=self._db.tunables)
         return self._engine
 
     def _discard_exhausted_engine(self) -> None:

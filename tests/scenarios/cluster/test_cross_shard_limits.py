@@ -11,7 +11,6 @@ import pytest
 import redis
 from msgspec.structs import replace
 
-from respkv import reply_limit
 from respkv.cluster import codec
 from respkv.keyspace.view import ReadView
 from respkv.net.schema import Message
@@ -21,7 +20,6 @@ from respkv.tunables import Tunables
 from tests.scenarios.cluster.rounds import Node
 
 VALUE = "v" * 1000
-LIMIT_BYTES = 500_000
 MGET_SCRIPT = "redis.call('INCR', 'count') return redis.call('MGET', unpack(ARGV))"
 WAYS = ("mget", "multi", "write", "script")
 
@@ -36,15 +34,16 @@ def test_a_copy_above_the_limit_applies_nothing(node: Node) -> None:
     assert sorted(node.client.keys()) == sorted([node.a, node.b])
 
 
+@pytest.fixture
+def tunables() -> Tunables:
+    return Tunables(reply_bytes_max=500_000, reply_part_bytes_max=10_000)
+
+
 @contextmanager
-def small_limits() -> Iterator[list[Any]]:
-    """Lowers the limits, and yields the list that collects the shards' replies to reads without locks."""
+def gathered_parts() -> Iterator[list[Any]]:
+    """Yields the list that collects the shards' replies to reads without locks."""
     parts, put = [], _Gather.put
-    with (
-        patch.object(reply_limit, "REPLY_BYTES_MAX", LIMIT_BYTES),
-        patch.object(reply_limit, "PART_BYTES_MAX", 10_000),
-        patch.object(_Gather, "put", lambda self, token, value: (parts.append(value), put(self, token, value))),
-    ):
+    with patch.object(_Gather, "put", lambda self, token, value: (parts.append(value), put(self, token, value))):
         yield parts
 
 
@@ -73,7 +72,7 @@ def test_parts_that_are_too_large_together_are_refused_before_they_are_sent(node
     for shards, count in (((0, 1, 2), 200), ((0, 2), 300)):
         keys = filled(node, count, shards)
         for way in WAYS:
-            with small_limits() as parts, pytest.raises(redis.ResponseError, match="reply exceeds maximum"):
+            with gathered_parts() as parts, pytest.raises(redis.ResponseError, match="reply exceeds maximum"):
                 read(node, way, keys)
             replies = [message.replies for message in node.messages if isinstance(message, Executed)]
             assert len(codec.encode([parts, replies])) < 1000, way
@@ -83,7 +82,6 @@ def test_parts_that_are_too_large_together_are_refused_before_they_are_sent(node
 def test_an_oversized_mget_loads_few_of_its_values(node: Node) -> None:
     keys = filled(node, 200)
     with (
-        small_limits(),
         patch.object(ReadView, "strings", autospec=True, side_effect=ReadView.strings) as strings,
         pytest.raises(redis.ResponseError, match="reply exceeds maximum"),
     ):
@@ -93,9 +91,8 @@ def test_an_oversized_mget_loads_few_of_its_values(node: Node) -> None:
 
 def test_large_parts_that_fit_together_are_fetched(node: Node) -> None:
     keys = filled(node, 100)
-    with small_limits():
-        for way in WAYS:
-            assert read(node, way, keys) == [VALUE] * len(keys), way
+    for way in WAYS:
+        assert read(node, way, keys) == [VALUE] * len(keys), way
     assert ReplySizes in map(type, node.messages)
     assert node.client.get("count") == "2"
 
@@ -110,15 +107,14 @@ def test_a_coordinator_of_an_earlier_release_gets_no_announcement(node: Node) ->
         deliver(peer, message)
 
     node.deliver = deliver_with_low_id
-    with small_limits():
-        assert read(node, "write", keys) == [VALUE] * len(keys)
+    assert read(node, "write", keys) == [VALUE] * len(keys)
     assert ReplySizes not in map(type, node.messages)
 
 
 def test_keys_is_measured_before_it_is_sent(node: Node) -> None:
     names = [f"{number}{VALUE}" for number in range(600)]
     node.client.mset(dict.fromkeys(names, 1))
-    with small_limits() as parts:
+    with gathered_parts() as parts:
         with pytest.raises(redis.ResponseError, match="reply exceeds maximum"):
             node.client.keys()
         assert [type(part[2]) for part in parts] == [int] * 3

@@ -21,6 +21,7 @@ from respkv.server.dispatch.execution import MultiStepCall
 from respkv.server.dispatch.fanout import FanOutCall
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.session.session import REPLY_OFF
+from respkv.tunables import DEFAULT_TUNABLES
 
 OK = bytes(bytearray(b"+OK\r\n"))
 
@@ -106,7 +107,10 @@ def test_later_reads_wait_for_a_log_entry_of_a_fan_out_or_multi_step_command(wri
     """A read by MGET or EXEC may turn out to need a log entry only after the command has been submitted."""
     client, unused = connect(writer), cast("Any", None)
     idle_steps = type("Idle", (MultiStepCall,), {"run": lambda self: iter(())})
-    for start in (lambda call: FanOutCall(call, unused, [(0, []), (1, [])]), lambda call: idle_steps(call, call.batch)):
+    for start in (
+        lambda call: FanOutCall(call, unused, [(0, []), (1, [])], DEFAULT_TUNABLES),
+        lambda call: idle_steps(call, call.batch),
+    ):
         batch, handle = PipelineBatch(client, 0, [b""], [[b"MGET"]]), cast("Any", object())
         caller = start(Call(COMMANDS[b"MGET"], [], client, batch, 0))
         assert not has_writes_in_flight(client, batch, handle)

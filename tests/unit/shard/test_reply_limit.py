@@ -9,18 +9,20 @@ from typing import Any
 
 import pytest
 
-from respkv import reply_limit
 from respkv.commands.keys.transfer import payload_of
 from respkv.reply import OK, LargeBulk, OrderedSet, PairMap, Pairs, RespError
-from respkv.reply_limit import backlog_full, size_of, too_large
+from respkv.reply_limit import CLIENT_BYTES_MAX, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
 from respkv.shard.pipeline.backlog import Backlog, RunBudget
 from respkv.shard.pipeline.batcher import ClientBatch, DiscardingCaller
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted
-from tests.support.one_leader import Leader, ops, transaction
+from respkv.tunables import Tunables
+from tests.support.one_leader import Leader, leading, ops, transaction
 from tests.support.one_shard import OneShard
 
 LIMIT = 100_000
+TUNABLES = Tunables(reply_bytes_max=LIMIT)
+TOO_LARGE = too_large(TUNABLES)
 VALUE = "v" * 10_000
 TEXTS = [f"{number:02}{VALUE}" for number in range(20)]
 FILL = [
@@ -97,16 +99,9 @@ def short(line: str) -> str:
     return line[:40]
 
 
-@pytest.fixture(autouse=True)
-def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reply_limit, "REPLY_BYTES_MAX", LIMIT)
-    monkeypatch.setattr(reply_limit, "LARGE_REPLY_BYTES", 1000)
-    monkeypatch.setattr(reply_limit, "BACKLOG_BYTES", 5000)
-
-
 @pytest.fixture
 def leader(tmp_path: Path) -> Iterator[Leader]:
-    leader = Leader(tmp_path)
+    leader = Leader(tmp_path, tunables=TUNABLES)
     assert RespError not in map(type, leader(*FILL))
     yield leader
     leader.engine.close()
@@ -122,18 +117,18 @@ def test_every_kind_of_reply_is_measured() -> None:
 
 def test_a_read_is_refused_outside_and_inside_a_run(leader: Leader) -> None:
     for line in READS:
-        assert leader.read(line.encode().split()) == too_large(), short(line)
-        assert leader("INCR n", line, "DEL n") == [1, too_large(), 1], short(line)
+        assert leader.read(line.encode().split()) == TOO_LARGE, short(line)
+        assert leader("INCR n", line, "DEL n") == [1, TOO_LARGE, 1], short(line)
 
 
 def test_commands_stop_loading_values_at_the_limit(tmp_path: Path) -> None:
-    run = OneShard(tmp_path)  # calls the commands without the shard's check of the finished reply
+    run = OneShard(tmp_path, tunables=TUNABLES)  # calls the commands without the shard's check of the finished reply
     for line in FILL:
         run(line)
     for line in METERED_READS[1:]:
-        assert run(line) == too_large(), short(line)
+        assert run(line) == TOO_LARGE, short(line)
     with run.batch():
-        assert run(METERED_READS[0]) == too_large()
+        assert run(METERED_READS[0]) == TOO_LARGE
 
 
 def test_members_that_several_sources_share_count_once(leader: Leader) -> None:
@@ -149,14 +144,14 @@ def test_a_write_is_rolled_back(leader: Leader, line: str) -> None:
     before = leader.digest()
     with pytest.raises(CommandAborted) as ended:
         leader("INCR n", line)
-    assert (ended.value.position, ended.value.reply) == (1, too_large())
+    assert (ended.value.position, ended.value.reply) == (1, TOO_LARGE)
     assert leader.digest() == before
 
 
 def test_a_transaction_counts_as_one_reply(leader: Leader) -> None:
     reads = ["GET string"] * 20
     assert leader.exec([], *reads[:9]) == [VALUE.encode()] * 9
-    assert leader.read(transaction([], *reads).commands[0]) == too_large()
+    assert leader.read(transaction([], *reads).commands[0]) == TOO_LARGE
     before = leader.digest()
     for wait_queues in ([*reads, "DEL string"], ["LPOP list"] * 20, ["DEL string", "LRANGE list 0 -1"]):
         with pytest.raises(CommandAborted):
@@ -166,7 +161,7 @@ def test_a_transaction_counts_as_one_reply(leader: Leader) -> None:
 
 def test_a_script_may_handle_a_refused_read(leader: Leader) -> None:
     [reply] = leader("EVAL redis.call('del','string');return(redis.pcall('srandmember','one',-20)) 0")
-    assert reply == too_large()
+    assert reply == TOO_LARGE
     assert leader("EXISTS string") == [0]
 
 
@@ -191,23 +186,30 @@ def batch_of(client: str, commands: Ops) -> ClientBatch:
     return ClientBatch([commands], [(sender, token) for token in range(len(commands.commands))], [sender], b"", 0, 0)
 
 
-def test_each_client_has_its_own_budget_in_a_run(leader: Leader) -> None:
-    greedy, other = ops(*["SRANDMEMBER one -4"] * 4, "LPOP list"), ops("SRANDMEMBER one -9", "SET k v")
+def test_each_client_has_its_own_budget_in_a_run(tmp_path: Path) -> None:
+    """This uses the shipped limits, because a reply that repeats one member takes little memory."""
+    member = b"m" * (CLIENT_BYTES_MAX // 1000)
+    greedy, other = ops(*["SRANDMEMBER one -400"] * 4, "LPOP list"), ops("SRANDMEMBER one -900", "SET k v")
     budget = RunBudget([batch_of("greedy", greedy), batch_of("other", other)], Backlog())
-    replies = leader.commit(leader.machine.run(leader.now_ms, [greedy, other], admit=budget.admit))
-    four, nine = ([VALUE.encode()] * count for count in (4, 9))
-    assert replies == [four, four, backlog_full(), backlog_full(), backlog_full(), nine, OK]
-    assert leader("LLEN list") == [20]
+    with leading(tmp_path) as leader:
+        leader.apply(Ops([[b"SADD", b"one", member]]), ops("RPUSH list x"))
+        replies = leader.commit(leader.machine.run(leader.now_ms, [greedy, other], admit=budget.admit))
+        assert leader("LLEN list") == [1]
+    # Lengths are compared, because a failed comparison of the replies would print gigabytes.
+    lengths = [len(reply) if type(reply) is list else reply for reply in replies]
+    assert lengths == [400, 400, backlog_full(), backlog_full(), backlog_full(), 900, OK]
+    assert {*replies[0], *replies[1], *replies[5]} == {member}
 
 
 def test_undelivered_replies_count_against_the_budget(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Backlog, "undelivered_bytes", lambda self, client: LIMIT)
+    monkeypatch.setattr(Backlog, "undelivered_bytes", lambda self, client: CLIENT_BYTES_MAX)
+    leader.put(b"string", bytes(LARGE_REPLY_BYTES + 1))
     commands = ops("INCR n", "GETDEL string")
     run = partial(leader.machine.run, admit=RunBudget([batch_of("slow", commands)], Backlog()).admit)
     with pytest.raises(CommandAborted) as ended:
         run(leader.now_ms, [commands])
     assert (ended.value.position, ended.value.reply) == (1, backlog_full())
-    assert leader("STRLEN string") == [len(VALUE)]
+    assert leader("STRLEN string") == [LARGE_REPLY_BYTES + 1]
 
 
 def test_the_intersection_of_very_many_sets(tmp_path: Path) -> None:
