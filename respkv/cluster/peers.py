@@ -40,8 +40,8 @@ from respkv.cluster.messages import DUPLICATE, HELLO, LEAVING, LEFT, PING, Hello
 from respkv.cluster.topology import Node, Topology, precedes
 from respkv.config import Config, ConfigError
 from respkv.net.tls import PeerTls
-from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -93,8 +93,8 @@ class Peers:
         secret: bytes,
         agreement: str,
         *,
-        clock: Clock = SYSTEM_CLOCK,
-        tunables: Tunables = DEFAULT_TUNABLES,
+        clock: Clock,
+        tunables: Tunables,
         deliver: Callable[[str, Message], None],
         connected: Callable[[str], None],
         disconnected: Callable[[str], None],

@@ -54,7 +54,7 @@ from respkv.storage.errors import Damaged, Locked, StorageError
 from respkv.system import platform, signals
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.system.threads import Syncer, Worker
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -87,8 +87,8 @@ class Node:
         config: Config,
         joined: ClusterMap | None = None,
         *,
-        clock: Clock = SYSTEM_CLOCK,
-        tunables: Tunables = DEFAULT_TUNABLES,
+        clock: Clock,
+        tunables: Tunables,
     ) -> None:
         self.restarts = False
         manifest.refuse_newer_formats(config.dir)

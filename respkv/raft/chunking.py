@@ -22,7 +22,6 @@ from struct import Struct
 
 from respkv.raft.log import Entry, ShardLog
 
-PIECE_BYTES = 1 << 20
 # Limits on bytes, as multiples of the size of a full chunk:
 UNCOMMITTED_CHUNKS = 16  # uncommitted in the leader's log
 APPEND_CHUNKS = 4  # appended per call of `ChunkedAppend.advance`
@@ -57,7 +56,7 @@ def _cut(parts: Iterable[bytes | memoryview], chunk_bytes: int) -> Iterator[memo
 class ChunkedAppend:
     """Appends a large command to the leader's log, a few chunks at a time."""
 
-    def __init__(self, body: Body, head: bytes, chunk_bytes: int = PIECE_BYTES) -> None:
+    def __init__(self, body: Body, head: bytes, chunk_bytes: int) -> None:
         self._slices = _cut(body, chunk_bytes)
         self._chunk_bytes = chunk_bytes
         self._head = head

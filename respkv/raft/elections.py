@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from respkv.raft.clock import NEVER
 from respkv.raft.messages import (
     EXTEND_TIMEOUT,
     PREVOTE,
@@ -36,6 +35,7 @@ from respkv.raft.messages import (
     Voted,
 )
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from respkv.raft.timing import NEVER
 
 
 class Elections:

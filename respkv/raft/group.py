@@ -35,7 +35,6 @@ from typing import Any
 
 from respkv.raft.apply import Apply, ApplyChunked, ApplyLoop
 from respkv.raft.chunking import Body, ChunkedAppend
-from respkv.raft.clock import DEFAULT_TIMING, GLOBAL_CLOCK, NEVER, Clock, Timing
 from respkv.raft.configuration import Configuration, ConfigurationHistory, Indexed
 from respkv.raft.elections import Elections, Transfer
 from respkv.raft.follower import Follower, LogDivergence
@@ -58,10 +57,11 @@ from respkv.raft.messages import (
 )
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator
-from respkv.system.clock import Clock as NodeClock
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.raft.timing import DEFAULT_TIMING, NEVER, Timing
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
-__all__ = ["Clock", "Group", "LogDivergence", "Timing"]
+__all__ = ["Group", "LogDivergence", "Timing"]
 
 
 def _from_core(name: str) -> Any:
@@ -128,8 +128,8 @@ class Group:
         wake: Callable[[], None],
         role_changed: Callable[[], None] = lambda: None,
         members_changed: Callable[[], None] = lambda: None,
-        clock: NodeClock = GLOBAL_CLOCK,
-        tunables: Tunables = DEFAULT_TUNABLES,
+        clock: Clock,
+        tunables: Tunables,
         timing: Timing = DEFAULT_TIMING,
         eager: bool = True,
         lease: bool = True,

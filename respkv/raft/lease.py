@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from respkv.raft.clock import DRIFT, NEVER
+from respkv.raft.timing import DRIFT, NEVER
 from respkv.system.clock import Clock
 
 

@@ -20,8 +20,8 @@ from pysyncobj.journal import Journal as PySyncObjJournal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from respkv.raft.clock import NEVER, Timing
 from respkv.raft.log import ShardLog, VoterStatus
+from respkv.raft.timing import NEVER, Timing
 from respkv.system.clock import Clock
 
 RELEASE = "0.3.17"

@@ -22,10 +22,10 @@ from collections.abc import Callable, Iterable
 from pysyncobj.node import Node
 
 from respkv.raft.catch_up import CatchUp
-from respkv.raft.clock import NEVER
 from respkv.raft.log import Entry, ShardLog
 from respkv.raft.messages import APPEND, Append, Message
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from respkv.raft.timing import NEVER
 from respkv.tunables import Tunables
 
 # When entries follow each other faster than this, the next message or tick announces the commit index.

@@ -282,7 +282,7 @@ class Server:
         self.shares = TimeSlices(wake)
         self.handlers = Handlers(self.timekeeper)
         self.cross_shard_route = CrossShardRoute(
-            self.router, self.cross_shard, self.gate, self._is_version_2, self.clock, self._tunables
+            self.router, self.cross_shard, self.gate, self._is_version_2, self.clock
         )
         general = GeneralRoute(
             cross_shard=self.cross_shard_route,

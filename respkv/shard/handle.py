@@ -67,8 +67,8 @@ from respkv.shard.protocol.messages import (
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
-from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 EXPIRED_MIN = 256  # the initial number of keys per active expiry operation
 EXPIRED_MAX = 4096  # the number doubles up to this while a backlog remains
@@ -103,8 +103,7 @@ class ShardHandle:
     """Routes a node's reads and writes for one shard, and delivers their replies.
 
     A handle lives as long as the process. `attach` and `detach` add and remove the local replica while commands are in
-    flight. `wake` schedules a call of `pump`. `group` and `machine`, a replica's Raft group and state machine, are
-    attached at once if given.
+    flight. `wake` schedules a call of `pump`.
 
     Attributes:
         group, machine, leader_role: None while there is no replica.
@@ -117,19 +116,12 @@ class ShardHandle:
         self,
         shard: Shard,
         node: str,
-        group: Group | None = None,
-        machine: Machine | None = None,
         *,
         send: Send,
         wake: Callable[[], None],
-        now: Callable[[], float] | None = None,
-        clock: Clock = SYSTEM_CLOCK,
-        tunables: Tunables = DEFAULT_TUNABLES,
-        offload: Offload = run_inline,
-        fatal: Callable[[BaseException], None] = _raise,
-        pace: BatchPacer | None = None,
+        clock: Clock,
+        tunables: Tunables,
     ) -> None:
-        clock = clock if now is None else Clock(now, clock.unix_s)
         self._now = clock.now
         self.shard = shard.id
         self.clock = clock
@@ -165,7 +157,6 @@ class ShardHandle:
             send=send,
             query_locally=lambda query: self._outcome_server.report(node, query, self.group),
             clock=clock,
-            tunables=tunables,
         )
         self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send)
         responder = Responder(leadership, hooks, send, tunables)
@@ -189,8 +180,6 @@ class ShardHandle:
         self._expired_max = EXPIRED_MIN
         self.expiring = False
         self.expires_actively = True
-        if group is not None and machine is not None:
-            self.attach(group, machine, wake=wake, offload=offload, fatal=fatal, pace=pace)
 
     # -- the local replica
 

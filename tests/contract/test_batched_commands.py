@@ -10,7 +10,8 @@ import pytest
 import respkv.commands
 from respkv.commands.core.table import COMMANDS
 from respkv.server.dispatch.batched import keyed_commands
-from tests.support.running import Wire, respkv
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 CONVERSATION = (
     """

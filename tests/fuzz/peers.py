@@ -54,8 +54,9 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
 from respkv.storage.record import encode as encode_record
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.fuzz.source import any_value, cut, mutate, mutate_value, some_bytes
-from tests.support.clock import ManualTime
+from tests.support.clock import ManualTime, stopped_clock
 from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import lone_replica, small_config
 from tests.support.one_leader import old_entry
@@ -109,6 +110,8 @@ def links() -> Peers:
             connected=lambda peer: None,
             disconnected=lambda peer: None,
             dirty=lambda: None,
+            clock=stopped_clock(),
+            tunables=DEFAULT_TUNABLES,
         )
 
     made = asyncio.run(make())

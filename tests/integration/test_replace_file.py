@@ -12,7 +12,8 @@ import pytest
 from respkv.fileio.disk import make_directory, replace_file
 from tests.sim.disk import ProcessDied, SimDisk
 from tests.support.fault_disk import FaultDisk
-from tests.support.running import Wire, respkv
+from tests.support.running import respkv
+from tests.support.wire import Wire
 
 OLD, NEW = b"old" * 3000, b"new" * 4000
 

@@ -8,6 +8,7 @@ from respkv.cluster.topology import Shard
 from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import Caller
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
 
 
@@ -51,7 +52,12 @@ class NonReplica:
         self.links = {"a", "b", "c"}
         self.woken = 0
         self.handle = ShardHandle(
-            Shard(0, (), ("a", "b", "c")), "x", send=self._send, wake=self._wake, clock=self.time.clock
+            Shard(0, (), ("a", "b", "c")),
+            "x",
+            send=self._send,
+            wake=self._wake,
+            clock=self.time.clock,
+            tunables=DEFAULT_TUNABLES,
         )
 
     def _send(self, peer: str, message: Any) -> bool:

@@ -23,7 +23,6 @@ from tests.support.cluster import (
     wait_until,
     with_defaults,
 )
-from tests.support.wire import Wire  # noqa: F401 - some tests still import it from here
 
 TEST_OPTIONS = {"cluster-timeout-ms": "20000", "journal-segment-bytes": "4mb"}
 # Tunables for the timeouts after which a node continues without a slow peer or shard, which changes a reply.

@@ -21,6 +21,7 @@ from tests.docs.commands import NOTES, every_spec, groups, synopsis
 from tests.docs.files import GENERATED, expected
 from tests.docs.options import SECTIONS
 from tests.docs.text import DOCS, ROOT
+from tests.support.markdown import anchors
 
 PAGES = sorted(DOCS.rglob("*.md"))
 MANUAL = [*sorted(ROOT.glob("*.md")), *PAGES]
@@ -84,13 +85,6 @@ def test_every_subcommand_and_argument_has_a_description() -> None:
 def test_every_variable_that_the_tools_name_is_in_the_reference() -> None:
     sources = (path.read_text() for path in (ROOT / "respkv").rglob("*.py"))
     assert {name for text in sources for name in re.findall(r"RESPKVCLI_\w*[A-Z]\b", text)} <= variables().keys()
-
-
-def anchors(page: Path) -> set[str]:
-    """Returns the anchors that GitHub generates for a page's headings."""
-    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)  # a comment is not a heading
-    headings = re.findall(r"^#+ (.*)$", prose, re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def links(page: Path) -> Iterator[tuple[Path, str]]:

@@ -49,8 +49,8 @@ from respkv.shard.protocol.runs import TENTATIVE, command_of, sent_by
 from respkv.shard.protocol.transaction import Watched, exec_args
 from respkv.shard.state.scripts import runs_scripts
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
+RETRY_S: Final = 0.05  # the pause before a transaction is resubmitted because one of its shards is unavailable
 RECHECK_S: Final = 0.001
 _INSPECTING: Final = frozenset(
     ("info", "debug", "memory|stats", "cluster|countkeysinslot", "cluster|getkeysinslot", "cluster|slot-stats")
@@ -77,12 +77,10 @@ class CrossShardRoute:
         gate: Gate,
         is_upgraded: Callable[[], bool],
         clock: Clock,
-        tunables: Tunables,
     ) -> None:
         self.router = router
         self.gate = gate
         self.now = clock.now
-        self.retry_s = tunables.cross_shard_retry_s
         self.stats = service.stats
         self._service = service
         self.is_upgraded = is_upgraded
@@ -338,7 +336,7 @@ class _Submission:
             (route.spanning_scripts.note_local if is_local else route.spanning_scripts.note_spanning)(self._scripts)
 
     def _retry_later(self, reason: str) -> None:
-        if self._route.now() + self._route.retry_s >= self._deadline:
+        if self._route.now() + RETRY_S >= self._deadline:
             self._done(errors.cluster_down(reason))
         else:
-            asyncio.get_running_loop().call_later(self._route.retry_s, self._send)
+            asyncio.get_running_loop().call_later(RETRY_S, self._send)

@@ -30,8 +30,8 @@ from respkv import errors
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard
 from respkv.config import Config
-from respkv.raft.clock import NEVER
 from respkv.raft.rejoin import is_voting
+from respkv.raft.timing import NEVER
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from respkv.raft.clock import NEVER
+from respkv.raft.timing import NEVER
 from respkv.system.clock import Clock
 
 BUSY_COMMANDS_PER_S = 100

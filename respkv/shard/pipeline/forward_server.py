@@ -38,7 +38,7 @@ from respkv.shard.protocol.runs import Ops, count_commands, count_ops
 from respkv.shard.protocol.validation import check_commands, checked_runs
 from respkv.shard.state.local import LocalState
 from respkv.storage.errors import Damaged
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import Tunables
 
 REPLY_BYTES_MAX = 4 << 20  # a response takes no further reads once its replies exceed this size
 
@@ -49,7 +49,7 @@ class Responder(NamedTuple):
     leadership: LeaderHint
     hooks: ServerHooks
     send: Send
-    tunables: Tunables = DEFAULT_TUNABLES
+    tunables: Tunables
 
 
 class Forwarded(Caller):

@@ -29,13 +29,14 @@ from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.messages import APPLIED, NOT_APPLIED, Outcome, OutcomeQuery, OutcomeReport, Send
 from respkv.shard.protocol.validation import checked_replies
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 POSITION_REFRESH_S: Final = 0.5
 POSITION_EXPIRY_S: Final = 1.0
 """A batch waits for a new position if the last one is this old, because the log may have been trimmed past it."""
 STALL_CHECK_S: Final = 0.25
 """The replicas are queried if a request is in flight at two consecutive checks, which are this far apart."""
+NO_EVIDENCE_GRACE_S: Final = 1.0
+"""After one replica has reported that it lacks the evidence, the others have this long to supply it."""
 
 
 class Position(NamedTuple):
@@ -72,7 +73,6 @@ class OutcomeClient:
         send: Send,
         query_locally: Callable[[OutcomeQuery], OutcomeReport],
         clock: Clock,
-        tunables: Tunables,
     ) -> None:
         self._node = node
         self._inflight = inflight
@@ -83,7 +83,6 @@ class OutcomeClient:
         self._send = send
         self._query_locally = query_locally
         self._now = clock.now
-        self._grace_s = tunables.no_evidence_grace_s
         self._position: Position | None = None
         self._term = -1  # of the last position, even if that was discarded
         self._probe: _Probe | None = None
@@ -227,7 +226,7 @@ class OutcomeClient:
             elif status == NOT_APPLIED:
                 self._blocked.resume(number, report.applied)
             else:
-                self._blocked.limit_search(number, self._now() + self._grace_s)
+                self._blocked.limit_search(number, self._now() + NO_EVIDENCE_GRACE_S)
 
     def _on_possibly_applied(self, request: int, replies: list[Any] | None, transferred_term: int) -> None:
         """Completes a batch with `replies`, which is None if they or the whole entry are missing from the log."""
@@ -243,7 +242,7 @@ class OutcomeClient:
 
     def _give_up_soon(self, batch: ClientBatch) -> None:
         """Shortens the deadline of a batch whose outcome is probably lost, because later batches wait for it."""
-        batch.deadline = min(batch.deadline, self._now() + self._grace_s)
+        batch.deadline = min(batch.deadline, self._now() + NO_EVIDENCE_GRACE_S)
 
     def _retry(self, not_applied: list[int], report: OutcomeReport) -> None:
         """Retries the batches numbered `not_applied`, except those that precede a batch with an undecided outcome."""

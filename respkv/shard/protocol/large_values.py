@@ -24,7 +24,6 @@ from respkv.system.threads import Done, Job, Wait
 Slices = Generator[Callable[[], None], None, None]
 Offload = Callable[[Job, Done], Wait]
 
-LARGE_BYTES = 1 << 20
 LARGE_READ_TIMES = 4  # a GET of a value of at least this multiple of `large_value_bytes` is answered in pieces
 
 

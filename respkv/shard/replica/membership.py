@@ -18,7 +18,6 @@ import msgspec
 import structlog
 
 from respkv.fileio.disk import is_out_of_space
-from respkv.raft.clock import NEVER
 from respkv.raft.configuration import Configuration, Indexed
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
@@ -26,6 +25,7 @@ from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.messages import DISMISSAL, INVITATION, Dismissal, Invitation, Message
 from respkv.raft.reconfiguration import Member, Situation, Step, TransferTo, Wait, next_step
 from respkv.raft.rejoin import VoterRecovery
+from respkv.raft.timing import NEVER
 
 log = structlog.get_logger()
 

@@ -37,8 +37,8 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
-from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -59,8 +59,8 @@ def open_journal(
     shards: Sequence[Shard],
     disk: Disk,
     *,
-    clock: Clock = SYSTEM_CLOCK,
-    tunables: Tunables = DEFAULT_TUNABLES,
+    clock: Clock,
+    tunables: Tunables,
     has_changed: bool = False,
 ) -> Journal:
     """Opens the node's journal. If it is corrupt or missing, returns an empty one whose replicas are strangers.

@@ -20,7 +20,6 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import SystemRecord
-from respkv.raft.clock import Timing
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
@@ -39,6 +38,7 @@ from respkv.raft.messages import (
 )
 from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.snapshot import SnapshotReceiver
+from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.leader_hint import LeaderChangeLog
@@ -57,7 +57,7 @@ from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged, EngineUnavailable
 from respkv.system.clock import Clock
 from respkv.system.threads import SLICE_PAUSE_S, Worker
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -90,7 +90,7 @@ class Replica:
         fatal: Callable[[BaseException], None],
         disk: Disk,
         clock: Clock,
-        tunables: Tunables = DEFAULT_TUNABLES,
+        tunables: Tunables,
         identity: Identity | None = None,
         pace: BatchPacer | None = None,
         unix_ms: Callable[[], int] | None = None,

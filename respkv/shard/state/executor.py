@@ -61,7 +61,6 @@ from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
-SLOW_RUN_S: Final = 0.05  # unused; remove it once no test patches it
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
 

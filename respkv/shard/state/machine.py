@@ -22,7 +22,6 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
-from respkv.raft.clock import GLOBAL_CLOCK
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, check_size, size_of
 from respkv.scripting import Ended
@@ -41,7 +40,7 @@ from respkv.storage.batch import CLEAR_FIELD, Columns
 from respkv.storage.engine import Engine, LargeValueReader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import LargeRecord
-from respkv.system.clock import Clock
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 
 _NEVER: Final = float("inf")
 _ONLY_INTENT: Final = [INTENT_KEY]
@@ -65,7 +64,7 @@ class Machine:
         self,
         engine: Engine,
         unix_ms: Callable[[], int] | None = None,
-        clock: Clock = GLOBAL_CLOCK,
+        clock: Clock = SYSTEM_CLOCK,
         settings: MachineSettings | None = None,
         lookups: LookupCounts | None = None,
         db: Db | None = None,

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.db import Db
-from respkv.raft.clock import GLOBAL_CLOCK
 from respkv.shard.protocol.transaction import Watched
 from respkv.system.clock import Clock
 
@@ -32,7 +31,7 @@ class Watches:
     first.
     """
 
-    def __init__(self, clock: Clock = GLOBAL_CLOCK) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._now = clock.now
         # A plain dict would find its first key more slowly with every key that is removed from the front.
         self.watch_versions: dict[bytes, tuple[int, float]] = OrderedDict()

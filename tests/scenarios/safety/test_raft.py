@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from respkv.raft.clock import NEVER
 from respkv.raft.messages import ACK, APPEND, PREVOTE, VOTED
+from respkv.raft.timing import NEVER
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.network import kind, raft

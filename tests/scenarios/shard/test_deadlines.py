@@ -100,7 +100,7 @@ def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(sim, command, 
     leader, requests = handle_of(sim, "a"), hold(sim, FORWARD, READ)
     client = send(sim, "b", command)
     _, _, request = sim.run_until(lambda: requests.messages)[0]
-    responder = Responder(leader.leadership, leader.hooks, sim["a"].core.peers.send)
+    responder = Responder(leader.leadership, leader.hooks, sim["a"].core.peers.send, leader.tunables)
     busy = Forwarded(responder, "b", ForwardResponse, request[2], 1)
     for _ in range(10):
         sim.run(1.3)  # a busy node reports late

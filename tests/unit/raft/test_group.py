@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from respkv.raft.apply import APPLY_BYTES
-from respkv.raft.clock import Timing
 from respkv.raft.follower import LogDivergence
 from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, VOTE, VOTED, Ack, Append, Vote, Voted
+from respkv.raft.timing import Timing
 from tests.unit.raft.world import World, append, applied, last_ack
 
 MIN = Timing().election_min

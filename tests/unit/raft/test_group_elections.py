@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from respkv.raft.clock import Timing
 from respkv.raft.messages import (
     ACK,
     APPEND,
@@ -22,6 +21,7 @@ from respkv.raft.messages import (
     TimeoutNow,
     Vote,
 )
+from respkv.raft.timing import Timing
 from tests.unit.raft.world import World, applied
 
 MIN = Timing().election_min

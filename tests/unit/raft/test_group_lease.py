@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from respkv.raft.clock import DRIFT, Timing
 from respkv.raft.messages import ACK, APPEND, Ack
+from respkv.raft.timing import DRIFT, Timing
 from tests.unit.raft.world import World
 
 MIN = Timing().election_min

@@ -18,6 +18,8 @@ from respkv.raft.journal_reader import ForeignJournal, read_logs
 from respkv.raft.log import Tombstone, VoterStatus
 from respkv.raft.segment import list_segments
 from respkv.shard.replica.repair import open_journal
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
 from tests.unit.raft.journals import fill, opened, states, sync
 
@@ -140,7 +142,7 @@ def test_check_accepts_a_crash_while_replicas_are_created_and_deleted(tmp_path: 
 def config(tmp_path: Path) -> Config:
     """Returns the configuration of a node that has a journal with shard 0, an incarnation and a stored map."""
     config = load(environ={}, flags={"dir": str(tmp_path), "journal-segment-bytes": "1mb"})
-    open_journal(config, [MEMBER], FaultDisk()).close()
+    open_journal(config, [MEMBER], FaultDisk(), clock=stopped_clock(), tunables=DEFAULT_TUNABLES).close()
     map_store.write(tmp_path, map_store.StoredMap(map=ClusterMap.initial(Topology.from_config(config))), FaultDisk())
     Identity(tmp_path / "journal")
     return config
@@ -152,7 +154,9 @@ def test_a_lost_journal_holds_no_replica_and_gets_a_new_incarnation_after_a_chan
     incarnation = Identity(directory).incarnation
     for _, segment in list_segments(directory):
         segment.unlink() if loss == "missing" else segment.write_bytes(bytes(100))
-    journal = open_journal(config, [MEMBER], FaultDisk(), has_changed=True)
+    journal = open_journal(
+        config, [MEMBER], FaultDisk(), clock=stopped_clock(), tunables=DEFAULT_TUNABLES, has_changed=True
+    )
     assert not journal.logs
     journal.close()
     assert Identity(directory).incarnation != incarnation
@@ -160,6 +164,13 @@ def test_a_lost_journal_holds_no_replica_and_gets_a_new_incarnation_after_a_chan
 
 
 def test_the_journal_and_not_the_topology_decides_after_a_change(config: Config) -> None:
-    journal = open_journal(config, [Shard(1, (), MEMBER.replicas)], FaultDisk(), has_changed=True)
+    journal = open_journal(
+        config,
+        [Shard(1, (), MEMBER.replicas)],
+        FaultDisk(),
+        clock=stopped_clock(),
+        tunables=DEFAULT_TUNABLES,
+        has_changed=True,
+    )
     assert list(journal.logs) == [0]
     journal.close()

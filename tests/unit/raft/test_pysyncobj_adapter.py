@@ -10,9 +10,9 @@ from pysyncobj.transport import Transport
 
 import respkv
 from respkv.raft import pysyncobj_adapter
-from respkv.raft.clock import NEVER, Timing
 from respkv.raft.log import ShardLog
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from respkv.raft.timing import NEVER, Timing
 from respkv.system.clock import Clock
 from tests.support.clock import ManualTime, stopped_clock
 

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from respkv.raft import group as raft_group
-from respkv.raft.clock import Timing
 from respkv.raft.configuration import UNKNOWN
 from respkv.raft.elections import Elections
 from respkv.raft.follower import Follower
@@ -24,6 +23,7 @@ from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, VOTE, VOTED, Ack, Vote, Voted
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator
+from respkv.raft.timing import Timing
 from tests.unit.raft.world import World, append, applied
 
 MIN = Timing().election_min

@@ -26,12 +26,12 @@ import pytest
 
 from respkv.cluster.codec import decode, encode
 from respkv.raft.chunking import PIECE
-from respkv.raft.clock import Timing
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import ACK, APPEND, SNAPSHOT_ACK, Append
+from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables

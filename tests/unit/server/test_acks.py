@@ -29,7 +29,12 @@ class Requester:
         self.asked: list[str] = []
         self.links = {"a", "b", "c"}
         handle = ShardHandle(
-            Shard(0, (), ("a", "b", "c")), "x", send=self._send, wake=lambda: None, clock=stopped_clock()
+            Shard(0, (), ("a", "b", "c")),
+            "x",
+            send=self._send,
+            wake=lambda: None,
+            clock=stopped_clock(),
+            tunables=DEFAULT_TUNABLES,
         )
         self.acks = Acks("x", [handle], self._send, DEFAULT_TUNABLES)
 

@@ -1,0 +1,205 @@
+"""The internal timeouts and size limits that tests change. Operators use the options in `respkv.config` instead.
+
+A node receives one `Tunables` and passes it to its components. A limit that no test changes stays a constant in the
+module that uses it.
+"""
+
+from __future__ import annotations
+
+import os
+from mmap import PAGESIZE
+from typing import Final
+
+import msgspec
+
+VARIABLE: Final = "RESPKVTEST_TUNABLES"
+
+
+class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The defaults are the shipped values."""
+
+    # --- storage
+
+    large_string_bytes: int = 1024
+    """A string of at least this length is large: a partial update is written as a delta, not as a new base."""
+    string_deltas_max: int = 64
+    """Once a string has this many deltas, its next partial update joins them into one or rewrites the string."""
+    delta_cost_bytes: int = 512
+    """The cost of reading one record, expressed as the number of bytes that take as long to write."""
+    delta_pieces_max: int = 4096
+    """A string with more changed ranges than this is rewritten in full."""
+    batch_rewritten_bytes_max: int = 1 << 30
+    """The maximum bytes of patched strings that one batch rewrites in full, because the batch must fit in one file."""
+    value_chunk_bytes: int = 1 << 20
+    """A large value is written, and read from a Bitcask, in chunks of at most this size."""
+    append_slice_bytes: int = 8 << 20
+    """The bytes that one job of `Engine.append_in_slices` writes."""
+    maintenance_slice_records: int = 500
+    """The number of records that one slice of Bitcask's maintenance handles."""
+    merge_keys_per_record: int = 8
+    """The number of keydir entries that can be scanned in the time that it takes to read and skip one dead record."""
+    data_file_numbers_max: int = 1 << 20
+    """The number of file numbers that a Bitcask allocates before it reuses them. A location has no room for more."""
+
+    # --- the keyspace
+
+    page_items_max: int = 512
+    page_bytes_max: int = 16 << 10
+    """A page of a collection above either limit is split, unless it has only one item."""
+    root_page_bytes_max: int = 32 << 10
+    """The trees of a collection get another level when its root page exceeds this size."""
+    entry_written_bytes_max: int = 1 << 30
+    """The approximate limit for the writes of one entry, which has to fit into one data file."""
+    large_string_cache_bytes: int = 128 << 20
+    """The memory for the large strings that commands such as SETBIT access in parts."""
+    slow_load_bytes: int = 64 << 20
+    """Loading a string of this size may block the event loop for longer than the election timeout."""
+    slot_scan_step_keys: int = 2048
+    """The number of keys after which `SlotSet.scan` yields."""
+    expiry_step_fields: int = 30_000
+    """The number of hash fields that active expiry examines in one step, which takes about 10 ms."""
+    pending_scanned_max: int = 128
+    """A query may scan this many pending entries of a stream before it builds an in-memory index of them. Small groups
+    therefore need no index."""
+    orphan_scan_collections_max: int = 100_000
+    """The number of removed collections whose pages one scan on disk looks for."""
+
+    # --- replies
+
+    reply_bytes_max: int = 513 << 20
+    """The maximum size of a reply: the maximum string size, 512 MiB, plus room for the key and field names around it.
+    It can be lowered as far as `reply_limit.LARGE_REPLY_BYTES`, but not raised."""
+    reply_part_bytes_max: int = 16 << 20
+    """A shard sends its part of a cross-shard reply unannounced if it has at most this size."""
+
+    # --- Raft and the journal
+    log_chunk_bytes: int = 1 << 20
+    """A larger command is split into Raft entries of at most this size (`respkv.raft.chunking`)."""
+    replication_window_bytes: int = 8 << 20
+    """The limit on entries in flight to one follower."""
+    replication_message_bytes: int = 1 << 20
+    """The size at which a message to a follower takes no further entry."""
+    journal_page_bytes: int = PAGESIZE
+    """Each write to the journal is padded with zeros to the end of a page of this size."""
+    journal_idle_segment_bytes: int = 4 << 20
+    """The size of an idle journal's only segment."""
+    first_election_s: float | None = None
+    """If set, a new shard's preferred leader campaigns at once and at this interval, not after an election timeout."""
+
+    # --- shards
+    large_value_bytes: int = 1 << 20
+    """A value of this size is never copied as a whole (`respkv.shard.protocol.large_values`)."""
+    entry_replies_bytes_max: int = 64 << 10
+    """Larger replies to a forwarded request are left out of its log entry."""
+    slow_run_s: float = 0.05
+    """After this long, a run leaves its remaining commands to the next entry if possible. Raft heartbeats are then sent
+    before those commands execute."""
+    slow_response_bytes: int = 32 << 20
+    """Encoding a response of this size to a forwarded request blocks the event loop noticeably."""
+
+    data_sync_every_s: float = 10.0
+    data_sync_every_bytes: int = 8 << 20
+    """Kept small so that each sync is short: clients wait for journal syncs, which go to the same disk."""
+    members_connected_s: float = 10.0
+    """An entry counts as stored by all members once they have all stayed connected for this long after it was
+    replicated. A follower does not know the other members' match indexes, so it can only estimate this. The delay also
+    allows for members that do not sync every write and may lose recent entries."""
+    snapshot_verified_for_s: float = 5.0
+    """How long after their verification the data files may be sent as a snapshot."""
+    snapshot_catch_up_s: float = 30.0
+    """How long after a snapshot transfer the log keeps the entries that the follower lacks."""
+
+    placement_busy_per_s: float = 500
+    """Below this command rate, leadership does not follow clients."""
+    placement_sample_every_s: float = 1.0
+    placement_quiet_s: float = 5.0
+    """Leadership returns to the preferred replica after this long below `placement_busy_per_s`."""
+    placement_backoff_s: float = 10.0
+    """Leadership does not move to a node for this long after a transfer to or from it."""
+    placement_tenure_min_s: float = 3.0
+    """A leader keeps its role for at least this long."""
+
+    cross_shard_settle_overdue_s: float = 2.0
+    """A shard that has been prepared for this long is stalled, or its round is very large."""
+    cross_shard_copy_bytes_max: int = 64 << 20
+    """The limit on the values that one command may copy from other shards."""
+
+    migration_part_rows: int = 512
+    migration_large_key_bytes: int = 1 << 20
+    """A larger key gets a part of its own or, if it is a string, one part per chunk."""
+    migration_slow_part_bytes: int = 16 << 20
+    """Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
+    migration_probed_pages_max: int = 1024
+    """Page numbers up to this one are looked up one by one. Collections with higher ones need a scan of all pages."""
+    migration_delete_keys: int = 512
+    """A request that drops or purges keys deletes about this many."""
+
+    # --- the server and the node
+    wait_for_members_s: float = 2.5
+    """How long a single node without data waits to be dialed (`respkv.node.standalone`): two redials of a member."""
+    no_majority_log_after_s: float = 15.0
+    """The time without a majority before `no_majority` is first logged. It is longer than an ordinary restart."""
+    journal_idle_after_s: float = 15.0
+    journal_idle_bytes: int = 256 << 10
+    """A journal is idle if at most this was written in `journal_idle_after_s`, so occasional writes do not count."""
+    reply_memory_bytes: int = 1 << 30
+    """The limit on the undelivered replies of all clients together, unless `maxmemory-clients` is higher."""
+    peer_response_timeout_s: float = 0.5
+    """After this time, PUBLISH and PUBSUB omit the subscribers of a peer that has not responded."""
+    tracking_ready_timeout_s: float = 0.5
+    """After this time, CLIENT TRACKING replies without having heard from every leader. A full invalidation follows."""
+    tracking_silence_s: float = 1.5
+    """Tracking clients get a full invalidation when a shard's leader has sent nothing for this long."""
+    acks_timeout_s: float = 0.5
+    """After this time, WAIT counts no followers for a leader that has not responded, and asks again."""
+    handover_first_limit_s: float = 0.25
+    """How long the gates may stay closed before a handover starts. Each retry doubles it, up to the cluster timeout."""
+
+    # --- peer links
+    link_lookup_s: float = 2.0
+    """The time for the lookup of a host name that has never resolved. The peer may have another address to try."""
+    link_handshake_s: float = 5.0
+    """The time for each of the TCP, TLS and authentication handshakes."""
+    link_ping_interval_s: float = 1.0
+    link_dead_after_s: float = 4.0
+    """A link is closed if the peer sends or reads nothing for this long."""
+    link_leave_s: float = 0.5
+    """How long a node that shuts down waits for its peers' remaining messages."""
+    dial_head_start_s: float = 0.25
+    """How long the node with the higher id waits for the other to dial."""
+    dial_first_version_head_start_s: float = 2.0
+    """The same at cluster version 1."""
+    peer_port_retry_s: float = 5.0
+    """The time between attempts to open the peer listener of a running node."""
+
+    # --- the cluster
+    clock_jump_accepted_after_s: float = 30.0
+    """How long a jump of the wall clock must persist before the time of day follows it."""
+    migration_slots_max: int = 1024
+    """The slots that the planners put into one migration. A cluster map with more than the default is invalid."""
+
+    # --- the command line, `respkv.Server` and the pytest fixtures
+    change_query_timeout_s: float = 5.0
+    """The time to wait for the status or the plan of a membership change."""
+    change_blocked_s: float = 15.0
+    """How long to wait for a blocked change; longer than an election or a node's restart."""
+    supervisor_stop_s: float = 10.0
+    """`respkv cluster` kills the nodes that have not stopped by then."""
+    import_batch_commands: int = 1000
+    import_retry_s: float = 1.0
+    """The pause before a retry. It is long enough for the commands that a failed node forwarded to finish."""
+    import_atomic_string_bytes_max: int = 32 << 20
+    """A larger string is imported with a plain SET, which is chunked. A SET with options would block its shard."""
+    embedded_start_timeout_s: float = 600.0
+    """It is long because opening a large directory takes minutes."""
+    embedded_stop_timeout_s: float = 30.0
+    fixture_cleanup_timeout_s: float = 30.0
+    """`respkv_client` restarts a server that takes longer to reset."""
+
+    @classmethod
+    def from_environment(cls) -> Tunables:
+        """Returns the tunables of this process. A test that starts it may set `VARIABLE` to a JSON object."""
+        return msgspec.json.decode(os.environ.get(VARIABLE) or "{}", type=cls)
+
+
+DEFAULT_TUNABLES: Final = Tunables()
