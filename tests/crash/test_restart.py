@@ -23,6 +23,7 @@ from tests.support.cluster import (
     running_cluster,
     wait_until,
 )
+from tests.support.wire import Wire
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +58,25 @@ def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(c
     missing.start()
     cluster.wait_ready()
     cluster.assert_replicas_equal()
+
+
+def test_a_node_with_a_corrupt_journal_is_repaired_while_the_others_serve(cluster: TestCluster) -> None:
+    victim, *others = cluster.nodes
+    with writing(others) as writers, Wire(others[0].port) as subscriber:
+        subscriber("SUBSCRIBE news")
+        assert victim.stop() == 0
+        assert others[1].call("PUBLISH", "news", "a peer has left") == 1
+        assert subscriber.reply()[2] == b"a peer has left"
+        oldest = min((victim.directory / "journal").glob("*.journal"))
+        content = bytearray(oldest.read_bytes())
+        content[90] ^= 4  # in the last frame, it would count as a torn write
+        oldest.write_bytes(content)
+        logged = len(victim.log())
+        victim.start()
+        wait_until(lambda: victim.log()[logged:].count("replica_repaired") == 3, "the node is repaired")
+        wait_for_progress(writers)
+    assert "replica_damaged" in victim.log()[logged:]
+    check(cluster, writers)
 
 
 def test_a_second_process_on_the_same_directory_is_refused(cluster: TestCluster) -> None:

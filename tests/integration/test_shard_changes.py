@@ -25,6 +25,9 @@ def test_a_full_target_ends_the_command_and_cancel_removes_the_new_shard(tmp_pat
         node.call("SET", "key", "value")
         node.call("CLUSTER", "CHANGE", "ADD-SHARD", "1")
         wait_until(lambda: "migration_started" in node.log(), "a migration has begun")
+        cluster.stop()  # a graceful shutdown abandons the copy
+        cluster.start()
+        wait_until(lambda: node.log().count("migration_started") == 2, "the copy has begun again")
         assert write_backup(Address(node.host, node.port), io.BytesIO(), Mock(), Mock()) == 1
         node.call("CONFIG", "SET", "maxmemory", "1")
         added = node.operate("shard", "add", "--yes", tunables=Tunables(change_blocked_s=0))

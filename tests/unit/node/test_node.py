@@ -12,14 +12,19 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 from structlog.testing import capture_logs
 
+from respkv.config import load
 from respkv.node.core import NodeCore
+from respkv.node.heap import free_closed_engines
 from respkv.node.node import Node, _log_cannot_start
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt
 from respkv.storage.errors import Damaged, Locked
+from respkv.system.clock import SYSTEM_CLOCK
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock
+from tests.support.cluster import free_ports
 
 
 def test_a_stopping_node_transfers_leadership_that_returns_to_it() -> None:
@@ -106,3 +111,16 @@ def test_a_storage_error_at_startup_is_logged_with_a_remedy(error: Exception, re
         _log_cannot_start(error)
     assert logs[0]["error"].startswith(str(error))
     assert remedy in logs[0]["error"]
+
+
+def test_a_started_node_frees_the_engines_that_it_closes(tmp_path: Path) -> None:
+    async def running_coroutines() -> set[str]:
+        flags = {"dir": str(tmp_path), "port": str(free_ports(1)), "journal-segment-bytes": "1mb"}
+        node = Node(load(environ={}, flags=flags), clock=SYSTEM_CLOCK, tunables=DEFAULT_TUNABLES)
+        await node.start()
+        names = {task.get_coro().__name__ for task in asyncio.all_tasks()}
+        node.stop()
+        await node.run_until_stopped()
+        return names
+
+    assert free_closed_engines.__name__ in asyncio.run(running_coroutines())
