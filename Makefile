@@ -2,9 +2,10 @@
 #
 #   make run        start a three-node cluster in ./data; connect with: redis-cli -p 7001
 #   make lint       run ruff, the format check, mypy and the import contracts
-#   make test       lint, then unit, contract and integration tests; installs nothing outside the checkout
-#   make test-all   `make test`, then property, fuzz, simulation, release, compatibility and crash tests,
-#                   and `make lowest`; as root, installs the tools that they need with apt
+#   make test       lint, then the quick unit, contract, scenario and integration tests; installs nothing outside the checkout
+#   make test-ci    `make test`, then the slow tests, released versions, comparisons with Redis, the seeded simulation,
+#                   RocksDB and real crashes; as root, installs Redis with apt
+#   make test-all   `make test-ci`, then the long campaigns, third-party tools and `make lowest`; as root, installs the tools
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
 #   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
 #   make libraries  run Celery, BullMQ, Sidekiq and other libraries while nodes are killed
@@ -23,7 +24,12 @@ LOCK := tests/requirements.txt
 # A test with real nodes waits about half of the time, so three workers keep two cores busy. Each file runs on one
 # worker, in the order of the arguments: list the directories with slow files first.
 WORKERS ?= 3
-PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=$(DURATIONS)
+DURATIONS ?= 50
+
+# tests/conftest.py marks every test outside CORE as slow.
+CORE := tests/integration tests/scenarios tests/contract tests/unit
+EXTENDED := tests/crash tests/released tests/compat tests/fuzz tests/property tests/models tests/sim
 
 # The tests start thousands of Python processes, which should not each compile what they import.
 unexport PYTHONDONTWRITEBYTECODE
@@ -41,25 +47,29 @@ NEWER := command_docs redis_8 import_export
 ROCKSDB := $(addprefix tests/compat/test_, \
 	differential.py::test_replies_match_redis differential.py::test_replicas_end_in_the_same_state_as_redis \
 	differential.py::test_every_node_of_a_cluster_matches_redis transactions.py hashes_and_sets.py) \
-	tests/property/test_migration.py tests/integration/test_migration.py::test_a_cluster_grows_and_shrinks_under_load
+	tests/property/test_migration.py tests/scenarios/cluster/test_changes_under_load.py::test_a_cluster_grows_and_shrinks_under_load
 
 SEED ?= 0
 SECONDS ?= 60
 ENGINE ?= seeds
 
-.PHONY: run test test-all test-core test-extended test-rocksdb test-redis-8 tools lint libraries lowest
-.PHONY: lock sim bench crash fuzz clean
+.PHONY: run test test-ci test-all test-quick test-slow test-campaigns test-rocksdb test-redis-8 tools lint libraries
+.PHONY: lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
 	$(BIN)/respkv cluster ./data
 
-test: lint test-core
+test: .venv/.stamp-dev
+	@$(MAKE) --no-print-directory -j2 -k -O lint test-quick
 
-# The installations run beside the linters and not beside tests, which their disk writes would stall.
-test-all:
-	@$(MAKE) --no-print-directory -j2 lint tools .venv-lowest/.stamp
-	@.ci/suites test-core test-extended test-rocksdb test-redis-8 lowest
+# The installations run first and not beside tests, which their disk writes would stall.
+test-ci: .venv/.stamp-dev
+	@.ci/redis
+	@.ci/suites test test-slow test-rocksdb
+
+test-all: tools .venv-lowest/.stamp
+	@.ci/suites test test-slow test-rocksdb test-campaigns test-redis-8 lowest
 
 tools:
 	@.ci/redis
@@ -69,11 +79,14 @@ tools:
 	@.ci/haproxy
 	@.ci/deploy $(PYTHON)
 
-test-core: .venv/.stamp-dev
-	$(BIN)/pytest $(PARALLEL) tests/integration tests/contract tests/unit
+test-quick: .venv/.stamp-dev
+	$(BIN)/pytest $(PARALLEL) -m 'not slow and not campaign' $(CORE)
 
-test-extended: .venv/.stamp-dev
-	$(BIN)/pytest $(PARALLEL) tests/crash tests/released tests/fuzz tests/property tests/models tests/compat
+test-slow: .venv/.stamp-dev
+	$(BIN)/pytest $(PARALLEL) -m 'slow and not campaign' $(EXTENDED) $(CORE)
+
+test-campaigns: .venv/.stamp-dev
+	$(BIN)/pytest $(PARALLEL) -m campaign $(EXTENDED) $(CORE)
 
 test-rocksdb: .venv/.stamp-dev
 	RESPKV_TEST_ENGINE=rocksdb $(BIN)/pytest $(PARALLEL) $(ROCKSDB)

@@ -1,4 +1,4 @@
-"""Shared test configuration: Hypothesis profiles, the failure list, and isolation of tests from their environment."""
+"""Shared test configuration: Hypothesis profiles, markers, the failure list, and isolation from the environment."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from functools import partialmethod
+from pathlib import Path
 
 import pytest
 import redis
@@ -20,6 +21,17 @@ from structlog._config import BoundLoggerLazyProxy
 settings.register_profile("default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("thorough", deadline=None, max_examples=2000, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
+
+
+QUICK_SUITES = ("unit", "contract", "scenarios", "integration")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Marks all tests outside `QUICK_SUITES` as slow."""
+    for item in items:
+        if item.path.relative_to(Path(__file__).parent).parts[0] not in QUICK_SUITES:
+            item.add_marker(pytest.mark.slow)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport | pytest.CollectReport) -> None:
