@@ -19,7 +19,7 @@ from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.digest import digest
-from respkv.keyspace.system import BUCKETS, PARTS_BUCKET, RESERVED, part_key
+from respkv.keyspace.system import BUCKETS, PARTS_BUCKET, part_key
 from respkv.resp.encoder import encode
 from respkv.shard.protocol.entry import columns_of, decode_entry, is_entry
 from respkv.shard.protocol.operations import SWEEP_OP
@@ -205,16 +205,6 @@ class Scenario:
             assert set(machine.engine.keys_in(PARTS_BUCKET)) == set(_reachable_pages(machine))
 
 
-def ignore_temporary_name(checker: Any) -> None:
-    """SWAPDB writes a tombstone for its temporary key name, whose slot the shard need not own."""
-    check = checker.applied
-
-    def applied(machine: Machine, columns: Any) -> None:
-        check(machine, columns._replace(keys=[key for key in columns.keys if not key.endswith(RESERVED)]))
-
-    checker.applied = applied
-
-
 def _comparable(line: str, reply: Any) -> Any:
     if isinstance(reply, hiredis.ReplyError):
         return str(reply)
@@ -273,7 +263,6 @@ def test_slots_move_and_return_under_random_commands_and_faults(
         migration_delete_keys=2,
     )
     with sim, leading(tmp_path, tunables=sim.world.scenario.tunables) as reference:
-        ignore_temporary_name(sim.world.slot_ownership)
         scenario = Scenario(sim, reference, rng, TAGS[source])
         scenario.activity(100, faults=False)
         sim.begin(*scenario.moving, target=target)

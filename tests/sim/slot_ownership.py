@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from respkv.keyspace.slots import SlotRecord, slot_of_stored
-from respkv.keyspace.system import BUCKETS, INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
+from respkv.keyspace.system import BUCKETS, INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY
 from respkv.storage.record import CLEAR_FIELD, Columns
 from tests.sim.invariants import Broken
 
@@ -60,11 +60,13 @@ class SlotOwnership:
             self._hand_over(number, gained=before.importing - record.hidden, lost=record.dropping - before.dropping)
             self._world.logged("handover_applied", "debug", {"shard": number})
         is_staging = SLOT_RECORD_KEY in columns.keys and record.epoch == before.epoch
-        for key in columns.keys[columns.fields[:1] == [CLEAR_FIELD] :]:
+        for key in columns.keys[columns.fields.count(CLEAR_FIELD) :]:
             slot = slot_of_stored(key)
             is_staged = is_staging and slot in before.importing
-            is_dropped = slot in before.dropping | record.dropping and not engine.has(key, engine.bucket_of(key))
-            if slot >= 0 and slot not in shard.slots and not is_staged and not is_dropped:
+            is_temporary = key.endswith(RESERVED)  # SWAPDB exchanges two keys through this name
+            may_delete = is_temporary or slot in before.dropping or slot in record.dropping
+            is_deleted = may_delete and not engine.has(key, engine.bucket_of(key))
+            if slot >= 0 and slot not in shard.slots and not is_staged and not is_deleted:
                 raise Broken(f"shard {number} writes {key!r} at {engine.applied}, but does not own its slot {slot}")
 
     def forget_after(self, shard: int, index: int) -> None:
