@@ -27,7 +27,6 @@ from respkv.shard.protocol.runs import Ops, sent_by
 from respkv.shard.replica.checksum import Checksum
 from respkv.shard.state.machine import Machine
 from tests.scenarios.shard.migration.support import SHARDS, MigrationSim
-from tests.scenarios.shard.support import begin_transfer
 from tests.support.engines import compact
 from tests.support.one_leader import Leader, leading
 
@@ -131,7 +130,7 @@ class Scenario:
         if rng.random() < 0.3:
             sim.restart(leader)
         else:
-            begin_transfer(sim, leader, rng.choice("abc".replace(leader, "")), shard)
+            sim.begin_transfer(leader, rng.choice("abc".replace(leader, "")), shard)
         sim.run(rng.uniform(0, 0.15))
         for each in range(SHARDS):
             sim.run_until(lambda each=each: sim.replica(sim.leader(each), each).group.transferring is None)

@@ -1,0 +1,1 @@
+"""Scripted scenarios on the simulated cluster, `tests.sim.cluster.Sim`, which documents the common controls."""

@@ -13,6 +13,7 @@ from respkv.raft.messages import APPEND
 from tests.sim.cluster import Sim
 from tests.sim.invariants import Broken
 from tests.sim.mutations import MUTATIONS, scripted
+from tests.sim.storage import files_of, refusal, replace_directory, start_refused
 
 
 def test_a_write_survives_the_loss_of_the_coordinator_during_a_handover():
@@ -48,7 +49,7 @@ def test_tasks_run_on_the_simulated_loop():
 
 def test_held_messages_arrive_when_they_are_released():
     with Sim() as sim:
-        hold, client = sim.hold("a", "bc", lambda message: message[0] == APPEND), sim.connect("a")
+        hold, client = sim.hold(APPEND, sources="a", targets="bc"), sim.connect("a")
         client.send("SET key value")
         assert not client.socket.wait(0.2)
         hold.release()
@@ -85,6 +86,16 @@ def test_a_joined_node_replaces_a_member():
         sim.run_until(lambda: sim.running == "bcd")
         assert sim.info("d")["peers_connected"] == "2"
         assert sim.call("d", "GET key") == b"value"
+
+
+def test_a_wrong_directory_fails_the_scenario_unless_it_is_expected():
+    with Sim(nodes=2) as sim:
+        shard = {name: content for name, content in files_of(sim, "a").items() if name.startswith("shard-0/")}
+        replace_directory(sim, "b", files_of(sim, "b") | shard)
+        start_refused(sim, "b")
+        assert "holds shard 0 of node a" in refusal(sim, "b")
+        with pytest.raises(Broken, match="b fails: WrongDirectory"):
+            sim.start("b")
 
 
 def test_a_wait_that_never_ends_fails():

@@ -11,6 +11,9 @@ it needs no sleeps and runs with the shipped timeouts. The invariants of `tests.
         assert sim.call("c", "GET key") == b"value"
 
 Nodes are named `a`, `b` and so on, and a set of nodes is a string of their names.
+
+Further controls are functions in the modules of this package: `executions` (slow commands, and commands without a
+connection), `slot_moves` (migrations and handovers), `storage` (files and log trimming) and `command_line`.
 """
 
 from __future__ import annotations
@@ -23,25 +26,27 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 import redis
+from pysyncobj import syncobj
 
 from respkv.admin.client import parse_info
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.cluster.slots import slot_of
 from respkv.raft.messages import PREVOTE
+from respkv.shard.handle import ShardHandle
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.sim import disk, seams
 from tests.sim.invariants import Broken
 from tests.sim.network import Hold
 from tests.sim.node import SimNode, SimReplica
 from tests.sim.scenario import scripted
-from tests.sim.sockets import RedisConnection, Socket
+from tests.sim.sockets import RedisConnection, SimWire, Socket
 from tests.sim.world import World
 from tests.support.engines import ENGINE
-from tests.support.wire import Wire
 
 WAIT_S = 60.0
 POLL_S = 0.02
 
+Filter = Callable[[Any], object]
 _Result = TypeVar("_Result")
 
 
@@ -79,6 +84,8 @@ class Sim:
         with ExitStack() as stack:
             stack.enter_context(seams.installed(self.world))
             stack.callback(self.world.close)
+            # The library's global clock would keep the whole cluster in memory.
+            stack.callback(setattr, syncobj, "monotonicTime", syncobj.monotonicTime)
             if self._starts:
                 self.world.start()
                 self.wait_ready()
@@ -109,8 +116,16 @@ class Sim:
 
         return self.run_until(find, f"shard {shard} has a leader")
 
+    @property
+    def leaders(self) -> str:
+        """The leader of each shard, in shard order, or `-` for a shard that has none."""
+        return "".join(leader.node if (leader := self.world.leader_of(shard)) else "-" for shard in self.world.shards)
+
     def replica(self, name: str, shard: int = 0) -> SimReplica:
         return self[name].replicas[shard]
+
+    def handle(self, name: str, shard: int = 0) -> ShardHandle:
+        return self[name].core.handles[shard]
 
     def shard_of(self, key: str | bytes) -> int:
         return self.world.cluster_map.topology.slots[slot_of(key.encode() if isinstance(key, str) else key)]
@@ -177,6 +192,9 @@ class Sim:
             self.transfer(shard.id, shard.replicas[0])
         self.settle()
 
+    def wait_for_leaders(self, names: str) -> None:
+        self.run_until(lambda: self.leaders == names, f"the leaders are {names}")
+
     def settle(self) -> None:
         """Waits until all running replicas have applied the whole log, and know their leaders."""
         world = self.world
@@ -218,9 +236,9 @@ class Sim:
 
         return Socket(node, accept, (host, next(self._ports)))
 
-    def connect(self, name: str, *, cluster_view: bool = False, sentinel: bool = False) -> Wire:
+    def connect(self, name: str, *, cluster_view: bool = False, sentinel: bool = False) -> SimWire:
         """Opens a connection to the node's standalone view, cluster view or Sentinel port."""
-        return Wire(self.socket(name, cluster_view=cluster_view, sentinel=sentinel))
+        return SimWire(self.socket(name, cluster_view=cluster_view, sentinel=sentinel))
 
     def client(self, name: str, *, cluster_view: bool = False, **options: Any) -> redis.Redis:
         """Returns a redis-py client that does not retry."""
@@ -244,6 +262,12 @@ class Sim:
         """Sends one command on a new connection and returns its reply, as `Wire` does."""
         with self.connect(name) as wire:
             return wire(command)
+
+    def send(self, name: str, *commands: str | Sequence[Any], cluster_view: bool = False) -> SimWire:
+        """Sends a pipeline on a new connection. No time passes, so the commands of several calls arrive together."""
+        wire = self.connect(name, cluster_view=cluster_view)
+        wire.send(*commands)
+        return wire
 
     # -- operations
 
@@ -279,32 +303,22 @@ class Sim:
 
         def leads() -> bool:
             leader = self.leader(shard)
-            group = self.replica(leader, shard).group
-            if leader != name and not group.transferring:
-                self.act(leader, partial(group.transfer, name))
+            if leader != name and not self.replica(leader, shard).group.transferring:
+                self.begin_transfer(leader, name, shard)
                 self.run(POLL_S)
             return leader == name
 
         self.run_until(leads, f"{name} leads shard {shard}")
 
+    def begin_transfer(self, leader: str, successor: str, shard: int = 0) -> None:
+        self.act(leader, partial(self.replica(leader, shard).group.transfer, successor))
+
     def elect(self, name: str, shard: int = 0) -> None:
         """Waits until a node has replaced the shard's lost leader. No other node campaigns meanwhile."""
         others = self.world.names.replace(name, "")
-        prevotes = self.hold(others, "", lambda message: message[:2] == [PREVOTE, shard])
+        prevotes = self.hold(PREVOTE, sources=others, where=lambda message: message[1] == shard)
         self.run_until(lambda: self.replica(name, shard).group.readable, f"{name} leads shard {shard}")
         prevotes.discard()
-
-    def trim_log(self, name: str, shard: int = 0) -> None:
-        """Writes until a node's log has lost all its present entries. This needs a small `journal_keep_bytes`."""
-        log, (key,) = self.replica(name, shard).group.log, self.keys_of_shard(shard, prefix="filler")
-        last_index = log.last_index
-
-        def is_trimmed() -> bool:
-            self.call(name, [b"SET", key.encode(), bytes(2000)])
-            self.run(0.25)
-            return log.base_index > last_index
-
-        self.run_until(is_trimmed, f"{name} has trimmed its log")
 
     # -- faults
 
@@ -322,6 +336,12 @@ class Sim:
         self.kill(names, power=power)
         self.start(names)
 
+    def rejoin(self, names: str) -> None:
+        """Starts nodes, and waits until they accept clients and have caught up."""
+        self.start(names)
+        self.run_until(lambda: all(self[name].accepts_clients for name in names), f"{names} accept clients")
+        self.settle()
+
     def partition(self, *groups: str, notice: bool = False) -> None:
         """Cuts the links between nodes that share no group. With `notice`, both ends see a reset at once."""
         self.world.network.partition(*groups, notice=notice)
@@ -329,10 +349,22 @@ class Sim:
     def isolate(self, names: str, *, notice: bool = False) -> None:
         self.partition(names, "".join(name for name in self.world.names if name not in names), notice=notice)
 
-    def reset_link(self, one: str, other: str) -> None:
-        """Breaks the link between two nodes, which loses its messages in flight. They reconnect at once."""
-        self.world.network.unlink(one, other)
+    def disconnect(self, name: str, peers: str) -> None:
+        """Cuts a node's links to `peers`, which loses their messages in flight. Both ends notice at once."""
+        for peer in peers:
+            self.world.network.cut_off(name, peer, notice=True)
+        self.run(0)
+
+    def reconnect(self, name: str, peers: str) -> None:
+        """Replaces a node's links to `peers`, whether they are cut or up, and waits until they carry traffic."""
+        ends = {end for peer in peers for end in ((name, peer), (peer, name))}
+        self.disconnect(name, peers)
+        self.world.network.cut -= ends
         self.world.network.redial()
+        self.run_until(lambda: all(other in self[one].core.peers.links for one, other in ends), f"{name} reconnects")
+
+    def heal(self) -> None:
+        self.world.network.heal()
 
     def slow_disk(self, name: str, seconds: float) -> None:
         """Makes each later sync and worker job of a node take `seconds`."""
@@ -341,17 +373,22 @@ class Sim:
     def repair_disk(self, name: str) -> None:
         self[name].sync_s = self.world.sync_s
 
+    # -- messages
+
     def deliver(self, source: str, target: str, message: Any) -> None:
         """Hands a node a peer's message now, and lets it finish that loop iteration."""
         self.act(target, partial(self[target].deliver, source, message))
         self.run(0.0)
 
-    def heal(self) -> None:
-        self.world.network.heal()
+    def hold(self, *kinds: int, sources: str = "", targets: str = "", where: Filter = lambda _: True) -> Hold:
+        """Holds back the messages of these kinds, between these nodes, that `where` selects. The links stay up.
 
-    def hold(self, sources: str = "", targets: str = "", where: Callable[[Any], object] = lambda _: True) -> Hold:
-        """Holds back the messages between these nodes (by default all) that `where` selects. The links stay up.
-
-        A message is a list that starts with its kind and its shard. See `kind` and `raft` in `tests.sim.network`.
+        The default of each is all. A message is a list that starts with its kind and its shard.
         """
-        return self.world.network.hold(sources, targets, where)
+        return self.world.network.hold(sources, targets, lambda each: (not kinds or each[0] in kinds) and where(each))
+
+    def record(self, *kinds: int, sources: str = "", targets: str = "") -> list[Any]:
+        """Returns a list that receives the messages that `hold` would select, unless an earlier hold takes them."""
+        messages: list[Any] = []
+        self.hold(*kinds, sources=sources, targets=targets, where=messages.append)
+        return messages

@@ -25,11 +25,6 @@ REPLAY_MAX = 100  # how many past messages of a link can be replayed
 REDIAL_S = 0.3
 
 
-def kind(*kinds: int) -> Callable[[Any], bool]:
-    """Returns a filter that selects the messages of these kinds."""
-    return lambda message: message[0] in kinds
-
-
 def raft(message: Any) -> bool:
     """Selects Raft's messages. Only these may be lost on a link that stays up."""
     return message[0] <= REPLICA_KIND_MAX

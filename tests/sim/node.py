@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 PING_S = 1.0
 JOIN_RETRY_S = 0.5
+FOREVER_S = 1e6
 SHUTDOWN_S = 0.5  # the maximum duration of a graceful shutdown
 
 
@@ -262,7 +263,12 @@ class SimSyncer:
 
 
 class SimNode:
-    """One node. `incarnation` is its incarnation number, which changes whenever its process starts or ends."""
+    """One node. `incarnation` is its incarnation number, which changes whenever its process starts or ends.
+
+    Attributes:
+        expects_refusal: set by a scenario, so that the node may stop once because of a wrong directory.
+        refusal: the message of that stop.
+    """
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -287,10 +293,14 @@ class SimNode:
         self.own_directory: Image | None = None  # the node's real directory while it runs with a wrong one
         self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last run and its files
         self.was_wiped = False  # the node has lost its disk at some time
+        self.expects_refusal = False
+        self.refusal = ""
         self._is_joining = False
 
     def clock(self) -> float:
         """Returns this node's CLOCK_BOOTTIME."""
+        if not self.is_paused:  # saves a call in the simulation's most frequent function
+            return self.clock_offset + self.world.now * self.clock_rate
         return self.clock_offset + (self.world.now - self._frozen_s()) * self.clock_rate
 
     def wall_s(self) -> float:
@@ -384,16 +394,19 @@ class SimNode:
             self.start(joined)
 
     def _open(self, joined: ClusterMap | None) -> None:
+        try:
+            self._open_core(joined)
+        except manifest.WrongDirectory as error:
+            self.fatal(error)
+
+    def _open_core(self, joined: ClusterMap | None) -> None:
         world, config = self.world, self.config()
         configured = world.topology
         if not self._is_listed:
             configured = Topology.build([address_of(self.name)], len(configured.shards), 1, cluster_id="sim")
         clock, tunables = Clock(self.clock, self.wall_s), world.tunables
-        try:
-            startup.must_join(config)  # refuses data that has no map
-            directory = DataDirectory.open(config, configured, self.disk, joined, clock=clock, tunables=tunables)
-        except manifest.WrongDirectory as error:
-            self.fatal(error)
+        startup.must_join(config)  # refuses data that has no map
+        directory = DataDirectory.open(config, configured, self.disk, joined, clock=clock, tunables=tunables)
         self.journal = directory.journal
         environment = Environment(
             clock=clock,
@@ -480,8 +493,8 @@ class SimNode:
             self.disk.lose_power(keeps_some=keeps_some)
         self.world.ended(self)
 
-    def pause(self, seconds: float, *, freezes_clocks: bool = False) -> None:
-        """Stops the process for a while. With `freezes_clocks`, it is paused like a virtual machine."""
+    def pause(self, seconds: float = FOREVER_S, *, freezes_clocks: bool = False) -> None:
+        """Stops the process for `seconds` or until `resume`. With `freezes_clocks`, it is paused like a VM."""
         self.clocks_freeze |= freezes_clocks
         self.world.event_log.record(self.name, "is paused", f"for {seconds:.3f} s")
         if not self.is_paused:
@@ -516,7 +529,9 @@ class SimNode:
         is_admission_error = isinstance(error, manifest.WrongDirectory) and (
             self.own_directory is not None or is_fenced
         )
-        if not is_admission_error and not isinstance(error, Injected | Failed if self.disk.has_failed else ()):
+        if isinstance(error, manifest.WrongDirectory) and self.expects_refusal:
+            self.expects_refusal, self.refusal = False, str(error)
+        elif not is_admission_error and not isinstance(error, Injected | Failed if self.disk.has_failed else ()):
             self.world.invariants.node_failed(self, error)
         self.world.event_log.record(self.name, "stops", str(error).replace(str(self.world.root), ""))
         raise ProcessDied

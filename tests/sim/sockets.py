@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import redis
+
+from respkv.admin.client import error_code
+from tests.support.wire import Wire
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -199,6 +202,41 @@ class Socket:
     def close(self) -> None:
         """Resets the connection once the server has received what was sent."""
         self._at_server(self._transport.abort)
+
+
+class SimWire(Wire):
+    """A `Wire` over a `Socket`. The *outcome* of a command is its reply, or its error's code, such as "TIMEOUT"."""
+
+    def __init__(self, socket: Socket) -> None:
+        super().__init__(socket)
+        self._unanswered = 0
+
+    def send(self, *commands: str | Sequence[Any]) -> None:
+        super().send(*commands)
+        self._unanswered += len(commands)
+
+    def raw(self, command: str | Sequence[Any]) -> bytes:
+        found = super().raw(command)
+        self._unanswered = 0
+        return found
+
+    def reply(self) -> Any:
+        self._unanswered -= 1
+        return super().reply()
+
+    @property
+    def has_reply(self) -> bool:
+        return bool(self.socket.received) or self._reader.has_data()
+
+    def outcome(self, within_s: float = REPLY_S) -> Any:
+        """Waits for the next reply, and returns its outcome."""
+        self.socket.settimeout(within_s)
+        reply = self.reply()
+        return error_code(reply) if isinstance(reply, Exception) else reply
+
+    def outcomes(self) -> list[Any]:
+        """Returns the outcomes of all unanswered commands. Push messages must not have been read."""
+        return [self.outcome() for _ in range(self._unanswered)]
 
 
 class RedisConnection(redis.Connection):

@@ -56,6 +56,14 @@ class Wire:
             self._reader.feed(self._receive())
         return reply
 
+    def replies(self, count: int) -> list[Any]:
+        return [self.reply() for _ in range(count)]
+
+    def pipeline(self, *commands: str | Sequence[bytes]) -> list[Any]:
+        """Sends `commands` together, and returns one reply for each."""
+        self.send(*commands)
+        return self.replies(len(commands))
+
     def rest_of_line(self) -> bytes:
         """Reads exactly one line from the socket, without reading ahead."""
         found = b""

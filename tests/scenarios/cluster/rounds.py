@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from respkv.net.schema import Message
-from tests.scenarios.cluster.controls import send, slow_scripts
 from tests.sim.cluster import Sim
+from tests.sim.executions import slow_scripts
 from tests.support.wire import Wire
 
 SET_ALL = "for _, key in ipairs(ARGV) do redis.call('INCR', key) end "
@@ -44,7 +44,7 @@ class Node:
         return self.sim.keys_of_shard(shard, prefix=prefix)[0]
 
     def send(self, *commands: str | Sequence[Any]) -> Wire:
-        return send(self.sim, "a", *commands)
+        return self.sim.send("a", *commands)
 
     def is_locked(self, shard: int) -> bool:
         return self.core.handles[shard].state.writer.locks.are_held

@@ -12,16 +12,9 @@ import pytest
 from respkv.cli import check
 from respkv.cluster.slots import SLOTS
 from respkv.raft.log import VoterStatus
-from tests.scenarios.cluster.changes import (
-    SHORT_LOG,
-    Workload,
-    is_placed,
-    offer_placement,
-    request,
-    run_workloads,
-    trim_log,
-)
+from tests.scenarios.cluster.changes import SHORT_LOG, Workload, is_placed, offer_placement, request, run_workloads
 from tests.sim.cluster import Sim
+from tests.sim.storage import trim_logs
 from tests.support.wire import Wire
 
 KEYS = [f"key:{number}" for number in range(6)]
@@ -110,7 +103,7 @@ def test_a_shard_moves_to_other_nodes_and_back_without_a_failed_command() -> Non
 
     with Sim(nodes=6, **SHORT_LOG) as sim:
         workloads = [count_up(sim.connect(name), f"{name}:{number}") for name in sim.running for number in range(2)]
-        trim_log(sim)
+        trim_logs(sim)
         for names in ("def", "b", "ace"):
             offer_placement(sim, names)
             run_workloads(sim, workloads, partial(is_placed, sim, names))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.cluster.controls import replies, send
 from tests.sim.cluster import Sim
 from tests.support.one_leader import corrupt_on_disk
 
@@ -33,20 +32,20 @@ def test_only_the_commands_of_a_batch_that_need_a_corrupt_record_fail(needs: lis
     with Sim(nodes=1, read_cache_bytes=0) as sim:
         sim.call("a", "INCR good")
         write_corrupt_record(sim)
-        before, reply, after = replies(send(sim, "a", "INCR good", needs, "INCR good"), 3)
+        before, reply, after = sim.connect("a").pipeline("INCR good", needs, "INCR good")
         assert (before, after) == (2, 3)
         if needs[-1] == b"y":
             assert reply == len(LONG)
         else:
             assert "corrupt on disk" in str(reply)
-        assert replies(send(sim, "a", "DEL bad", "INCR good"), 2) == [1, 4]
+        assert sim.connect("a").pipeline("DEL bad", "INCR good") == [1, 4]
 
 
 @pytest.mark.parametrize("data", [b"y" * 6000, b"y"], ids=len)
 def test_a_write_to_a_record_corrupt_on_the_leader_is_executed_by_the_next_leader(data: bytes) -> None:
     with Sim() as sim:
         write_corrupt_record(sim)
-        clients = [send(sim, name, "INCR good", ["SETRANGE", "bad", 10, data]) for name in "abc"]
-        assert sorted(replies(client, 2) for client in clients) == [[count, len(LONG)] for count in (1, 2, 3)]
+        clients = [sim.send(name, "INCR good", ["SETRANGE", "bad", 10, data]) for name in "abc"]
+        assert sorted(client.replies(2) for client in clients) == [[count, len(LONG)] for count in (1, 2, 3)]
         assert sim.call("a", "GETDEL bad") == LONG[:10] + data + LONG[10 + len(data) :]
         assert sim.events("replica_damaged", on="a")

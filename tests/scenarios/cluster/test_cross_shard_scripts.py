@@ -12,8 +12,8 @@ from respkv.server.dispatch.spanning_scripts import LOCAL_RUNS_TO_FORGET
 from respkv.shard.cross_shard.messages import CoordinatorAlive, Executed, Outcome
 from respkv.shard.cross_shard.round import HOLD_S_MAX
 from respkv.shard.protocol.cross_shard import NEEDS_COORDINATOR
-from tests.scenarios.cluster.controls import ENDLESS, replies
 from tests.scenarios.cluster.rounds import SET_ALL, Node
+from tests.sim.executions import ENDLESS
 
 
 def test_flushall_in_a_script_empties_every_shard_and_keeps_functions(node: Node) -> None:
@@ -66,7 +66,7 @@ def test_a_command_sent_before_the_reply_to_a_script_does_not_overtake_it(node: 
         node.sim.run(0.02)
     assert (node.client.get(node.c), node.is_locked(1)) == (None, True)
     node.drops = lambda _message: False
-    assert replies(client, 2) == [1, 2]
+    assert client.replies(2) == [1, 2]
 
 
 def test_a_script_with_a_local_key_reaches_all_shards_through_keyless_commands_and_patterns(node: Node) -> None:

@@ -19,11 +19,6 @@ def sim() -> Iterator[Sim]:
         yield sim
 
 
-@pytest.fixture
-def wire(sim: Sim) -> Wire:
-    return sim.connect("a")
-
-
 def fill(wire: Wire, numbers: range, *options: bytes) -> None:
     for number in numbers:
         assert wire([b"SET", b"key:%d" % number, VALUE, *options]) == b"OK"

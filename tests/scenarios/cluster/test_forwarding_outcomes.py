@@ -6,7 +6,6 @@ from typing import Any
 
 from respkv.shard.protocol.messages import APPLIED, FORWARDED, OUTCOME_REPORT, SERVED
 from tests.scenarios.cluster.changes import waiters
-from tests.scenarios.cluster.controls import replies, send
 from tests.sim.cluster import Sim
 
 
@@ -23,19 +22,19 @@ def test_commands_are_applied_once_and_answered_although_their_responses_are_los
 
         def across_reconnect(*commands: Any) -> Any:
             """Returns the last reply to `commands`, whose response is lost with the link to the leader."""
-            lost = sim.hold("", "d", has_replies_of_shard_0)
+            lost = sim.hold(targets="d", where=has_replies_of_shard_0)
             client.send(*commands)
             sim.run_until(lambda: lost.messages)
             lost.discard()
-            sim.reset_link("a", "d")
-            return replies(client, len(commands))[-1]
+            sim.reconnect("a", "d")
+            return client.replies(len(commands))[-1]
 
         assert across_reconnect(["EVAL", "return redis.call('INCR', KEYS[1])", 1, counter]) == 1
         assert across_reconnect("MULTI", f"INCR {counter}", f"INCR {counter}", "EXEC") == [2, 3]
 
-        blocked = send(sim, "d", f"BLPOP {jobs} 0")
+        blocked = sim.send("d", f"BLPOP {jobs} 0")
         sim.run_until(lambda: waiters(sim, "d", 0))
-        lost = sim.hold("", "d", has_replies_of_shard_0)
+        lost = sim.hold(targets="d", where=has_replies_of_shard_0)
         sim.call("a", f"RPUSH {jobs} job")
         client.send("MULTI", f"INCR {counter}", f"INCR {remote}", "EXEC")
         sim.run_until(lambda: {message[0] for *_, message in lost.messages} >= {SERVED, FORWARDED})
@@ -46,6 +45,6 @@ def test_commands_are_applied_once_and_answered_although_their_responses_are_los
         sim.kill(sim.leader(0))
         lost.discard()
 
-        assert replies(client, 4)[-1] == [4, 1]
+        assert client.replies(4)[-1] == [4, 1]
         assert blocked.reply() == [jobs.encode(), b"job"]
         assert client(f"MGET {counter} {remote}") == [b"4", b"1"]

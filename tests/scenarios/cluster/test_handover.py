@@ -12,9 +12,9 @@ import pytest
 
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.shard.pipeline.batcher import Caller, finish
-from tests.scenarios.cluster.changes import Handovers, progress, waiters
-from tests.scenarios.cluster.controls import replies, send
+from tests.scenarios.cluster.changes import progress, waiters
 from tests.sim.cluster import Sim
+from tests.sim.slot_moves import Handovers
 
 
 @pytest.fixture
@@ -52,13 +52,13 @@ def test_the_gate_holds_only_routed_commands_and_is_independent_of_client_pause(
     (moving, other), [staying] = handovers.keys(2), handovers.keys(1, moving=False)
     admin.mset({moving: 1, other: "value"})
     sim.run_until(lambda: progress(sim).keys_copied == 2)
-    queuer = send(sim, "a", "MULTI", f"INCR {staying}", "ECHO queued")
+    queuer = sim.send("a", "MULTI", f"INCR {staying}", "ECHO queued")
     handovers.close_gates()
     assert "handing over 1024 slots from shard 0" in sim.info("a", "membership")["change_waiting_for"]
-    writer = send(sim, "a", "ECHO before", f"INCR {moving}", f"INCR {moving}", "ECHO after")
-    reader = send(sim, "a", f"GET {other}")
+    writer = sim.send("a", "ECHO before", f"INCR {moving}", f"INCR {moving}", "ECHO after")
+    reader = sim.send("a", f"GET {other}")
     queuer.send(f"GET {other}", "EXEC")
-    assert (writer.reply(), replies(queuer, 4)) == (b"before", [b"OK", b"QUEUED", b"QUEUED", b"QUEUED"])
+    assert (writer.reply(), queuer.replies(4)) == (b"before", [b"OK", b"QUEUED", b"QUEUED", b"QUEUED"])
     assert held(sim) == 3
     admin.client_pause(60_000, all=False)
     admin.client_unpause()
@@ -68,7 +68,7 @@ def test_the_gate_holds_only_routed_commands_and_is_independent_of_client_pause(
     assert reader.reply() == b"value"
     assert len(sim["a"].server.pause.held) == 2
     admin.client_unpause()
-    assert replies(writer, 3) == [2, 3, b"after"]
+    assert writer.replies(3) == [2, 3, b"after"]
     assert queuer.reply() == [1, b"queued", b"value"]
     info = admin.info("respkv")
     counters = [info[f"migration_{name}"] for name in ("handovers", "slots_moved", "keys_moved", "gate_closures")]
@@ -79,12 +79,12 @@ def test_the_gate_holds_only_routed_commands_and_is_independent_of_client_pause(
 def test_debug_populate_waits_at_the_gate(sim: Sim) -> None:
     handovers, gate = Handovers(sim), sim["a"].server.gate
     handovers.close_gates()
-    client = send(sim, "a", "DEBUG POPULATE 20", "DBSIZE")
+    client = sim.send("a", "DEBUG POPULATE 20", "DBSIZE")
     assert not client.socket.wait(0.1)
     assert gate._deferred
     assert not gate._held  # DBSIZE would be held if POPULATE had finished
     handovers.hand_over()
-    assert replies(client, 2) == [b"OK", 20]
+    assert client.replies(2) == [b"OK", 20]
 
 
 def test_blocked_clients_keep_their_order_stream_ids_and_deadline(sim: Sim) -> None:
@@ -106,11 +106,11 @@ def test_blocked_clients_keep_their_order_stream_ids_and_deadline(sim: Sim) -> N
         sim.run_until(lambda number=number: waiters(sim, "a", 0) == number)
     admin.set(retyped_key, "not a list")
     handovers.close_gates()
-    assert not len(sim["a"].core.handles[0].blocked)
+    assert not len(sim.handle("a").blocked)
     assert unblocked.socket.protocol.blocked._timer
     assert admin.client_unblock(unblocked_id)
     assert unblocked.reply() is None
-    pusher = send(sim, "a", f"RPUSH {queue} a b c", f"RPUSH {other_queue} d", f"XADD {stream} 2-2 new value")
+    pusher = sim.send("a", f"RPUSH {queue} a b c", f"RPUSH {other_queue} d", f"XADD {stream} 2-2 new value")
     pusher.send(f"DEL {retyped_key}", f"RPUSH {retyped_key} e")
     sim.run_until(lambda: held(sim) == 1)
     handovers.hand_over()
@@ -127,11 +127,11 @@ def test_watches_caches_notifications_and_scans_follow_the_move(sim: Sim) -> Non
     keys = handovers.keys(50) + handovers.keys(50, moving=False)
     moving, staying = keys[0], keys[-1]
     client.mset(dict.fromkeys(keys, "value"))
-    moved_watch, other_watch = send(sim, "a", f"WATCH {moving}"), send(sim, "a", f"WATCH {staying}")
-    cache = send(sim, "a", "HELLO 3", "CLIENT TRACKING ON", f"GET {moving}")
-    listener = send(sim, "a", "PSUBSCRIBE __keyspace@0__:*")
+    moved_watch, other_watch = sim.send("a", f"WATCH {moving}"), sim.send("a", f"WATCH {staying}")
+    cache = sim.send("a", "HELLO 3", "CLIENT TRACKING ON", f"GET {moving}")
+    listener = sim.send("a", "PSUBSCRIBE __keyspace@0__:*")
     assert (moved_watch.reply(), other_watch.reply()) == (b"OK", b"OK")
-    assert (replies(cache, 3)[-1], listener.reply()[-1]) == (b"value", 1)
+    assert (cache.replies(3)[-1], listener.reply()[-1]) == (b"value", 1)
     cursor, found = client.scan(count=50)
     assert cursor
     handovers.hand_over()
@@ -141,7 +141,7 @@ def test_watches_caches_notifications_and_scans_follow_the_move(sim: Sim) -> Non
     assert sorted(found) == sorted(keys)
     other_watch.send("MULTI", f"GET {staying}", "EXEC")
     moved_watch.send("MULTI", f"SET {moving} lost", "EXEC")
-    assert (replies(other_watch, 3)[-1], replies(moved_watch, 3)[-1]) == ([b"value"], None)
+    assert (other_watch.replies(3)[-1], moved_watch.replies(3)[-1]) == ([b"value"], None)
     assert cache.reply() == [b"invalidate", None]
     assert cache(f"GET {moving}") == b"value"
     client.set(moving, "new")
@@ -151,13 +151,13 @@ def test_watches_caches_notifications_and_scans_follow_the_move(sim: Sim) -> Non
 
 def test_commands_between_two_steps_continue_on_the_new_shard(two_shards: Sim) -> None:
     sim, script = two_shards, "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
-    admin, handovers, source = sim.client("a"), Handovers(sim, "REMOVE-SHARD 1"), sim["a"].core.handles[1]
+    admin, handovers, source = sim.client("a"), Handovers(sim, "REMOVE-SHARD 1"), sim.handle("a", 1)
     (moving, counter, queue), [staying] = handovers.keys(3), sim.keys_of_shard(0)
     admin.mset({moving: "moved", staying: "stayed"})
     sim.run(0.1)
     with delaying_outcomes(source, "read", "write") as delayed:
-        reader = send(sim, "a", f"MGET {staying} {moving}")
-        scripter = send(sim, "a", ["EVAL", script, 1, counter, f"{{{staying}}}n"])
+        reader = sim.send("a", f"MGET {staying} {moving}")
+        scripter = sim.send("a", ["EVAL", script, 1, counter, f"{{{staying}}}n"])
         sim.run_until(lambda: len(delayed) == 2)
     handovers.close_gates()
     for caller in delayed:
@@ -173,8 +173,8 @@ def test_commands_between_two_steps_continue_on_the_new_shard(two_shards: Sim) -
 def test_dbsize_in_a_cluster_view_transaction_misses_no_moving_key(two_shards: Sim, misses_gate: bool) -> None:
     sim, handovers, gate = two_shards, Handovers(two_shards, "REMOVE-SHARD 1"), two_shards["a"].server.gate
     sim.client("a").mset(dict.fromkeys(handovers.keys(3), "moving"))
-    with delaying_outcomes(sim["a"].core.handles[0], "read") as delayed:
-        client = send(sim, "a", "MULTI", f"EXISTS {sim.keys_of_shard(0)[0]}", "DBSIZE", "EXEC", cluster_view=True)
+    with delaying_outcomes(sim.handle("a"), "read") as delayed:
+        client = sim.send("a", "MULTI", f"EXISTS {sim.keys_of_shard(0)[0]}", "DBSIZE", "EXEC", cluster_view=True)
         sim.run_until(lambda: delayed)
     if misses_gate:
         gate.unsubmitted = set()
@@ -186,7 +186,7 @@ def test_dbsize_in_a_cluster_view_transaction_misses_no_moving_key(two_shards: S
         assert not handovers.held
     sim.act("a", partial(finish, delayed[0]))
     handovers.hand_over()
-    exists, size = replies(client, 4)[-1]
+    exists, size = client.replies(4)[-1]
     assert exists == 0
     assert str(size).startswith("CLUSTERDOWN slots have moved") if misses_gate else size == 3
 
@@ -197,13 +197,13 @@ def test_cluster_clients_are_redirected() -> None:
         [moving], [staying] = handovers.keys(1), handovers.keys(1, moving=False)
         new = sim.world.topology.node(sim.leader(1))
         assert new.id == "b"
-        blocked = send(sim, "a", f"BLPOP {moving} 0", cluster_view=True)
-        queuer = send(sim, "a", "MULTI", f"INCR {moving}", cluster_view=True)
-        subscriber = send(sim, "a", f"SSUBSCRIBE {moving}", f"SSUBSCRIBE {staying}", cluster_view=True)
-        assert (replies(queuer, 2)[-1], replies(subscriber, 2)[-1][-1]) == (b"QUEUED", 2)
+        blocked = sim.send("a", f"BLPOP {moving} 0", cluster_view=True)
+        queuer = sim.send("a", "MULTI", f"INCR {moving}", cluster_view=True)
+        subscriber = sim.send("a", f"SSUBSCRIBE {moving}", f"SSUBSCRIBE {staying}", cluster_view=True)
+        assert (queuer.replies(2)[-1], subscriber.replies(2)[-1][-1]) == (b"QUEUED", 2)
         sim.run_until(lambda: waiters(sim, "a", 0))
         handovers.close_gates()
-        writer = send(sim, "a", f"SET {moving} 1", f"SET {staying} 1", cluster_view=True)
+        writer = sim.send("a", f"SET {moving} 1", f"SET {staying} 1", cluster_view=True)
         sim.run_until(lambda: held(sim) == 1)
         handovers.hand_over()
         redirection = f"MOVED {slot_of(moving.encode())} {new.host}:{new.cluster_port}"
@@ -231,7 +231,7 @@ def test_a_node_that_misses_the_gate_reroutes_its_blocked_clients() -> None:
         sim["a"].server.migrations._coordinator._nodes = lambda: ["a"]
         handovers = Handovers(sim)
         [queue] = handovers.keys(1)
-        client = send(sim, "b", f"BLPOP {queue} 0")
+        client = sim.send("b", f"BLPOP {queue} 0")
         sim.run_until(lambda: waiters(sim, "b", 0) == 1)
         handovers.hand_over()
         sim.call("a", f"RPUSH {queue} job")
@@ -241,7 +241,7 @@ def test_a_node_that_misses_the_gate_reroutes_its_blocked_clients() -> None:
 
 def test_a_removed_shard_gets_no_more_withdrawals_or_probes(two_shards: Sim) -> None:
     sim, handovers, node = two_shards, Handovers(two_shards, "REMOVE-SHARD 1"), two_shards["a"].core
-    client = send(sim, "a", f"BLPOP {handovers.keys(1)[0]} 0", "PING")
+    client = sim.send("a", f"BLPOP {handovers.keys(1)[0]} 0", "PING")
     sim.run_until(lambda: waiters(sim, "a", 1) == 1)
     # A node that is cut off learns of the move only after the removal.
     with patch.object(node.server.gate, "reroute_blocked"), patch.object(node.handles[1].blocked, "_register"):

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from respkv.cluster.codec import encode
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from tests.scenarios.cluster.controls import replies
 from tests.sim.cluster import Sim
 
 VALUE_BYTES = 8 << 20
@@ -26,7 +25,6 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
     """Sets the bits in batches of `at_once`, and asserts that each costs few bytes on disk and on the network."""
     nodes, client = sim.world.up(), sim.connect("a")
     written: Counter[str] = Counter()  # by directory
-    sent: list[int] = []
 
     def count_write(write: Any, fd: int, data: bytes, offset: int) -> None:
         assert len(data) < 64 << 10
@@ -34,17 +32,17 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
         write(fd, data, offset)
 
     sim.settle()
+    messages = sim.record()
     with ExitStack() as stack:
-        stack.callback(sim.hold(where=lambda message: sent.append(len(encode(message)))).release)
         for disk in (node.disk for node in nodes):
             stack.enter_context(patch.object(disk, "write", partial(count_write, disk.write)))
         for first in range(0, len(offsets), at_once):
             client.send(*(["SETBIT", KEY, offset, 1] for offset in offsets[first : first + at_once]))
-            assert replies(client, at_once) == [0] * at_once
+            assert client.replies(at_once) == [0] * at_once
         sim.settle()
     assert written.keys() >= {"journal", "shard-0"}
     assert max(written.values()) / len(nodes) / len(offsets) < 500
-    assert sum(sent) / len(offsets) < 500 * (len(nodes) - 1) + 1
+    assert sum(len(encode(message)) for message in messages) / len(offsets) < 500 * (len(nodes) - 1) + 1
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

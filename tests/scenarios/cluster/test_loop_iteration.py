@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -11,12 +12,28 @@ import pytest
 from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
 from respkv.raft.messages import ACK
 from respkv.shard.pipeline import applier
+from respkv.shard.pipeline.batcher import Caller
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import decode_entry
 from respkv.tunables import Tunables
-from tests.scenarios.cluster.controls import RecordingCaller, replies, send
 from tests.sim.cluster import Sim
+from tests.sim.executions import submit
 from tests.sim.node import SimNode
+
+
+class RecordingCaller(Caller):
+    """Takes the place of a client's connection, for several commands within one loop iteration."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.replies: list[Any] = []
+        self.is_done = False
+
+    def put(self, token: int, value: Any) -> None:
+        self.replies.append(value)
+
+    def done(self) -> None:
+        self.is_done = True
 
 
 def sync_inline(node: SimNode) -> None:
@@ -32,13 +49,6 @@ def sim() -> Iterator[Sim]:
         sim.run(0.1)
         sync_inline(sim["a"])
         yield sim
-
-
-def submit(sim: Sim, *args: bytes) -> RecordingCaller:
-    """Submits a write to shard 0 on `a`."""
-    caller = RecordingCaller()
-    sim.act("a", lambda: sim["a"].core.handles[0].write(caller, 0, list(args)))
-    return caller
 
 
 def run_iteration(sim: Sim) -> None:
@@ -64,23 +74,21 @@ def record(events: list[str], **methods: tuple[object, str]) -> None:
 def test_small_writes_to_a_fast_disk_are_synced_within_the_loop_iteration(
     sim: Sim, key_bytes: int, at_once: bool
 ) -> None:
-    node, caller = sim["a"].core, submit(sim, b"INCR", b"k" * key_bytes)
+    node, replies = sim["a"].core, submit(sim, "a", [b"INCR", b"k" * key_bytes])
     run_iteration(sim)
     assert (node.journal.synced == node.journal.sequence) is at_once
-    assert caller.is_done is at_once  # a single node also replies within the iteration
+    assert bool(replies) is at_once  # a single node also replies within the iteration
     assert not (at_once and node.scheduler._dirty)
-    sim.run_until(lambda: caller.is_done)
-    assert caller.replies == [1]
+    assert sim.run_until(lambda: replies) == [1]
 
 
 def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(sim: Sim) -> None:
-    first, later = submit(sim, b"INCR", b"a"), []
-    before(sim["a"].core.journal_sync.syncer, "_sync", lambda *_: later or later.append(submit(sim, b"INCR", b"a")))
+    first, later = submit(sim, "a", "INCR a"), []
+    before(sim["a"].core.journal_sync.syncer, "_sync", lambda *_: later or later.append(submit(sim, "a", "INCR a")))
     run_iteration(sim)
     [second] = later
-    assert (first.replies, second.is_done) == ([1], False)
-    sim.run_until(lambda: second.is_done)
-    assert second.replies == [2]
+    assert (first, second) == ([1], [])
+    assert sim.run_until(lambda: second) == [2]
 
 
 def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(sim: Sim) -> None:
@@ -111,7 +119,7 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
         before(follower.journal, "flush", note_entry)
         before(follower.journal_sync.syncer, "_sync", lambda *_: steps.setdefault("synced", sim.world.steps))
         before(follower.peers, "flush", note_acknowledgement)
-        submit(sim, b"INCR", b"k" * (64 << 10))
+        submit(sim, "a", [b"INCR", b"k" * (64 << 10)])
         sim.run_until(lambda: "acknowledged" in steps)
         assert list(steps) == ["written", "synced", "acknowledged"]
         assert len(set(steps.values())) == 1
@@ -121,7 +129,7 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
 
 
 def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim) -> None:
-    node, handle, caller, events = sim["a"].core, sim["a"].core.handles[0], RecordingCaller(), []
+    node, handle, caller, events = sim["a"].core, sim.handle("a"), RecordingCaller(), []
     record(
         events,
         synced=(node.journal_sync.syncer, "_sync"),
@@ -139,8 +147,8 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim)
 @pytest.mark.parametrize("own", [True, False])
 def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(sim: Sim, own: bool) -> None:
     invalidation, sent = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$3\r\nkey\r\n", []
-    caching, writer = send(sim, "a", "HELLO 3", "CLIENT TRACKING ON", "GET key"), sim["a"].server.writer
-    assert replies(caching, 3)[1:] == [b"OK", None]
+    caching, writer = sim.send("a", "HELLO 3", "CLIENT TRACKING ON", "GET key"), sim["a"].server.writer
+    assert caching.replies(3)[1:] == [b"OK", None]
     before(writer, "send_queued", lambda: sent.extend(data for _, data in writer.queued))
     assert (caching if own else sim.connect("a"))("SET key value") == b"OK"
     assert sent == ([b"+OK\r\n" + invalidation] if own else [invalidation, b"+OK\r\n"])
@@ -183,8 +191,8 @@ def test_a_large_write_completes_over_several_loop_iterations(sim: Sim) -> None:
 
 
 def test_a_large_write_extends_its_deadline(sim: Sim) -> None:
-    handle = sim["a"].core.handles[0]
-    client = send(sim, "a", f"SETRANGE key {32 << 20} end")
+    handle = sim.handle("a")
+    client = sim.send("a", f"SETRANGE key {32 << 20} end")
     [proposal] = sim.run_until(lambda: handle.inflight.proposals).values()
     assert proposal.batches[0].deadline > sim["a"].clock() + handle.timeout_s + 2
     assert client.reply() == (32 << 20) + 3
@@ -192,13 +200,13 @@ def test_a_large_write_extends_its_deadline(sim: Sim) -> None:
 
 def test_queued_commands_do_not_time_out_while_slow_commands_make_progress() -> None:
     with Sim(nodes=1, tunables=Tunables(slow_run_s=-1)) as sim:  # each entry takes only one command
-        handle, began, callers = sim["a"].core.handles[0], sim.world.now, []
+        handle, began, replies = sim.handle("a"), sim.world.now, []
         sim.slow_disk("a", handle.timeout_s / 5)
         for _ in range(20):
-            callers.append(submit(sim, b"INCR", b"k"))
+            replies.append(submit(sim, "a", "INCR k"))
             sim.act("a", partial(handle.inflight.close, handle.batcher))
-        sim.run_until(lambda: all(caller.is_done for caller in callers))
-        assert [caller.replies for caller in callers] == [[number] for number in range(1, 21)]
+        sim.run_until(lambda: all(replies))
+        assert replies == [[number] for number in range(1, 21)]
         assert sim.world.now - began > 3 * handle.timeout_s
 
 

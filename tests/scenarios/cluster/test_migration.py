@@ -10,9 +10,11 @@ import pytest
 from respkv.cli.change import add_shard_request
 from respkv.server.migration.messages import CloseGate, OpenGate
 from respkv.shard.protocol.messages import FORWARD
-from tests.scenarios.cluster.changes import Handovers, progress, run_command_line
-from tests.scenarios.cluster.controls import ENDLESS, send, slow_scripts
+from tests.scenarios.cluster.changes import progress
 from tests.sim.cluster import Sim
+from tests.sim.command_line import run_command_line
+from tests.sim.executions import ENDLESS, slow_scripts
+from tests.sim.slot_moves import Handovers
 
 
 def test_steps_follow_each_other_without_ticks() -> None:
@@ -35,7 +37,7 @@ def test_a_long_script_postpones_the_gate() -> None:
         handovers, server = Handovers(sim), sim["a"].server
         sim.settle()
         slow_scripts(sim)
-        client = send(sim, "a", ["EVAL", ENDLESS, 0])
+        client = sim.send("a", ["EVAL", ENDLESS, 0])
         sim.run_until(lambda: server.changes.view().leaders[0][1].is_busy)
         handovers.release()
         sim.run_until(lambda: "postponed because a script" in progress(sim).waiting_for)
@@ -49,7 +51,7 @@ def test_a_command_in_flight_postpones_the_handover() -> None:
     with Sim(nodes=2, replicas=1) as sim:
         handovers, stats = Handovers(sim), sim["a"].server.migration_stats
         [key] = handovers.keys(1)
-        hold, delayed = sim.hold("b", "a", lambda message: message[0] == FORWARD), send(sim, "b", f"INCR {key}")
+        hold, delayed = sim.hold(FORWARD, sources="b", targets="a"), sim.send("b", f"INCR {key}")
         sim.run_until(lambda: hold.messages)
         handovers.release()
         sim.run_until(lambda: stats.handover_retries == 2)
@@ -88,7 +90,7 @@ def test_a_gate_ignores_a_deposed_coordinator_and_opens_at_its_timeout() -> None
         assert not gate.is_closed
         sim.act("a", lambda: gate.receive("next", CloseGate(0, term, 2, migration, 5)))
         sim.act("a", lambda: gate.receive("deposed", OpenGate(0, term - 1)))
-        client = send(sim, "a", "SET key value")
+        client = sim.send("a", "SET key value")
         assert not client.socket.wait(4.9)
         assert client.socket.wait(0.3)
         assert client.reply() == b"OK"
@@ -101,7 +103,7 @@ def test_the_next_coordinator_opens_the_gates(is_committed: bool) -> None:
         [key] = handovers.keys(1)
         handovers.close_gates()
         failed.migrations._coordinator.advance = failed.changes.tick = failed.changes.publish = Mock()
-        client = send(sim, "c", f"INCR {key}")
+        client = sim.send("c", f"INCR {key}")
         sim.run_until(lambda: gate._held)
         if is_committed:
             handovers.release()
@@ -123,7 +125,7 @@ def test_cancel_opens_the_gate_and_drops_the_staged_keys() -> None:
         handovers = Handovers(sim, "REMOVE-SHARD 1")
         handovers.close_gates()
         sim.run_until(lambda: len(engines[0]) > stored[0])
-        size = send(sim, "a", "DBSIZE")
+        size = sim.send("a", "DBSIZE")
         sim.run_until(lambda: sim["a"].server.gate._held)
         sim.operate("CANCEL", wait=False)
         assert size.socket.wait(1)
@@ -180,7 +182,7 @@ def test_a_cache_at_its_limit_accepts_writes_on_the_leader_of_a_new_shard() -> N
 def test_wait_stops_waiting_for_a_shard_that_is_removed() -> None:
     with Sim(nodes=1, shards=2) as sim:
         sim["a"].server.acks._count = lambda shard, _index: (1, 1 if shard == 0 else 0)
-        client = send(sim, "a", "WAIT 1 0")
+        client = sim.send("a", "WAIT 1 0")
         assert not client.socket.wait(1)
         sim.operate("REMOVE-SHARD 1")
         assert client.reply() == 1

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from respkv.cli import recover
-from tests.scenarios.cluster.changes import Handovers
 from tests.sim.cluster import Sim
+from tests.sim.slot_moves import Handovers
+from tests.sim.storage import files_of
 
 KEYS = [f"key {number}" for number in range(100)]
 FLAGS = recover.Flags(save_summary=None, summaries=(), recreate_lost_shards=False, yes=True)
@@ -32,8 +33,7 @@ def test_slots_can_move_again_after_a_recovery_in_the_middle_of_a_migration(
         sim.kill("a")
         assert recover.run([disk.root], FLAGS) == 0
         assert "no survivor has a complete copy" not in capsys.readouterr().out
-        files = [path for path in disk.root.rglob("*") if path.is_file()]  # `recover` has bypassed the simulated disk
-        disk.install({str(path.relative_to(disk.root)): path.read_bytes() for path in files})
+        disk.install(files_of(sim, "a"))  # `recover` has bypassed the simulated disk
         sim.world.delays_handover = False
         sim.world.slot_ownership.applied = lambda *_: None  # recovery assigns slots without a handover
         sim.start("a")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import shutil
 import weakref
 from collections.abc import Iterator
 from unittest.mock import patch
@@ -16,10 +17,11 @@ from respkv.raft.configuration import Configuration
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INVITATION
 from respkv.shard.replica.store import read_configuration
-from tests.scenarios.cluster.changes import SHORT_LOG, is_placed, move, offer_placement, trim_log
-from tests.scenarios.cluster.controls import ENDLESS, replies, send, slow_scripts
+from tests.scenarios.cluster.changes import SHORT_LOG, is_placed, move, offer_placement
 from tests.sim.cluster import Sim
 from tests.sim.disk import AMPLE_BYTES
+from tests.sim.executions import ENDLESS, slow_scripts
+from tests.sim.storage import edited, replace_directory, trim_logs
 
 
 @pytest.fixture
@@ -30,12 +32,12 @@ def sim() -> Iterator[Sim]:
 
 
 def test_blocked_subscribed_and_caching_clients_follow_a_move(sim: Sim) -> None:
-    blocked = {name: send(sim, name, f"BLPOP queue:{name} 0") for name in "abc"}
-    events = send(sim, "c", "SUBSCRIBE __keyspace@0__:queue:a")
+    blocked = {name: sim.send(name, f"BLPOP queue:{name} 0") for name in "abc"}
+    events = sim.send("c", "SUBSCRIBE __keyspace@0__:queue:a")
     assert events.reply()[0] == b"subscribe"
     sim.run_until(lambda: len(sim.replica("a").machine.wait_queues.of_key) == 3)
-    assert replies(send(sim, "a", "HELLO 3", "CLIENT TRACKING ON"), 2)[-1] == b"OK"
-    trim_log(sim)
+    assert sim.connect("a").pipeline("HELLO 3", "CLIENT TRACKING ON")[-1] == b"OK"
+    trim_logs(sim)
     backup = sim.connect("a")
     files = backup("BACKUP BEGIN 0")
 
@@ -70,14 +72,14 @@ def test_replicas_and_users_survive_a_restart_after_a_move(sim: Sim) -> None:
 
 def test_a_node_serves_while_its_new_replica_loads_a_snapshot(sim: Sim) -> None:
     client, worker = sim.client("b"), sim["b"].core._environment.worker
-    trim_log(sim)
+    trim_logs(sim)
     with patch.object(worker, "submit_slow") as load:  # keeps the job from running
         offer_placement(sim, "b")
         sim.run_until(lambda: load.called)
     assert client.incr("counter") == 1
     assert client.info("everything")["replicas_held"] == 1
     sim.run_until(lambda: sim["b"].server.readiness.problem() is None)
-    [shard] = replies(send(sim, "a", "HELLO 3", "CLUSTER SHARDS"), 2)[-1]
+    [shard] = sim.connect("a").pipeline("HELLO 3", "CLUSTER SHARDS")[-1]
     roles = [(each[b"role"], each[b"health"]) for each in shard[b"nodes"]]
     assert roles == [(b"replica", b"loading"), (b"master", b"online")]
     sim.act("b", lambda: worker.submit_slow(*load.call_args.args))
@@ -107,8 +109,7 @@ def test_a_wiped_founding_node_holds_only_the_replicas_to_which_it_is_invited() 
     with Sim(nodes=4, **SHORT_LOG) as sim:
         move(sim, "bcd")
         sim.kill("abcd")
-        sim["a"].disk.install({})
-        sim["a"].was_wiped = True
+        replace_directory(sim, "a", {})
         sim.start("abcd")
         sim.run_until(lambda: sim["a"].accepts_clients and not sim["a"].replicas)
         assert sim["a"].journal.tombstones[0].voter_status > VoterStatus.LEARNER, "it has lost its term and vote"
@@ -119,14 +120,13 @@ def test_a_wiped_founding_node_holds_only_the_replicas_to_which_it_is_invited() 
 
 def test_a_former_only_replica_whose_data_is_lost_is_refilled(sim: Sim) -> None:
     move(sim, "abc")
-    trim_log(sim)
+    trim_logs(sim)
     sim.kill("abc")
-    disk = sim["a"].disk
-    disk.install({name: content for name, content in disk.image().items() if not name.startswith("shard-0/")})
-    sim["a"].was_wiped = True
+    with edited(sim, "a") as root:
+        shutil.rmtree(root / "shard-0")
     sim.start("abc")
     sim.run_until(lambda: 0 in sim["a"].replicas and sim.replica("a").group.votes)
-    assert sim.call("a", "STRLEN filler") == 1000
+    assert sim.call("a", "STRLEN filler0") == 2000
 
 
 # --- invitations
@@ -187,12 +187,12 @@ def test_the_configuration_is_no_key_and_survives_flushall_a_snapshot_and_a_rest
     assert (client.dbsize(), client.keys()) == (1, [b"key"])
     client.flushall()
     assert read_configuration(sim.replica("a").engine).configuration.voters.keys() == {"a"}
-    trim_log(sim)
+    trim_logs(sim)
     move(sim, "b")
-    trim_log(sim)
+    trim_logs(sim)
     sim.restart("abc")
     sim.settle()
-    assert client.keys() == [b"filler"]
+    assert client.keys() == [b"filler0"]
     assert sim.replica("b").group.configuration.members == ("b",)
     assert sim.replica("b").store.is_only_replica
 
@@ -201,7 +201,7 @@ def test_a_configuration_entry_waits_for_a_suspended_script_and_then_needs_no_ti
     replica = sim.replica("a")
     tick, replica.membership.tick = replica.membership.tick, lambda: None
     slow_scripts(sim)
-    send(sim, "a", ["EVAL", ENDLESS, 0])
+    sim.send("a", ["EVAL", ENDLESS, 0])
     sim.run_until(lambda: replica.leader_role.is_suspended)
     offer_placement(sim, "a")
     sim.act("a", tick)

@@ -17,9 +17,9 @@ from respkv.net.schema import BadMessage
 from respkv.server.dispatch import cross_shard
 from respkv.shard.cross_shard.messages import Available, Execute, Executed, Outcome, Probe, Unavailable
 from respkv.shard.protocol.transaction import exec_args
-from tests.scenarios.cluster.controls import ENDLESS, replies, send
 from tests.scenarios.cluster.rounds import Node
 from tests.sim.cluster import Sim
+from tests.sim.executions import ENDLESS
 from tests.support.wire import Wire
 
 # --- batching
@@ -96,11 +96,11 @@ def test_a_prepared_shard_delays_only_reads_of_its_locked_keys(node: Node) -> No
 def test_a_prepared_shard_says_what_it_waits_for() -> None:
     with Sim(nodes=2, shards=2, replicas=1) as sim:
         [home], [locked, other] = sim.keys_of_shard(0), sim.keys_of_shard(1, 2)
-        writer = send(sim, "a", f"MSET {home} 1 {locked} 1")
+        writer = sim.send("a", f"MSET {home} 1 {locked} 1")
         sim.run_until("prepare_committed")
-        sim.hold("a", "b")
+        sim.hold(sources="a", targets="b")
         assert writer.reply() == b"OK"
-        for client in [send(sim, "b", f"GET {locked}"), send(sim, "b", f"SET {other} 1")]:
+        for client in [sim.send("b", f"GET {locked}"), sim.send("b", f"SET {other} 1")]:
             assert "waits for shard 0" in str(client.reply())
 
 
@@ -190,7 +190,7 @@ def test_a_stored_intent_is_resolved_after_a_restart(is_committed: bool) -> None
         node.drops = lambda message: isinstance(message, Outcome if is_committed else Executed)
         client = node.send("MULTI", f"SET {node.a} 1", f"SET {node.b} 1", ["RPUSH", node.c, *range(2000)], "EXEC")
         if is_committed:
-            assert replies(client, 5)[-1] == [b"OK", b"OK", 2000]
+            assert client.replies(5)[-1] == [b"OK", b"OK", 2000]
         sim.run_until(lambda: node.is_locked(1) and node.is_locked(2))
         sim.restart("a")
         sim.settle()

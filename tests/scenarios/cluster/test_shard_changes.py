@@ -9,9 +9,9 @@ from respkv.cli import check
 from respkv.cli.change import add_shard_request
 from respkv.cluster import map_store, shard_planner
 from respkv.cluster.map import ClusterMap
-from tests.scenarios.cluster.changes import Handovers, run_command_line
-from tests.scenarios.cluster.controls import send
 from tests.sim.cluster import Sim
+from tests.sim.command_line import run_command_line
+from tests.sim.slot_moves import Handovers, finish_move
 
 
 def has_no_files(sim: Sim, shard: int) -> bool:
@@ -31,10 +31,9 @@ def test_a_single_node_grows_restarts_and_shrinks(capsys: pytest.CaptureFixture[
         sha = client.script_load("return redis.call('GET', KEYS[1])")  # the target has no slots yet
         assert len(sim.call("a", "CLUSTER SHARDS")) == 1
         assert client.function_delete("early")
-        sim.world.delays_handover = False
-        sim.wait_for_change()
+        finish_move(sim)
         [first], [second] = sim.keys_of_shard(0), sim.keys_of_shard(1)
-        events = send(sim, "a", f"SUBSCRIBE __keyspace@0__:{second}")
+        events = sim.send("a", f"SUBSCRIBE __keyspace@0__:{second}")
         events.reply()
         client.mset({first: "a", second: "b"})
         assert events.reply()[-1] == b"set"
@@ -50,7 +49,7 @@ def test_a_single_node_grows_restarts_and_shrinks(capsys: pytest.CaptureFixture[
         client.delete(second)
         sim.operate("REMOVE-SHARD 1")
         sim.run_until(lambda: has_no_files(sim, 1))
-        assert sim["a"].server.router.only_handle is sim["a"].core.handles[0]
+        assert sim["a"].server.router.only_handle is sim.handle("a")
         assert client.set(second, "c")
 
         sim.kill("a")

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.scenarios.cluster.changes import waiters
-from tests.scenarios.cluster.controls import ENDLESS, replies, send, slow_down, slow_scripts
 from tests.sim.cluster import Sim
+from tests.sim.executions import ENDLESS, slow_down, slow_scripts
 
 BLOCKING = [
     "BLPOP list 0",
@@ -62,7 +62,7 @@ def test_the_eviction_policy_can_change_during_a_script(sim: Sim, before: str, a
     admin = sim.client("a")
     admin.config_set("maxmemory-policy", before)
     admin.set("k", "v")
-    client = send(sim, "a", script(ENDLESS, "endless"))
+    client = sim.send("a", script(ENDLESS, "endless"))
     wait_for_script(sim, b"endless")
     admin.config_set("maxmemory-policy", after)
     admin.script_kill()
@@ -73,9 +73,9 @@ def test_the_eviction_policy_can_change_during_a_script(sim: Sim, before: str, a
 
 
 def test_notifications_enabled_during_a_script_omit_its_discarded_writes(sim: Sim) -> None:
-    admin, events = sim.client("a"), send(sim, "a", "SUBSCRIBE __keyevent@0__:set")
+    admin, events = sim.client("a"), sim.send("a", "SUBSCRIBE __keyevent@0__:set")
     assert events.reply()[0] == b"subscribe"
-    client = send(sim, "a", script("while true do redis.call('SET', 'discarded', 1) end", "writer"))
+    client = sim.send("a", script("while true do redis.call('SET', 'discarded', 1) end", "writer"))
     wait_for_script(sim, b"writer")
     admin.config_set("notify-keyspace-events", "EA")
     sim.run(0.2)
@@ -87,26 +87,26 @@ def test_notifications_enabled_during_a_script_omit_its_discarded_writes(sim: Si
 
 def test_a_lower_busy_threshold_applies_to_the_running_script(sim: Sim) -> None:
     sim.call("a", "CONFIG SET busy-reply-threshold 0")
-    send(sim, "a", script(ENDLESS, "endless"))
+    sim.send("a", script(ENDLESS, "endless"))
     wait_for_script(sim, b"endless")
     sim.call("a", "CONFIG SET busy-reply-threshold 1")
-    client = send(sim, "a", "SET k v")
+    client = sim.send("a", "SET k v")
     assert client.socket.wait(1)
     assert str(client.reply()).startswith("BUSY")
 
 
 def test_the_second_slow_script_of_a_transaction_can_be_killed(sim: Sim) -> None:
-    client = send(sim, "a", "MULTI", script("for i = 1, 1e5 do end", "first"), script(ENDLESS, "second"), "EXEC")
+    client = sim.send("a", "MULTI", script("for i = 1, 1e5 do end", "first"), script(ENDLESS, "second"), "EXEC")
     wait_for_script(sim, b"first")
     wait_for_script(sim, b"second")
     sim.call("a", "SCRIPT KILL")
-    assert "killed" in str(replies(client, 4)[-1])
+    assert "killed" in str(client.replies(4)[-1])
 
 
 @pytest.mark.parametrize("name", ["EVAL", "EVAL_RO"])
 def test_a_script_that_called_info_can_be_killed(sim: Sim, name: str) -> None:
     slow_down(sim.replica("a"), lambda: True)
-    client = send(sim, "a", script(f"redis.call('INFO') {ENDLESS}", "info", name=name))
+    client = sim.send("a", script(f"redis.call('INFO') {ENDLESS}", "info", name=name))
     wait_for_script(sim, b"info")
     sim.call("a", "SCRIPT KILL")
     assert "killed" in str(client.reply())
@@ -125,10 +125,10 @@ def test_blocking_commands_time_out_with_nil(name: str) -> None:
         for each in "abc":
             sim.call(each, "CONFIG SET busy-reply-threshold 100")
         control("XGROUP CREATE stream group $ MKSTREAM")
-        workers = [send(sim, name, "CLIENT ID", command) for command in BLOCKING]
+        workers = [sim.send(name, "CLIENT ID", command) for command in BLOCKING]
         ids = [worker.reply() for worker in workers]
         sim.run_until(lambda: waiters(sim, name, 0) == len(workers))
-        send(sim, name, script(f"redis.call('RPUSH', 'list', 'rolled back') {ENDLESS}"))
+        sim.send(name, script(f"redis.call('RPUSH', 'list', 'rolled back') {ENDLESS}"))
         sim.run_until(lambda: sim.replica("a").leader_role.is_suspended)
         sim.run_until(lambda: str(control("SET barrier 1")).startswith("BUSY"), "a busy script")
         assert [control(f"CLIENT UNBLOCK {each} TIMEOUT") for each in ids] == [1] * len(ids)

@@ -1,4 +1,1 @@
-"""What clients and operators see when nodes are killed, paused, partitioned or lose their data.
-
-These scenarios use the shipped timeouts. `tests.crash` has the faults that need real processes.
-"""
+"""What clients and operators see when nodes are killed, paused, partitioned, degraded or lose their data."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.scenarios.faults.controls import rejoin
 from tests.scenarios.faults.load import Client, Round, clients_on, running, wait_for_progress
 from tests.sim.cluster import Sim
 
@@ -51,7 +50,7 @@ def test_each_element_is_delivered_once_while_leaders_are_killed():
                     wait_for_progress(sim, producers)
                 sim.run(1)
             assert sorted(popped + moved) == sorted(pushed)
-            rejoin(sim, leader)
+            sim.rejoin(leader)
         assert sim.call("a", "EXISTS q1 q2") == 0
         assert sorted(sim.call("a", "LRANGE moved 0 -1")) == sorted(moved) != []
         sim.assert_replicas_equal()

@@ -7,9 +7,8 @@ import shutil
 import pytest
 
 from respkv.node import manifest, stamps
-from tests.scenarios.faults.controls import rejoin
-from tests.scenarios.faults.files import edited, files_of, forget_history, refusals, replace_directory, startup_error
 from tests.sim.cluster import Sim
+from tests.sim.storage import edited, files_of, forget_history, refusal, replace_directory, start_refused
 
 KEYS = {b"a", b"b", b"c", b"d", b"e", b"f"}  # at least one in each of three shards
 OVERRIDE = {manifest.ACCEPT_DATA_LOSS: b""}
@@ -25,6 +24,11 @@ def keys(sim, name):
     return set(sim.call(name, "KEYS *"))
 
 
+def startup_error(sim, name):
+    start_refused(sim, name)
+    return refusal(sim, name)
+
+
 def logged_since(sim, count, name):
     """Returns the names of the events that a node has logged after the first `count` of all nodes."""
     return [logged["event"] for logged in sim.world.logs[count:] if logged["on"] == name]
@@ -36,20 +40,19 @@ def test_empty_directories_are_refused_and_the_real_ones_are_accepted_again(repl
         fill(sim)
         sim.kill("abc")
         real, count = {name: files_of(sim, name) for name in "bc"}, len(sim.world.logs)
-        with refusals(sim, "bc") as messages:
-            for name in "bc":
-                replace_directory(sim, name, {})
-            sim.start("bc")
-            sim.run(3)  # a, the only node that remembers their directories, is down
-            assert sim.running == "bc"
-            sim.start("a")
         for name in "bc":
-            assert "is empty, but node a remembers another directory" in messages[name]
+            replace_directory(sim, name, {})
+        start_refused(sim, "bc")
+        sim.run(3)  # a, the only node that remembers their directories, is down
+        assert sim.running == "bc"
+        sim.start("a")
+        for name in "bc":
+            assert "is empty, but node a remembers another directory" in refusal(sim, name)
             assert not {"leader_elected", "replica_founded"} & set(logged_since(sim, count, name))
         assert "the other nodes refill" not in startup_error(sim, "b")
         for name in "bc":
             replace_directory(sim, name, real[name])
-        rejoin(sim, "bc")
+        sim.rejoin("bc")
         assert keys(sim, "b") == KEYS
 
 
@@ -62,7 +65,7 @@ def test_the_operator_can_accept_the_loss_of_an_only_replica():
             forget_history(sim)
             assert manifest.ACCEPT_DATA_LOSS in startup_error(sim, "b")
             replace_directory(sim, "b", files_of(sim, "b") | OVERRIDE)
-            rejoin(sim, "b")
+            sim.rejoin("b")
             assert keys(sim, "a") == KEYS if files else keys(sim, "a") < KEYS
             sim.run(IDENTIFY_S)
             assert manifest.ACCEPT_DATA_LOSS not in files_of(sim, "b")
@@ -79,7 +82,7 @@ def test_a_restore_that_leaves_a_node_empty_leads_to_the_working_recipe():
         assert "c has an empty directory" in message
         assert "stop all nodes and copy it to every node" in message
         replace_directory(sim, "c", files_of(sim, "b"))
-        rejoin(sim, "abc")
+        sim.rejoin("abc")
         assert keys(sim, "c") == KEYS
 
 
@@ -97,7 +100,7 @@ def test_a_wiped_founder_does_not_found_its_shard_again(nodes, change, accepts_l
         kept = {name: content for name, content in files_of(sim, "b").items() if "/" not in name}
         replace_directory(sim, "b", kept | OVERRIDE if accepts_loss else kept)
         count = len(sim.world.logs)
-        rejoin(sim, "b")
+        sim.rejoin("b")
         assert sim.call("b", f"GET {key}") == b"value"
         if nodes == 3:
             sim.run_until(lambda: 1 in sim["b"].replicas and len(sim.replica("b", 1).engine) == 1, "b is refilled")
@@ -113,7 +116,7 @@ def test_a_backup_from_before_a_move_is_refused_despite_the_override():
         assert sim.call("a", f"SET {key} old") == b"OK"
         sim.kill("b")
         backup = files_of(sim, "b")
-        rejoin(sim, "b")
+        sim.rejoin("b")
         sim.run(IDENTIFY_S)
         sim.operate("MOVE 1 b a")
         assert sim.call("a", f"SET {key} new") == b"OK"
@@ -143,5 +146,5 @@ def test_a_snapshot_from_the_current_run_and_a_mixed_in_shard_are_refused():
         assert "holds shard 0 of node b" in startup_error(sim, "c")
 
         replace_directory(sim, "c", own)
-        rejoin(sim, "c")
+        sim.rejoin("c")
         sim.assert_replicas_equal()

@@ -6,10 +6,9 @@ import re
 
 import pytest
 
-from tests.scenarios.faults.controls import rejoin
-from tests.scenarios.faults.files import SMALL_FILES
 from tests.scenarios.faults.load import wait_for_progress, writing
 from tests.sim.cluster import Sim
+from tests.sim.storage import SMALL_FILES, trim_logs
 from tests.support.write_log import assert_no_errors, on_other_nodes
 
 HOUR_S = 3600
@@ -63,7 +62,7 @@ def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(sim):
 def test_lowering_the_headroom_lets_a_waiting_replica_be_created_and_filled():
     """`CONFIG SET disk-headroom-bytes` takes effect for new replicas and for incoming snapshots."""
     with Sim(nodes=1, **SMALL_FILES) as sim:
-        sim.trim_log("a")
+        trim_logs(sim, "a")
         new = sim.join(disk_headroom_bytes=2 << 30)
         sim[new].disk.reported_free_bytes = 1 << 30
         sim.operate("REPLICAS 2", wait=False)
@@ -82,7 +81,7 @@ def test_an_expired_key_stays_expired_when_clocks_jump_back_and_leaders_change(s
     shift_clocks(sim, "abc", -HOUR_S)
     for _ in range(2):
         sim.kill(leader := sim.leader())
-        rejoin(sim, leader)
+        sim.rejoin(leader)
         assert {sim.call(name, f"GET {key}") for name in "abc" for key in keys} == {None}
     sim.assert_replicas_equal()
 
@@ -104,7 +103,7 @@ def test_backward_clock_jumps_do_not_shorten_or_undo_acknowledged_writes(sim):
         assert client.set(key, "y", ex=600)
         assert 0 < client.ttl(key) <= 600
     sim.kill("b")
-    rejoin(sim, "b")
+    sim.rejoin("b")
     for client in map(sim.client, "abc"):
         assert all(590 < client.ttl(key) <= 600 for key in keys)
         assert client.mget(later) == [b"y"] * 3

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.faults.controls import FOREVER_S, rejoin, wait_for_leaders
 from tests.scenarios.faults.load import Client, Round, Writer, clients_on, running, wait_for_progress, writing
 from tests.sim.cluster import Sim
 from tests.support.write_log import assert_no_errors, on_other_nodes
@@ -17,7 +16,7 @@ def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(lea
         wait_for_progress(sim, on_other_nodes(writers, leader))
         sim.start(leader)
         wait_for_progress(sim, writers)
-        wait_for_leaders(sim, "abc")  # leadership is transferred back under load
+        sim.wait_for_leaders("abc")  # leadership is transferred back under load
         wait_for_progress(sim, writers)
         assert_no_errors(on_other_nodes(writers, leader))
 
@@ -25,7 +24,7 @@ def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(lea
 def test_shards_stop_without_a_majority_and_resume_when_one_node_returns():
     with Sim(shards=3) as sim, writing(sim, "abc") as writers:
         sim.kill("ab")
-        wait_for_leaders(sim, "---")
+        sim.wait_for_leaders("---")
         sim.start("a")
         wait_for_progress(sim, on_other_nodes(writers, "b"))
         sim.start("b")
@@ -46,7 +45,7 @@ def test_a_frozen_leader_serves_no_stale_read_when_it_resumes():
     with Sim() as sim:
         client = sim.connect("a")
         assert client("SET key old") == b"OK"
-        sim["a"].pause(FOREVER_S)
+        sim["a"].pause()
         assert sim.call("b", "SET key new") == b"OK"
         sim["a"].resume()
         assert client("GET key") == b"new"
@@ -54,7 +53,7 @@ def test_a_frozen_leader_serves_no_stale_read_when_it_resumes():
 
 def test_writes_to_a_frozen_and_deposed_leader_are_applied_at_most_once():
     with Sim(shards=3) as sim, writing(sim, "abc") as writers:
-        sim["b"].pause(FOREVER_S)
+        sim["b"].pause()
         wait_for_progress(sim, on_other_nodes(writers, "b"))
         sim["b"].resume()
         wait_for_progress(sim, writers)
@@ -66,7 +65,7 @@ def test_killing_a_follower_does_not_affect_clients_of_other_nodes():
         sim.kill("b")
         wait_for_progress(sim, writers)
         sim.run(2)  # longer than an election
-        rejoin(sim, "b")
+        sim.rejoin("b")
         wait_for_progress(sim, writers)
         assert (sim.leader(), sim.replica("a").group.term) == ("a", term)
         assert_no_errors(writers)

@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from tests.scenarios.faults.controls import FOREVER_S, rejoin, wait_for_leaders
 from tests.sim.cluster import Sim
 
 NOT_APPLIED = "CLUSTERDOWN .*the command was not applied"
@@ -15,7 +14,7 @@ UNKNOWN = "TIMEOUT .*the command may have been applied"
 
 def pause(sim, names):
     for name in names:
-        sim[name].pause(FOREVER_S)
+        sim[name].pause()
 
 
 def resume(sim, names):
@@ -27,7 +26,7 @@ def resume(sim, names):
 def test_without_a_leader_a_command_waits_and_then_fails_as_not_applied(cluster_view):
     with Sim() as sim:
         sim.kill("bc")
-        wait_for_leaders(sim, "-")
+        sim.wait_for_leaders("-")
         lines = ("SET refused x", "INCR refused", "GET refused", "DEL refused {refused}", "DBSIZE", "KEYS *", "SCAN 0")
         clients = [sim.connect("a", cluster_view=cluster_view) for _ in lines]
         for client, line in zip(clients, lines, strict=True):
@@ -39,7 +38,7 @@ def test_without_a_leader_a_command_waits_and_then_fails_as_not_applied(cluster_
             assert client.socket.received
             assert re.fullmatch(NOT_APPLIED, str(client.reply()))
         assert sim.call("a", "PING") == b"PONG"
-        rejoin(sim, "bc")
+        sim.rejoin("bc")
         for name in "abc":
             assert (sim.call(name, "GET refused"), sim.call(name, "EXISTS refused")) == (None, 0)
 
@@ -47,7 +46,7 @@ def test_without_a_leader_a_command_waits_and_then_fails_as_not_applied(cluster_
 def test_a_command_waiting_for_a_leader_runs_once_one_is_elected():
     with Sim() as sim:
         sim.kill("bc")
-        wait_for_leaders(sim, "-")
+        sim.wait_for_leaders("-")
         waiting, reading = sim.connect("a"), sim.connect("a")
         waiting.send("INCR waited", "INCR waited")
         reading.send("GET nothing")

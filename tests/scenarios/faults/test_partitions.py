@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.faults.controls import leaders
 from tests.scenarios.faults.load import Client, Round, running, wait_for_progress, writing
 from tests.sim.cluster import Sim
 from tests.support.write_log import assert_no_errors, on_other_nodes
@@ -71,7 +70,7 @@ def test_a_partitioned_node_does_not_raise_its_term_and_so_cannot_depose_the_lea
         terms = [group.term for group in groups]
         sim.isolate("a")
         sim.run(5)
-        assert set(leaders(sim)) <= set("bc")
+        assert set(sim.leaders) <= set("bc")
         assert not any(group.leader for group in groups)
         assert [group.term for group in groups] == terms
         sim.heal()

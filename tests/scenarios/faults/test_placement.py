@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from respkv.tunables import Tunables
-from tests.scenarios.faults.controls import leaders, wait_for_leaders
 from tests.scenarios.faults.load import Client, Round, clients_on, running
 from tests.sim.cluster import Sim
 
@@ -36,9 +35,9 @@ class Counting(Client):
 def test_leaders_follow_the_clients_and_return():
     with Sim(shards=3, tunables=SENSITIVE) as sim:
         with running(sim, clients_on(sim, "b", Counting, per_node=3), acks=1) as first:
-            wait_for_leaders(sim, "bbb")
+            sim.wait_for_leaders("bbb")
         with running(sim, clients_on(sim, "abc", Counting, per_node=1), acks=1) as second:
-            wait_for_leaders(sim, "abc")
+            sim.wait_for_leaders("abc")
         for client in first + second:
             assert {key: int(sim.call("c", f"GET {key}")) for key in client.sums} == client.sums
 
@@ -52,7 +51,7 @@ def test_clients_that_connect_to_the_leaders_cause_no_transfer():
             client.cluster_view = True
         with running(sim, clients, acks=1):
             sim.start("a")
-            wait_for_leaders(sim, "ab")
+            sim.wait_for_leaders("ab")
 
 
 @pytest.mark.slow
@@ -61,6 +60,6 @@ def test_leaders_do_not_move_when_follow_clients_is_off():
         assert {sim.call(name, "CONFIG SET cluster-follow-clients no") for name in "abc"} == {b"OK"}
         with running(sim, clients_on(sim, "b", Counting, per_node=3), acks=1):
             sim.run(SENSITIVE.placement_backoff_s + SENSITIVE.placement_tenure_min_s)
-            assert (leaders(sim), sim.events("leadership_follows_clients")) == ("abc", [])
+            assert (sim.leaders, sim.events("leadership_follows_clients")) == ("abc", [])
             assert {sim.call(name, "CONFIG SET cluster-follow-clients yes") for name in "abc"} == {b"OK"}
-            wait_for_leaders(sim, "bbb")
+            sim.wait_for_leaders("bbb")

@@ -7,9 +7,9 @@ import shutil
 import pytest
 
 from respkv.tunables import DEFAULT_TUNABLES
-from tests.scenarios.faults.files import SMALL_FILES, edited, replace_directory
 from tests.scenarios.faults.load import wait_for_progress, writing
 from tests.sim.cluster import Sim
+from tests.sim.storage import SMALL_FILES, edited, replace_directory
 from tests.support.write_log import assert_no_errors
 
 VALUE = bytes(range(256)) * 16

@@ -8,10 +8,9 @@ from functools import partial
 
 import pytest
 
-from tests.scenarios.faults.controls import rejoin
-from tests.scenarios.faults.files import edited
 from tests.scenarios.faults.load import Client, Round, running
 from tests.sim.cluster import Sim
+from tests.sim.storage import edited
 from tests.support.alterations import ALTERATIONS, LARGE, alter, fill
 
 
@@ -40,7 +39,7 @@ def test_every_kind_of_difference_is_attributed_to_its_replica(alteration):
         assert compare(sim)["mismatch"] is None
         with edited(sim, "c") as root:
             alter(root, *ALTERATIONS[alteration])
-        rejoin(sim, "c")
+        sim.rejoin("c")
         mismatch = compare(sim)["last"]["mismatch"]
         assert (mismatch["suspects"], mismatch["has_majority"]) == (["c"], True)
         assert not sim.events("replica_damaged")
@@ -97,11 +96,11 @@ def test_equal_replicas_never_differ_under_writes_failovers_snapshots_and_member
             sim.call("a", "CLUSTER VERIFY START")
             assert sim.call("a", "FAILOVER") == b"OK"
             sim.kill("b")
-            rejoin(sim, "b")
+            sim.rejoin("b")
             assert_all_match("abc")
             with edited(sim, "c") as root:
                 shutil.rmtree(root / "shard-0")
-            rejoin(sim, "c")
+            sim.rejoin("c")
             assert_all_match("abc")
             sim.operate(f"MOVE 0 b {sim.join()}")
             assert_all_match("acd")

@@ -6,9 +6,8 @@ import json
 
 import pytest
 
-from tests.scenarios.cluster.changes import run_command_line
-from tests.scenarios.faults.controls import leaders, rejoin
 from tests.sim.cluster import Sim
+from tests.sim.command_line import run_command_line
 
 KEYS = [b"key:%d" % number for number in range(500)]
 ADD = ["ADD-SHARD", "1"]
@@ -92,7 +91,7 @@ def test_a_target_without_a_majority_blocks_the_change_until_its_nodes_return(op
         sim.kill("d")
         assert_blocked(sim, operate, "shard 1 has no quorum, because d is down")
         assert sim.call("a", ["SET", KEYS[0], KEYS[0]]) == b"OK"
-        rejoin(sim, "d")
+        sim.rejoin("d")
         sim.wait_for_change()
         assert slot_counts(sim, "d") == [8192, 8192]
         assert_has_the_keys(sim, "d")
@@ -104,6 +103,6 @@ def test_rebalance_moves_a_shard_to_a_node_that_has_joined(operate):
         write_keys(sim)
         new = sim.join()
         assert "shard rebalance: done" in operate(sim, ["REBALANCE"])
-        sim.run_until(lambda: sorted(leaders(sim)) == ["a", "b"], "each node leads one shard")
+        sim.run_until(lambda: sorted(sim.leaders) == ["a", "b"], "each node leads one shard")
         assert_has_the_keys(sim, new)
         assert "already balanced" in operate(sim, ["REBALANCE"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.faults.controls import FOREVER_S
 from tests.sim.cluster import Sim
 
 
@@ -34,7 +33,7 @@ def test_wait_counts_followers_and_returns_when_there_are_enough(sim):
             assert required <= wait_after_write(sim, name, f"WAIT {required} {timeout_ms}") <= 2
     assert_times_out(sim, "a", followers=2)
 
-    sim["c"].pause(FOREVER_S)
+    sim["c"].pause()
     for name in "ab":
         assert wait_after_write(sim, name, "WAIT 1 0") == 1
         assert_times_out(sim, name, followers=1)
@@ -50,8 +49,8 @@ def test_wait_counts_followers_and_returns_when_there_are_enough(sim):
 def test_wait_covers_the_earlier_writes_of_its_pipeline(sim):
     with sim.connect("c") as wire:
         wire.send(*(f"INCR key:{number}" for number in range(50)), "WAIT 2 100000", "WAIT 2 100000", "GET key:7")
-        assert [wire.reply() for _ in range(53)] == [1] * 50 + [2, 2, b"1"]
-    sim["c"].pause(FOREVER_S)
+        assert wire.replies(53) == [1] * 50 + [2, 2, b"1"]
+    sim["c"].pause()
     with sim.connect("a") as wire:
         assert [wire(f"SET key:{number} new") for number in range(50)] == [b"OK"] * 50
         wire.send("WAIT 2 0")

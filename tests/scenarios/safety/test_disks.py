@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.operator_mistakes import misplace
+from tests.sim.storage import trim_logs
 
 SHORT_LOG = {"journal_keep_bytes": 0, "journal_segment_bytes": 4096}
 VALUE = b"<value>" * 100
@@ -69,7 +70,7 @@ def test_data_whose_sync_failed_is_written_again_after_the_restart():
         sim["a"].disk.fails["sync"] = 1
         sim.run_until(lambda: not sim.running)
         sim.start("a")
-        sim.trim_log(sim.leader())
+        trim_logs(sim, sim.leader())
         sim.run(1)
         sim.restart("a", power=True)
         assert sim.call(sim.leader(), "GET key") == VALUE

@@ -5,7 +5,6 @@ from __future__ import annotations
 from respkv.raft.messages import ACK
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
-from tests.sim.network import kind
 
 
 @finds("expiry_by_one_clock", "no_entry_for_nothing")
@@ -17,7 +16,7 @@ def test_an_expiry_is_reported_only_when_an_entry_has_recorded_its_time():
             client("DEBUG PAUSE-CRON 1")  # no removal of expired keys
             client("SET key value PX 100")
             sim.run(0.2)
-            acks = sim.hold("", "a", kind(ACK))
+            acks = sim.hold(ACK, targets="a")
             client.send(command)
             assert not client.socket.wait(0.1)
             acks.release()

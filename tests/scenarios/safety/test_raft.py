@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from respkv.raft.messages import ACK, APPEND, PREVOTE, VOTED
 from respkv.raft.timing import NEVER
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
-from tests.sim.network import kind, raft
+from tests.sim.network import raft
+from tests.sim.storage import trim_logs
 
 ELECTION_S = 0.5
 
@@ -35,12 +34,12 @@ def test_an_entry_commits_only_when_a_majority_has_synced_it():
 @finds("acks_of_any_term")
 def test_an_acknowledgement_from_an_earlier_term_does_not_count():
     with Sim(nodes=5, replicas=5) as sim:
-        acks = sim.hold("b", "a", kind(ACK))
-        lost = sim.hold("ab", "cde", raft), sim.hold("cde", "ab", raft)
+        acks = sim.hold(ACK, sources="b", targets="a")
+        lost = sim.hold(sources="ab", targets="cde", where=raft), sim.hold(sources="cde", targets="ab", where=raft)
         sim.connect("a").send("SET key overwritten")
         sim.run(0.05)
         assert sim.replica("b").group.log.durable > sim.replica("c").group.log.last_index
-        sim.hold("", "b", raft), sim.hold("b", "cde", raft)
+        sim.hold(targets="b", where=raft), sim.hold(sources="b", targets="cde", where=raft)
         sim.elect("c")
         for hold in lost:
             hold.discard()
@@ -53,7 +52,7 @@ def test_an_acknowledgement_from_an_earlier_term_does_not_count():
 @finds("truncates_a_matching_tail")
 def test_a_repeated_append_keeps_the_later_entries():
     with Sim() as sim:
-        appends = sim.hold("a", "b", kind(APPEND))
+        appends = sim.hold(APPEND, sources="a", targets="b")
         sim.call("a", "INCR key")
         old = appends.messages
         appends.release()
@@ -67,7 +66,7 @@ def test_a_repeated_append_keeps_the_later_entries():
 
 def depose_with_an_uncommitted_entry(sim):
     """Leaves `a` with an entry that the new leader `b` overwrites. Returns the hold of the messages to `a`."""
-    lost, late = sim.hold("a", "", raft), sim.hold("", "a", raft)
+    lost, late = sim.hold(sources="a", where=raft), sim.hold(targets="a", where=raft)
     sim.connect("a").send("SET key overwritten")
     sim.elect("b")
     sim.call("b", "SET other value")
@@ -98,12 +97,12 @@ def test_a_heartbeat_does_not_acknowledge_the_entries_after_it():
 @finds("stale_rejections")
 def test_rejections_from_before_a_retransmission_do_not_repeat_it():
     with Sim() as sim:
-        lost = sim.hold("a", "b", kind(APPEND))
+        lost = sim.hold(APPEND, sources="a", targets="b")
         sim.call("a", "SET key value")
         lost.discard()
-        rejections = sim.hold("b", "a", kind(ACK))
+        rejections = sim.hold(ACK, sources="b", targets="a")
         sim.run_until(lambda: len(rejections.messages) == 2)
-        resent = sim.hold("a", "b", lambda message: message[0] == APPEND and message[-1])
+        resent = sim.hold(APPEND, sources="a", targets="b", where=lambda message: message[-1])
         for rejection in rejections.messages[:2]:
             sim.deliver(*rejection)
             sim.run(0.005)
@@ -114,7 +113,7 @@ def test_rejections_from_before_a_retransmission_do_not_repeat_it():
 def test_a_replica_continues_its_log_after_a_snapshot():
     with Sim(journal_keep_bytes=0, journal_segment_bytes=4096) as sim:
         sim.kill("c")
-        sim.trim_log("a")
+        trim_logs(sim, "a")
         sim.start("c")
         sim.run_until("snapshot_installed", on="c")
         sim.call("a", "SET key value")
@@ -126,7 +125,7 @@ def test_a_replica_continues_its_log_after_a_snapshot():
 def test_a_follower_that_missed_a_chunk_does_not_take_the_next_for_corrupt():
     with Sim() as sim:
         client, value = sim.connect("a"), bytes(3 << 20)
-        lost = sim.hold("a", "b", kind(APPEND))
+        lost = sim.hold(APPEND, sources="a", targets="b")
         client.send([b"SET", b"key", value])
         sim.run_until(lambda: any(message[-1] for _, _, message in lost.messages))
         lost.discard()
@@ -141,8 +140,8 @@ def test_a_follower_that_missed_a_chunk_does_not_take_the_next_for_corrupt():
 def test_a_vote_survives_a_power_failure():
     with Sim() as sim:
         sim.slow_disk("c", 0.2)
-        votes = sim.hold("c", "b", kind(VOTED))
-        sim.hold("c", "", kind(PREVOTE))
+        votes = sim.hold(VOTED, sources="c", targets="b")
+        sim.hold(PREVOTE, sources="c")
         sim.kill("a")
         sim.run_until(lambda: votes.messages)
         term = sim.replica("c").group.term
@@ -153,7 +152,7 @@ def test_a_vote_survives_a_power_failure():
 @finds("no_prevote", "no_stickiness")
 def test_a_follower_that_does_not_hear_the_leader_does_not_depose_it():
     with Sim() as sim:
-        before, lost = terms(sim), sim.hold("a", "c", raft)
+        before, lost = terms(sim), sim.hold(sources="a", targets="c", where=raft)
         sim.run(6 * ELECTION_S)
         lost.discard()
         sim.run(ELECTION_S)
@@ -163,8 +162,8 @@ def test_a_follower_that_does_not_hear_the_leader_does_not_depose_it():
 @finds("votes_count_twice")
 def test_a_duplicated_vote_counts_once():
     with Sim(nodes=5, replicas=5) as sim:
-        sim.hold("cde", "", kind(PREVOTE))
-        votes = sim.hold("", "b", kind(VOTED))
+        sim.hold(PREVOTE, sources="cde")
+        votes = sim.hold(VOTED, targets="b")
         sim.kill("a")
         sim.run_until(lambda: len(votes.messages) == 3)
         for _ in range(3):
@@ -183,10 +182,10 @@ def test_a_lease_ends_before_the_earliest_election_despite_drift_and_late_acknow
         for name, rate in zip("abc", (0.96, 1.04, 1.04), strict=True):
             sim[name].set_clock_rate(rate)
         sim.run(ELECTION_S)
-        acks = sim.hold("bc", "a", kind(ACK))
+        acks = sim.hold(ACK, sources="bc", targets="a")
         sim.run_until(lambda: len(acks.messages) == 2)
         votes_at = sim.world.now + ELECTION_S / 1.04
-        sim.hold("a", "bc", raft)
+        sim.hold(sources="a", targets="bc", where=raft)
         sim.run(0.2)
         acks.release()
         sim.run(0.01)
@@ -200,7 +199,7 @@ def test_a_lease_ends_before_the_earliest_election_despite_drift_and_late_acknow
 @finds("lease_kept_in_transfer")
 def test_a_leader_gives_up_its_lease_when_it_transfers_leadership():
     with Sim() as sim:
-        sim.hold("", "a", lambda message: raft(message) and message[0] != ACK)
-        sim.act("a", partial(sim.replica("a").group.transfer, "b"))
+        sim.hold(targets="a", where=lambda message: raft(message) and message[0] != ACK)
+        sim.begin_transfer("a", "b")
         sim.run_until("leader_elected", seconds=0.1, on="b")
         assert sim.replica("a").group.leader

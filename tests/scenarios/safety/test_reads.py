@@ -6,14 +6,14 @@ from respkv.raft.messages import ACK, PREVOTE
 from respkv.shard.protocol.messages import READ_DONE
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
-from tests.sim.network import kind, raft
+from tests.sim.network import raft
 
 
 def read_from_a_deposed_leader(sim, *, freezes_clocks):
     client = sim.connect("a")
     assert [client("SET key old"), client("GET key")] == [b"OK", b"old"]
     sim["a"].pause(60, freezes_clocks=freezes_clocks)
-    news = sim.hold("", "a")
+    news = sim.hold(targets="a")
     sim.elect("b")
     sim.call("b", "SET key new")
     client.send("GET key")
@@ -42,7 +42,7 @@ def test_a_new_leader_waits_for_the_last_write_of_the_old_one():
         reader, writer = sim.connect("b"), sim.connect("b")
         assert sim.call("a", "INCR key") == 1
         sim.kill("a")
-        sim.hold("c", "", kind(PREVOTE))
+        sim.hold(PREVOTE, sources="c")
         sim.run_until("leader_elected", on="b")
         assert sim.replica("b").group.applied == sim.replica("b").group.log.last_index - 2
         sim.slow_disk("c", 0.4)  # it still answers heartbeats
@@ -63,7 +63,7 @@ def test_a_read_sees_the_write_that_was_just_acknowledged():
 @finds("own_writes_unseen")
 def test_a_read_sees_the_earlier_writes_of_its_pipeline():
     with Sim() as sim:
-        client, acks = sim.connect("a"), sim.hold("", "a", kind(ACK))
+        client, acks = sim.connect("a"), sim.hold(ACK, targets="a")
         client.send("INCR key")
         sim.run(0.01)
         client.send("GET key")
@@ -75,7 +75,7 @@ def test_a_read_sees_the_earlier_writes_of_its_pipeline():
 @finds("reads_left_behind")
 def test_a_pending_read_does_not_see_the_later_writes_of_its_pipeline():
     with Sim() as sim:
-        client, responses = sim.connect("b"), sim.hold("a", "b", kind(READ_DONE))
+        client, responses = sim.connect("b"), sim.hold(READ_DONE, sources="a", targets="b")
         sim.connect("b").send("GET other")  # later reads wait for this one
         sim.run(0.01)
         client.send("GET key", "INCR key")
@@ -89,7 +89,7 @@ def test_a_read_does_not_see_an_uncommitted_write():
     with Sim() as sim:
         sim.call("a", [b"SET", b"key", bytes(20_000)])
         assert sim.call("a", "SETBIT key 0 1") == 0
-        sim.hold("", "a", raft)
+        sim.hold(targets="a", where=raft)
         sim.connect("a").send("SETBIT key 1 1", "INCR counter")
         sim.run(0.05)
         assert [sim.call("b", read) for read in ("GETBIT key 1", "BITCOUNT key", "EXISTS counter")] == [0, 1, 0]

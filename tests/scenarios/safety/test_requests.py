@@ -6,13 +6,14 @@ from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import FORWARD, FORWARDED
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
-from tests.sim.network import kind, raft
+from tests.sim.network import raft
+from tests.sim.storage import trim_logs
 
 
 @finds("runs_ahead", "replies_before_commit")
 def test_commands_wait_for_the_entry_in_flight():
     with Sim() as sim:
-        acks, clients = sim.hold("", "a", kind(ACK)), [sim.connect("a"), sim.connect("a")]
+        acks, clients = sim.hold(ACK, targets="a"), [sim.connect("a"), sim.connect("a")]
         for client in clients:
             client.send("INCR key")
             assert not client.socket.wait(0.05)
@@ -23,7 +24,7 @@ def test_commands_wait_for_the_entry_in_flight():
 @finds("proposals_of_any_term", "gives_up_early")
 def test_commands_whose_entries_were_overwritten_are_retried():
     with Sim() as sim:
-        lost = sim.hold("a", "", raft), sim.hold("", "a", raft)
+        lost = sim.hold(sources="a", where=raft), sim.hold(targets="a", where=raft)
         clients = {key: sim.connect("a") for key in "xy"}
         for key, client in clients.items():
             client.send(f"SET {key} 1")
@@ -41,11 +42,11 @@ def test_commands_whose_entries_were_overwritten_are_retried():
 
 def lose_the_response(sim, command):
     """Sends a command through `b`, whose link to the leader is reset after the commit. Returns the reply."""
-    client, lost = sim.connect("b"), sim.hold("a", "b")
+    client, lost = sim.connect("b"), sim.hold(sources="a", targets="b")
     client.send(command)
     sim.run_until(lambda: any(message[0] == FORWARDED for _, _, message in lost.messages))
     lost.discard()
-    sim.reset_link("a", "b")
+    sim.reconnect("a", "b")
     return client.reply()
 
 
@@ -68,12 +69,12 @@ def test_a_command_whose_reply_was_too_large_for_the_log_is_not_repeated():
 def test_a_reply_from_the_log_goes_to_its_own_request():
     with Sim() as sim:
         first, second = sim.connect("b"), sim.connect("b")
-        late = sim.hold("b", "a", kind(FORWARD))
+        late = sim.hold(FORWARD, sources="b", targets="a")
         first.send("INCRBY x 1")
         sim.run(0.01)
         second.send("INCRBY y 2")
         sim.run(0.01)
-        sim.hold("a", "b", kind(FORWARDED))
+        sim.hold(FORWARDED, sources="a", targets="b")
         sim.deliver(*late.messages[1])
         assert (second.reply(), first.socket.wait(0.2)) == (2, False)
 
@@ -81,7 +82,7 @@ def test_a_reply_from_the_log_goes_to_its_own_request():
 @finds("forwards_of_any_term")
 def test_a_request_from_an_earlier_term_is_refused():
     with Sim() as sim:
-        client, late = sim.connect("c"), sim.hold("c", "a", kind(FORWARD))
+        client, late = sim.connect("c"), sim.hold(FORWARD, sources="c", targets="a")
         client.send("INCR key")
         sim.run(0.01)
         sim.transfer(0, "b")
@@ -106,12 +107,12 @@ def test_a_forwarded_pipeline_commits_as_a_whole_and_is_answered_from_the_log():
 @finds("snapshot_without_requests")
 def test_a_request_that_a_snapshot_may_contain_is_not_repeated():
     with Sim(journal_keep_bytes=0, journal_segment_bytes=4096, cluster_timeout_ms=100_000) as sim:
-        client, lost = sim.connect("c"), sim.hold("a", "c")
+        client, lost = sim.connect("c"), sim.hold(sources="a", targets="c")
         client.send("INCR key")
         sim.run(0.05)
         lost.discard()
         sim.isolate("c", notice=True)
-        sim.trim_log("a")
+        trim_logs(sim, "a")
         sim.heal()
         sim.run_until("snapshot_installed", on="c")
         assert isinstance(client.reply(), Exception)
@@ -171,7 +172,7 @@ def test_a_blocked_client_that_was_served_is_not_served_by_the_next_leader():
         client = sim.connect("d")
         client.send("BLPOP list 0")
         sim.run(0.05)
-        sim.hold("a", "d")
+        sim.hold(sources="a", targets="d")
         sim.call("a", "RPUSH list first second")
         sim.kill("a")
         assert client.reply() == [b"list", b"first"]

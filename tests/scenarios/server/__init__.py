@@ -1,0 +1,1 @@
+"""Commands, connections and the views of the cluster, as clients see them."""

@@ -1,4 +1,4 @@
-"""Fixtures for the scenarios of one simulated node, `a`. A file that needs another cluster overrides `sim`."""
+"""The scenarios of this package run on one node, `a`, unless their file overrides `sim`."""
 
 from __future__ import annotations
 
@@ -7,15 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.sim.cluster import Sim
-from tests.support.wire import Wire
 
 
 @pytest.fixture
 def sim() -> Iterator[Sim]:
     with Sim(nodes=1) as sim:
         yield sim
-
-
-@pytest.fixture
-def wire(sim: Sim) -> Wire:
-    return sim.connect("a")

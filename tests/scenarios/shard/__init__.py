@@ -1,0 +1,1 @@
+"""One shard's command pipeline: writes, reads, forwarding, deadlines and outcomes."""

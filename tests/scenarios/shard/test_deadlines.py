@@ -11,17 +11,9 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.forward_server import Forwarded, Responder
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, ForwardResponse
-from tests.scenarios.shard.support import (
-    append,
-    assert_converged,
-    handle_of,
-    hold,
-    outcomes,
-    send,
-    stored,
-    trim_logs,
-)
+from tests.scenarios.shard.support import append, assert_converged, outcomes, stored
 from tests.sim.cluster import Sim
+from tests.sim.storage import trim_logs
 
 TIMEOUT_S = 2
 LATEST_S = TIMEOUT_S + 0.2  # deadlines are checked on ticks
@@ -36,7 +28,7 @@ def sim():
 def test_without_a_leader_a_write_waits_and_then_fails_as_not_applied(sim):
     sim.partition("a", "b", "c", notice=True)
     sim.run(2)
-    clients = [send(sim, name, command) for name in "abc" for command in ("SET log x", "APPEND log x")]
+    clients = [sim.send(name, command) for name in "abc" for command in ("SET log x", "APPEND log x")]
     sim.run(TIMEOUT_S - 0.1)
     assert not any(client.has_reply for client in clients)
     assert set(outcomes(*clients, within_s=0.3)) == {"CLUSTERDOWN"}
@@ -47,7 +39,7 @@ def test_without_a_leader_a_write_waits_and_then_fails_as_not_applied(sim):
 def test_a_read_without_a_leader_fails_at_its_deadline(sim):
     sim.partition("a", "b", "c", notice=True)
     sim.run(1.5)
-    clients = [send(sim, name, "GET log", "STRLEN log") for name in "abc"]
+    clients = [sim.send(name, "GET log", "STRLEN log") for name in "abc"]
     assert set(outcomes(*clients, *clients, within_s=LATEST_S)) == {"CLUSTERDOWN"}
     sim.heal()
     assert_converged(sim, None)
@@ -60,8 +52,8 @@ def test_a_write_that_waits_for_a_leader_is_applied_when_there_is_one(sim):
 
 
 def test_a_proposal_without_a_majority_times_out_and_may_still_be_applied(sim):
-    acks = hold(sim, ACK)
-    clients = [append(sim, "a", "x"), send(sim, "a", "SET plain y")]
+    acks = sim.hold(ACK)
+    clients = [append(sim, "a", "x"), sim.send("a", "SET plain y")]
     sim.run(0.05)
     sim.isolate("a", notice=True)
     acks.discard()
@@ -72,7 +64,7 @@ def test_a_proposal_without_a_majority_times_out_and_may_still_be_applied(sim):
 
 
 def test_a_forwarded_batch_without_a_response_times_out(sim):
-    hold(sim, FORWARD)
+    sim.hold(FORWARD)
     assert append(sim, "b", "x").outcome(within_s=LATEST_S) == "TIMEOUT"
     assert_converged(sim, None)
 
@@ -97,8 +89,8 @@ def test_pysyncobj_alone_never_answers_a_lost_request(sim, monkeypatch, scenario
 
 @pytest.mark.parametrize(("command", "error"), [("APPEND log x", "TIMEOUT"), ("GET log", "CLUSTERDOWN")])
 def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(sim, command, error):
-    leader, requests = handle_of(sim, "a"), hold(sim, FORWARD, READ)
-    client = send(sim, "b", command)
+    leader, requests = sim.handle("a"), sim.hold(FORWARD, READ)
+    client = sim.send("b", command)
     _, _, request = sim.run_until(lambda: requests.messages)[0]
     responder = Responder(leader.leadership, leader.hooks, sim["a"].core.peers.send, leader.tunables)
     busy = Forwarded(responder, "b", ForwardResponse, request[2], 1)
@@ -117,7 +109,7 @@ def extend_election_timeout(sim):
 def test_commands_outlast_the_extended_election_timeout_of_an_isolated_leader(sim):
     extend_election_timeout(sim)
     sim.isolate("a")
-    forwarded, read = append(sim, "b", "1"), send(sim, "c", "GET other")
+    forwarded, read = append(sim, "b", "1"), sim.send("c", "GET other")
     sim.run(0.1)
     queued = append(sim, "b", "2")
     sim.run(TIMEOUT_S + 1)
@@ -136,12 +128,12 @@ def test_commands_time_out_if_no_leader_follows_the_extension(sim):
 
 def announce_snapshot(sim, name):
     """Tells a handle that a snapshot has replaced its replica, at a moment that a real transfer would hardly hit."""
-    sim.act(name, handle_of(sim, name).installed)
+    sim.act(name, sim.handle(name).installed)
 
 
 def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome():
     with Sim() as sim:
-        acks = hold(sim, ACK)
+        acks = sim.hold(ACK)
         own = append(sim, "a", "1")
         sim.run(0.02)
         sim.isolate("a", notice=True)
@@ -149,7 +141,7 @@ def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome():
         leader = sim.run_until("leader_elected")["on"]
         assert sim.call(leader, "APPEND log 2") == 2
         sim.run(0.01)
-        trim_logs(sim, leader)
+        trim_logs(sim, leader, force=True)
         queued = append(sim, "a", "3")
         sim.heal()
         sim.run_until("snapshot_installed", on="a")
@@ -158,7 +150,7 @@ def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome():
 
 
 def test_a_snapshot_ends_local_proposals_while_forwarded_batches_await_the_leader(sim):
-    acks = hold(sim, ACK)
+    acks = sim.hold(ACK)
     proposed, forwarded = append(sim, "a", "1"), append(sim, "b", "2")
     sim.run(0.02)
     announce_snapshot(sim, "b")
@@ -167,7 +159,7 @@ def test_a_snapshot_ends_local_proposals_while_forwarded_batches_await_the_leade
     acks.release()
     assert outcomes(proposed, forwarded) == [1, 2]
     own = append(sim, "a", "3")
-    sim.run_until(lambda: handle_of(sim, "a").inflight.proposals)
+    sim.run_until(lambda: sim.handle("a").inflight.proposals)
     announce_snapshot(sim, "a")
     assert own.outcome(within_s=0.001) == "TIMEOUT"
     assert_converged(sim, b"123")
@@ -175,10 +167,10 @@ def test_a_snapshot_ends_local_proposals_while_forwarded_batches_await_the_leade
 
 def test_a_leader_that_lost_its_state_does_not_respond_to_forwarding_replicas(sim):
     """Those nodes find the outcome in their own logs, as after a leader crash, so their clients see no error."""
-    acks = hold(sim, ACK)
-    own, forwarded = send(sim, "a", "SET log 1"), send(sim, "b", "SET log 2")
+    acks = sim.hold(ACK)
+    own, forwarded = sim.send("a", "SET log 1"), sim.send("b", "SET log 2")
     sim.run(0.02)
-    assert len(handle_of(sim, "a").inflight.proposals) == 2
+    assert len(sim.handle("a").inflight.proposals) == 2
     announce_snapshot(sim, "a")
     assert own.outcome(within_s=0.001) == "TIMEOUT"
     sim.run(0.02)
@@ -190,7 +182,7 @@ def test_a_leader_that_lost_its_state_does_not_respond_to_forwarding_replicas(si
 
 @pytest.mark.parametrize("first", ["the snapshot", "the link"])
 def test_a_forwarded_batch_fails_immediately_when_no_node_can_know_its_outcome(sim, first):
-    outcome = hold(sim, FORWARDED, APPEND, targets="b")
+    outcome = sim.hold(FORWARDED, APPEND, targets="b")
     client = append(sim, "b", "x")
     steps = [partial(announce_snapshot, sim, "b"), partial(sim.isolate, "b", notice=True)]
     for step in steps if first == "the snapshot" else reversed(steps):
@@ -204,7 +196,7 @@ def test_a_forwarded_batch_fails_immediately_when_no_node_can_know_its_outcome(s
 
 
 def test_a_forwarded_batch_that_a_snapshot_may_contain_is_not_retried_in_a_later_term(sim):
-    hold(sim, FORWARD, targets="a")  # so that the log does not show it either
+    sim.hold(FORWARD, targets="a")  # so that the log does not show it either
     client = append(sim, "b", "x")
     sim.run(0.02)
     announce_snapshot(sim, "b")

@@ -16,20 +16,15 @@ from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.shard.support import (
     append,
     assert_converged,
-    begin_transfer,
     entries_after,
-    handle_of,
-    hold,
     last_index,
-    make_next_run_endless,
     outcomes,
-    reconnect,
     script,
-    send,
     stored,
     take_for_older_release,
 )
 from tests.sim.cluster import Sim
+from tests.sim.executions import make_next_execution_endless
 
 CHARACTERS = digits + ascii_letters
 MIB = 1 << 20
@@ -38,7 +33,7 @@ MIB = 1 << 20
 def test_writes_on_other_nodes_reach_the_leader_in_order_and_are_answered(sim):
     clients = []
     for character in CHARACTERS:
-        clients += [send(sim, name, f"APPEND {name} {character}") for name in "bc"]
+        clients += [sim.send(name, f"APPEND {name} {character}") for name in "bc"]
         sim.run(0.001)
     assert outcomes(*clients) == [n + 1 for n in range(len(CHARACTERS)) for _ in "bc"]
     assert sim.call("a", "MGET b c") == [CHARACTERS.encode()] * 2
@@ -46,7 +41,7 @@ def test_writes_on_other_nodes_reach_the_leader_in_order_and_are_answered(sim):
 
 
 def test_a_leader_tracks_that_other_nodes_await_outcomes(sim):
-    inflight, acks = handle_of(sim, "a").inflight, hold(sim, ACK)
+    inflight, acks = sim.handle("a").inflight, sim.hold(ACK)
     append(sim, "a", "1")
     sim.run(0.02)
     assert not inflight.has_pending_responses
@@ -62,7 +57,7 @@ def test_a_leader_tracks_that_other_nodes_await_outcomes(sim):
 
 
 def test_the_local_log_shows_that_a_forwarded_batch_was_applied_when_the_leader_dies(sim):
-    hold(sim, FORWARDED)
+    sim.hold(FORWARDED)
     client = append(sim, "b", "x")
     sim.run_until(lambda: stored(sim, "a"))
     sim.kill("a")
@@ -71,7 +66,7 @@ def test_the_local_log_shows_that_a_forwarded_batch_was_applied_when_the_leader_
 
 
 def test_a_batch_lost_with_its_leader_is_retried_only_by_its_origin(sim):
-    before, entries = last_index(sim, "a"), sim.hold(where=lambda message: message[0] == APPEND and message[7])
+    before, entries = last_index(sim, "a"), sim.hold(APPEND, where=lambda message: message[7])
     client = append(sim, "b", "x")
     sim.run(0.05)
     assert entries_after(sim, "a", before) == [["log"]]
@@ -84,13 +79,13 @@ def test_a_batch_lost_with_its_leader_is_retried_only_by_its_origin(sim):
 
 
 def test_a_batch_forwarded_to_a_leader_that_steps_down_before_it_proposes_is_applied_once(sim):
-    heartbeats = hold(sim, APPEND, sources="a")
+    heartbeats = sim.hold(APPEND, sources="a")
     for key in "12":  # a command waits until these entries are applied
-        send(sim, "a", f"SET {key} v")
+        sim.send("a", f"SET {key} v")
         sim.run(0.01)
     client = append(sim, "b", "x")
     sim.run(0.05)
-    assert len(handle_of(sim, "a").inflight.queue) == 1
+    assert len(sim.handle("a").inflight.queue) == 1
     sim.run_until("leader_lost", on="a")
     heartbeats.discard()
     assert client.outcome() == 1
@@ -105,7 +100,7 @@ def test_batches_keep_their_order_across_a_leader_change(seed):
             clients.append(append(sim, "c", character))
             sim.run(0.004)
             if n == 15:
-                begin_transfer(sim, "a", "b")
+                sim.begin_transfer("a", "b")
             if n == 25:
                 sim.kill("a")
         assert outcomes(*clients) == list(range(1, 41))
@@ -114,8 +109,8 @@ def test_batches_keep_their_order_across_a_leader_change(seed):
 
 def test_batches_keep_their_order_across_a_failed_leadership_transfer(sim):
     term, clients = sim.replica("a").group.term, []
-    hold(sim, TIMEOUT_NOW)
-    begin_transfer(sim, "a", "c")
+    sim.hold(TIMEOUT_NOW)
+    sim.begin_transfer("a", "c")
     for character in CHARACTERS:
         clients.append(append(sim, "b", character))
         sim.run(0.015)
@@ -127,15 +122,15 @@ def test_batches_keep_their_order_across_a_failed_leadership_transfer(sim):
 @pytest.mark.parametrize("succeeds", [False, True], ids=["failed transfer", "successful transfer"])
 def test_an_abandoned_batch_is_not_overtaken_by_a_later_one(succeeds):
     with Sim(cluster_timeout_ms=2000) as sim:
-        make_next_run_endless(sim, "a")
-        client, leader = append(sim, "b", "1"), handle_of(sim, "a")
+        make_next_execution_endless(sim.replica("a"))
+        client, leader = append(sim, "b", "1"), sim.handle("a")
         sim.run(3)  # longer than the timeout
         client.send("APPEND log 2")
         sim.run_until(lambda: leader.inflight.queue)
         if not succeeds:
-            hold(sim, TIMEOUT_NOW)
+            sim.hold(TIMEOUT_NOW)
         sim.act("a", leader.leader_role.abandon_run)
-        begin_transfer(sim, "a", "c")
+        sim.begin_transfer("a", "c")
         assert client.outcomes() == [1, 2]
         assert sim.leader() == ("c" if succeeds else "a")
         assert_converged(sim, b"12")
@@ -147,13 +142,13 @@ def test_an_abandoned_batch_is_not_overtaken_by_a_later_one(succeeds):
 def lose_with_the_link(sim, *commands):
     """Sends each command through b in a batch of its own, which is lost when the link to the leader is reset."""
     take_for_older_release(sim, "b", "ac")
-    forwards, clients = hold(sim, FORWARD, FORWARD_LARGE), []
+    forwards, clients = sim.hold(FORWARD, FORWARD_LARGE), []
     for command in commands:
-        clients.append(send(sim, "b", command))
+        clients.append(sim.send("b", command))
         sim.run(0.01)
     assert len(forwards.messages) == len(commands)
     forwards.discard()
-    reconnect(sim, "a", "b")
+    sim.reconnect("a", "b")
     return clients
 
 
@@ -177,7 +172,7 @@ def test_batches_lost_with_their_link_do_not_block_later_ones(sim):
 
 def test_a_batch_lost_with_its_link_is_not_retried_after_a_large_one_found_in_the_log(sim):
     (first,) = lose_with_the_link(sim, "APPEND log 1")
-    hold(sim, FORWARDED, sources="a")
+    sim.hold(FORWARDED, sources="a")
     assert sim.call("b", [b"SET", b"large", bytes(MIB)]) == b"OK"
     sim.transfer(0, "c")
     assert first.outcome() == "CLUSTERDOWN"
@@ -186,7 +181,7 @@ def test_a_batch_lost_with_its_link_is_not_retried_after_a_large_one_found_in_th
 
 def test_a_large_batch_lost_with_its_link_is_not_retried_after_one_that_timed_out(sim):
     (first,) = lose_with_the_link(sim, [b"SET", b"log", bytes(4 * MIB)])  # a larger batch has a later deadline
-    outcome = hold(sim, FORWARDED, APPEND, targets="b")
+    outcome = sim.hold(FORWARDED, APPEND, targets="b")
     assert append(sim, "b", "2").outcome() == "TIMEOUT"
     assert (first.has_reply, stored(sim, "a")) == (False, b"2")
     outcome.discard()
@@ -199,8 +194,8 @@ def test_a_batch_lost_with_its_leader_is_still_retried_after_a_later_one_was_ref
     """The leader restarts before anyone notices, and refuses the next batch that is sent to it as the leader."""
     (first,) = lose_with_the_link(sim, "APPEND log 1")
     sim.restart("a")
-    reconnect(sim, "a", "b")
-    refusals = hold(sim, FORWARDED)
+    sim.reconnect("a", "b")
+    refusals = sim.hold(FORWARDED)
     second = append(sim, "b", "2")
     sim.run_until(lambda: refusals.messages)
     refusals.release()
@@ -217,13 +212,13 @@ def test_replies_too_large_for_the_log_are_lost_with_the_link_to_the_leader(sim,
     value = bytes(DEFAULT_TUNABLES.entry_replies_bytes_max + 1)
     sim.call("a", [b"SET", b"log", value])
     assert sim.call("b", "GETEX log PERSIST") == value, "the leader's response has them"
-    held = hold(sim, FORWARDED, *([APPEND] if first == "the link" else []), targets="b")
-    client = send(sim, "b", "GETSET log x")
+    held = sim.hold(FORWARDED, *([APPEND] if first == "the link" else []), targets="b")
+    client = sim.send("b", "GETSET log x")
     sim.run_until(lambda: stored(sim, "b" if first == "the log" else "a") == b"x")
     sim.run(0.01)
     assert not client.has_reply
     held.discard()
-    reconnect(sim, "a", "b")
+    sim.reconnect("a", "b")
     assert client.outcome(within_s=0.3) == "TIMEOUT"
     assert_converged(sim, b"x")
 
@@ -234,9 +229,9 @@ def test_replies_too_large_for_the_log_are_lost_with_the_link_to_the_leader(sim,
 @pytest.mark.parametrize("failure", ["killed", "killed twice", "hanging"])
 def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(failure):
     with Sim(nodes=5, replicas=5) as sim:
-        hold(sim, PREVOTE, sources="b")  # the origin is never elected
-        forwards = hold(sim, FORWARD)
-        client = send(sim, "b", "APPEND log 1", script("s"), "APPEND log 2")
+        sim.hold(PREVOTE, sources="b")  # the origin is never elected
+        forwards = sim.hold(FORWARD)
+        client = sim.send("b", "APPEND log 1", script("s"), "APPEND log 2")
         sim.run_until(lambda: forwards.messages)
         if failure == "hanging":
             sim["a"].pause(60)
@@ -252,8 +247,8 @@ def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(failure
 
 def forward_unanswered_script(sim, leader):
     """Forwards a script from b that `leader` neither executes nor refuses."""
-    forwards = hold(sim, FORWARD, targets=leader)
-    client = send(sim, "b", script("s"))
+    forwards = sim.hold(FORWARD, targets=leader)
+    client = sim.send("b", script("s"))
     sim.run_until(lambda: forwards.messages)
     return client
 
@@ -282,14 +277,14 @@ def test_an_earlier_transfer_does_not_excuse_a_leader_that_hangs(sim):
 
 def restrict(sim, resource, least):
     """Restricts only the leader's handle. A real shortage would soon move the leadership, and reach all nodes."""
-    handle_of(sim, "a").restrictions[resource] = least and Restriction(errors.misconf("no room"), least)
+    sim.handle("a").restrictions[resource] = least and Restriction(errors.misconf("no room"), least)
 
 
 @pytest.mark.parametrize("resource", ["disk", "files"])
 def test_admission_control_on_the_leader_refuses_forwarded_writes(sim, resource):
     sim.call("a", "SET log x")
     restrict(sim, resource, Growth.FEW_BYTES)
-    assert send(sim, "b", "DEL log").outcome() == "MISCONF"
+    assert sim.send("b", "DEL log").outcome() == "MISCONF"
     assert_converged(sim, b"x")
 
 
@@ -299,8 +294,8 @@ def test_a_nearly_full_leader_refuses_additions_and_admits_the_rest_of_the_batch
     restrict(sim, "disk", Growth.ADDS)
     additions, removals = [], []
     for n in range(20):
-        additions.append(send(sim, "b", "SET log x"))
-        removals.append(send(sim, "b", "LPOP queue"))
+        additions.append(sim.send("b", "SET log x"))
+        removals.append(sim.send("b", "LPOP queue"))
         sim.run(0.0005 if n else 0.1)  # the first refusal arrives before any later batch is sent
     assert outcomes(*additions) == ["MISCONF"] * 20
     assert outcomes(*removals) == [b"%d" % n for n in range(20)]

@@ -13,16 +13,7 @@ from respkv.raft.messages import APPEND, EXTEND_TIMEOUT
 from respkv.shard.pipeline.forward_server import REPLY_BYTES_MAX
 from respkv.shard.protocol.messages import LATER, READ_DONE
 from respkv.tunables import Tunables
-from tests.scenarios.shard.support import (
-    append,
-    assert_converged,
-    begin_transfer,
-    handle_of,
-    last_index,
-    record,
-    send,
-    stored,
-)
+from tests.scenarios.shard.support import append, assert_converged, last_index, stored
 from tests.sim.cluster import Sim
 
 CHUNK_BYTES = 100
@@ -38,14 +29,14 @@ def sim():
 
 def put(sim, name, **sizes):
     """Sets each key to a value of the given size, in one pipeline."""
-    return send(sim, name, *([b"SET", key.encode(), bytes(size)] for key, size in sizes.items()))
+    return sim.send(name, *([b"SET", key.encode(), bytes(size)] for key, size in sizes.items()))
 
 
 @pytest.mark.parametrize("name", "ab", ids=["leader", "follower"])
 def test_large_and_small_values_are_applied_together_on_every_replica(sim, name):
     client = put(sim, name, log=3, **MIXED)
     sim.run(0.001)
-    behind = send(sim, name, "SET log behind")
+    behind = sim.send(name, "SET log behind")
 
     def is_applied_everywhere():
         counts = {sum(stored(sim, each, key) == bytes(size) for key, size in MIXED.items()) for each in "abc"}
@@ -58,7 +49,7 @@ def test_large_and_small_values_are_applied_together_on_every_replica(sim, name)
 
 
 def test_chunks_are_sent_only_as_fast_as_a_majority_stores_them(sim):
-    group, entries = sim.replica("a").group, sim.hold(where=lambda message: message[0] == APPEND and message[7])
+    group, entries = sim.replica("a").group, sim.hold(APPEND, where=lambda message: message[7])
     before, client = group.log.bytes, put(sim, "a", log=20_000)
     sim.run(0.3)
     assert group.appending
@@ -84,7 +75,7 @@ def test_appending_pauses_during_a_leadership_transfer_and_then_resumes(sim):
     client = put(sim, "a", log=20_000)
     sim.run_until(lambda: sim.replica("a").group.appending)
     sim.isolate("c")
-    begin_transfer(sim, "a", "c")
+    sim.begin_transfer("a", "c")
     index = last_index(sim, "a")
     sim.run(0.2)
     assert last_index(sim, "a") == index
@@ -102,7 +93,7 @@ def test_large_values_have_one_outcome_and_leak_nothing_under_any_faults(seed):
         for key in map(str, range(30)):
             if names := [node.name for node in world.up() if node.accepts_clients]:
                 value = bytes(rng.choice((10, 500, 5_000)))
-                writes[key] = value, send(sim, rng.choice(names), [b"SET", key.encode(), value], f"INCR count{key}")
+                writes[key] = value, sim.send(rng.choice(names), [b"SET", key.encode(), value], f"INCR count{key}")
             sim.run(rng.uniform(0, 0.05))
             victim = rng.choice("abc")
             if rng.random() < 0.15 and sim[victim].up:
@@ -149,12 +140,12 @@ def test_a_replica_is_idle_while_another_thread_writes_a_slice(sim):
 def test_a_leader_counts_commands_by_the_node_that_they_came_through(sim):
     sim.transfer(0, "b")
     sim.settle()
-    leader = handle_of(sim, "b")
+    leader = sim.handle("b")
     leader.take_command_counts()
     with sim.connect("b", cluster_view=True) as cluster_client:  # it counts for the preferred replica
         assert [cluster_client("STRLEN log") for _ in range(3)] == [0] * 3
     clients = [put(sim, "c", **MIXED), append(sim, "c", "12"), append(sim, "b", "3456")]
-    clients.append(send(sim, "a", "GET x", "GET y"))
+    clients.append(sim.send("a", "GET x", "GET y"))
     for client in clients:
         client.outcomes()
     assert leader.take_command_counts() == {"a": 3 + 2, "b": 4, "c": len(MIXED) + 2}
@@ -168,8 +159,8 @@ def test_replies_to_forwarded_reads_come_in_messages_of_bounded_size():
     with Sim() as sim:
         value = bytes(REPLY_BYTES_MAX * 2 // 5)
         sim.call("a", [b"SET", b"log", value])
-        responses = record(sim, READ_DONE)
-        assert send(sim, "b", *["GET log"] * 7).outcomes() == [value] * 7
+        responses = sim.record(READ_DONE)
+        assert sim.send("b", *["GET log"] * 7).outcomes() == [value] * 7
         assert [len(response[4]) for response in responses] == [3, 3, 1]
         assert_converged(sim, value)
 
@@ -177,7 +168,7 @@ def test_replies_to_forwarded_reads_come_in_messages_of_bounded_size():
 def test_a_large_response_is_announced_before_it_is_encoded():
     with Sim(tunables=Tunables(slow_response_bytes=1000)) as sim:
         sim.call("a", [b"SET", b"log", bytes(2000)])
-        client, peers = send(sim, "b", "MGET log"), sim["a"].core.peers
+        client, peers = sim.send("b", "MGET log"), sim["a"].core.peers
 
         def queued():
             return [each for each in peers.queued("b") if each[0] in {EXTEND_TIMEOUT, LATER, READ_DONE}]

@@ -20,25 +20,11 @@ from respkv.shard.protocol.entry import Origin, encode_entry, encode_replies
 from respkv.shard.protocol.messages import APPLIED, FORWARD, FORWARDED, OUTCOME_QUERY, OUTCOME_REPORT, REFUSED, parse
 from respkv.shard.protocol.runs import decode_runs
 from respkv.tunables import Tunables
-from tests.scenarios.shard.support import (
-    append,
-    assert_converged,
-    disconnect,
-    handle_of,
-    hold,
-    last_index,
-    make_next_run_endless,
-    outcomes,
-    reconnect,
-    record,
-    script,
-    send,
-    submit,
-    take_for_older_release,
-    trim_logs,
-)
+from tests.scenarios.shard.support import append, assert_converged, last_index, outcomes, script, take_for_older_release
 from tests.sim.cluster import Sim
+from tests.sim.executions import make_next_execution_endless, submit
 from tests.sim.network import raft
+from tests.sim.storage import trim_logs
 
 
 @pytest.fixture
@@ -53,7 +39,7 @@ def forward(sim, *commands, lose=None, name="d"):
 
     The client's `lost` has those messages.
     """
-    loss, client = hold(sim, lose), send(sim, name, *commands)
+    loss, client = sim.hold(lose), sim.send(name, *commands)
     sim.run(0.03)
     client.lost = [message for _, _, message in loss.messages]
     loss.discard()
@@ -64,7 +50,7 @@ def assert_applied(sim, log, name="d"):
     """Asserts that the shard has this value of `log`, and that the node has no batch in flight."""
     sim.run(0.3)
     assert sim.call(name, "GET log") == log
-    assert (handle_of(sim, name).pending_bytes, handle_of(sim, name).inflight.forwards) == (0, {})
+    assert (sim.handle(name).pending_bytes, sim.handle(name).inflight.forwards) == (0, {})
 
 
 # -- batches
@@ -73,13 +59,13 @@ def assert_applied(sim, log, name="d"):
 @pytest.mark.parametrize("failure", ["killed", "silent", "reconnected"])
 def test_applied_batches_get_their_replies_and_the_others_are_retried_in_order(sim, failure):
     clients = [forward(sim, "APPEND log 1", lose=FORWARDED), forward(sim, "APPEND log 2", lose=FORWARD)]
-    assert len(handle_of(sim, "d").inflight.forwards) == 2
+    assert len(sim.handle("d").inflight.forwards) == 2
     if failure == "killed":
         sim.kill("a")
     elif failure == "silent":
         sim["a"].pause(60)
     else:
-        reconnect(sim, "d", "a")
+        sim.reconnect("d", "a")
     for number in (3, 4):  # large enough to be sent at once
         clients.append(forward(sim, f"APPEND log {number}", f"SET padding {'v' * 10 ** (number - 1)}"))
     assert outcomes(*clients) == [1, 2, 3, 4]
@@ -87,7 +73,7 @@ def test_applied_batches_get_their_replies_and_the_others_are_retried_in_order(s
 
 
 def test_several_batches_are_in_flight_up_to_the_limit(sim):
-    forwards = record(sim, FORWARD)
+    forwards = sim.record(FORWARD)
     for n in range(IN_FLIGHT_MAX + 1):
         forward(sim, f"APPEND log {'x' * 20 * 4**n}", lose=FORWARDED)
     assert [message[3] for message in forwards] == [sim.replica("a").group.term] * IN_FLIGHT_MAX
@@ -98,7 +84,7 @@ def test_a_delayed_batch_is_refused_after_it_was_reported_as_not_applied(sim, is
     client = forward(sim, "APPEND log 1", lose=FORWARD)
     for name in "ba" if is_reelected else "":
         sim.transfer(0, name)
-    reconnect(sim, "d", "a")
+    sim.reconnect("d", "a")
     assert client.outcome() == 1
     sim.deliver("d", "a", *client.lost)
     assert_applied(sim, b"1")
@@ -107,15 +93,15 @@ def test_a_delayed_batch_is_refused_after_it_was_reported_as_not_applied(sim, is
 @pytest.mark.parametrize("state", ["proposed", "queued", "timed out at the leader"])
 def test_a_batch_that_the_leader_may_still_apply_is_not_retried(sim, state):
     if state == "timed out at the leader":
-        handle_of(sim, "a").timeout_s = 0.01
-    acks, responses, forwards = hold(sim, ACK), hold(sim, FORWARDED), record(sim, FORWARD)
+        sim.handle("a").timeout_s = 0.01
+    acks, responses, forwards = sim.hold(ACK), sim.hold(FORWARDED), sim.record(FORWARD)
     if state == "queued":
         append(sim, "a", "0")
     client = append(sim, "d", "1")
     sim.run(0.15)
     assert bool(responses.messages) == (state == "timed out at the leader")
     responses.discard()
-    reconnect(sim, "d", "a")
+    sim.reconnect("d", "a")
     sim.run(0.2)
     assert (client.has_reply, len(forwards)) == (False, 1)
     acks.release()
@@ -128,13 +114,13 @@ def test_a_batch_that_the_leader_may_still_apply_is_not_retried(sim, state):
 def test_the_leader_gives_no_outcome_while_an_entry_is_being_built(sim, state):
     leader, (request,) = sim.replica("a"), forward(sim, "APPEND log 1", lose=FORWARD).lost
     if state == "executing":
-        make_next_run_endless(sim, "a")
+        make_next_execution_endless(sim.replica("a"))
         sim.deliver("d", "a", request)
     else:
-        send(sim, "a", [b"SET", b"large", bytes(5000)])
+        sim.send("a", [b"SET", b"large", bytes(5000)])
     sim.run_until(lambda: leader.leader_role.is_suspended or leader.group.appending)
-    reports = record(sim, OUTCOME_REPORT, sources="a")
-    hold(sim, ACK)
+    reports = sim.record(OUTCOME_REPORT, sources="a")
+    sim.hold(ACK)
     sim.deliver("d", "a", [OUTCOME_QUERY, 0, [[request[2], request[3], leader.group.applied]], []])
     report = parse(sim.run_until(lambda: reports)[0])
     assert (report.leader, report.batches) == (("a", request[3]), [])
@@ -142,8 +128,8 @@ def test_the_leader_gives_no_outcome_while_an_entry_is_being_built(sim, state):
 
 def test_a_batch_is_not_retried_while_a_later_one_is_undecided(sim):
     first = forward(sim, "APPEND log 1", lose=FORWARD)  # as if the leader had rejected it
-    acks, second = hold(sim, ACK), forward(sim, "APPEND log 2")
-    reconnect(sim, "d", "a")
+    acks, second = sim.hold(ACK), forward(sim, "APPEND log 2")
+    sim.reconnect("d", "a")
     sim.run(0.15)
     acks.release()
     assert outcomes(first, second) == ["CLUSTERDOWN", 1]
@@ -161,7 +147,7 @@ def test_a_batch_is_not_retried_after_a_later_one_was_applied(sim):
 def test_an_uncommitted_entry_of_an_isolated_leader_is_not_taken_for_applied(sim):
     sim.partition("ad", "bcd")
     client = forward(sim, "APPEND log 1")
-    assert handle_of(sim, "a").inflight.proposals
+    assert sim.handle("a").inflight.proposals
     assert client.outcome() == 1
     assert sim.leader() != "a"
     assert_applied(sim, b"1")
@@ -181,11 +167,11 @@ def test_the_outcome_survives_several_failovers(sim):
 
 
 def test_a_request_number_from_before_a_restart_does_not_match(sim):
-    forwards = record(sim, FORWARD)
+    forwards = sim.record(FORWARD)
     assert sim.call("d", "APPEND log 1") == 1
     sim.restart("d")
     sim.run_until(lambda: sim.call("d", "SET other v") == b"OK")
-    handle_of(sim, "d").forwarding._request = forwards[0][2] - 1
+    sim.handle("d").forwarding._request = forwards[0][2] - 1
     client = forward(sim, "APPEND log 2", lose=FORWARD)
     assert client.lost[0][2] == forwards[0][2]
     sim.kill("a")
@@ -195,9 +181,9 @@ def test_a_request_number_from_before_a_restart_does_not_match(sim):
 
 def test_a_batch_times_out_without_a_retry_if_every_log_has_lost_its_entry(sim):
     client = forward(sim, "APPEND log 1", lose=FORWARDED)
-    disconnect(sim, "d", "abc")
+    sim.disconnect("d", "abc")
     sim.settle()
-    trim_logs(sim, "abc")
+    trim_logs(sim, "abc", force=True)
     sim.kill("a")
     sim.heal()
     assert outcomes(client, append(sim, "d", "2")) == ["TIMEOUT", 2]
@@ -205,17 +191,17 @@ def test_a_batch_times_out_without_a_retry_if_every_log_has_lost_its_entry(sim):
 
 
 def test_a_follower_supplies_the_outcome_if_the_new_leader_started_from_a_snapshot(sim):
-    disconnect(sim, "b", "ac")
+    sim.disconnect("b", "ac")
     client = forward(sim, "APPEND log 1", lose=FORWARDED)
-    disconnect(sim, "d", "abc")
-    trim_logs(sim, "a")
-    reconnect(sim, "b", "ac")
+    sim.disconnect("d", "abc")
+    trim_logs(sim, "a", force=True)
+    sim.reconnect("b", "ac")
     sim.run_until("snapshot_installed", on="b")
     sim.transfer(0, "b")
     sim.kill("a")
-    reconnect(sim, "d", "b")
+    sim.reconnect("d", "b")
     assert not client.socket.wait(0.2)
-    reconnect(sim, "d", "c")
+    sim.reconnect("d", "c")
     assert client.outcome() == 1
     assert_applied(sim, b"1")
 
@@ -223,7 +209,7 @@ def test_a_follower_supplies_the_outcome_if_the_new_leader_started_from_a_snapsh
 def test_trimming_while_the_node_is_idle_loses_no_evidence(sim):
     assert [sim.call("d", "APPEND log 1"), sim.call("a", "APPEND log 2")] == [1, 2]
     sim.run(1)
-    trim_logs(sim, "abc")
+    trim_logs(sim, "abc", force=True)
     client = forward(sim, "APPEND log 3", lose=FORWARD)
     sim.kill("a")
     assert client.outcome() == 3
@@ -277,8 +263,8 @@ def test_the_parts_of_a_split_batch_are_retried_in_order(sim):
 def test_a_response_does_not_overtake_an_earlier_one_that_was_lost(sim):
     """Otherwise the withdrawal of a blocked client could end it before the element popped for it arrives."""
     first, second = (forward(sim, f"APPEND log {number}", lose=FORWARDED) for number in (1, 2))
-    disconnect(sim, "d", "a")
-    sim.act("d", partial(handle_of(sim, "d").receive, "a", *second.lost))
+    sim.disconnect("d", "a")
+    sim.act("d", partial(sim.handle("d").receive, "a", *second.lost))
     assert not second.socket.wait(0.0001)
     sim.heal()
     assert outcomes(first, second) == [1, 2]
@@ -293,12 +279,12 @@ def test_a_read_moves_on_from_a_silent_leader(sim):
 @pytest.mark.parametrize("has_later_write", [False, True])
 def test_a_batch_lost_with_the_link_to_a_lasting_leader_is_retried_once(sim, has_later_write):
     """A follower asks too, because its log would show that only in a later term."""
-    term, entries = sim.replica("a").group.term, hold(sim, APPEND, targets="b")
+    term, entries = sim.replica("a").group.term, sim.hold(APPEND, targets="b")
     clients = [forward(sim, "APPEND log 1", lose=FORWARDED, name="b")]
     clients.append(forward(sim, "APPEND log 22", lose=FORWARD, name="b"))
-    assert len(handle_of(sim, "b").inflight.forwards) == 2
+    assert len(sim.handle("b").inflight.forwards) == 2
     entries.discard()
-    reconnect(sim, "b", "a")
+    sim.reconnect("b", "a")
     later = append(sim, "b", "3" * 10) if has_later_write else None
     assert outcomes(*clients) == [1, 3]
     assert not later or later.outcomes() == list(range(4, 14))
@@ -312,7 +298,7 @@ def test_a_batch_lost_with_the_link_to_a_lasting_leader_is_retried_once(sim, has
 @pytest.mark.parametrize("older", ["abc", "bc", "b"])
 def test_older_releases_are_never_queried(sim, older):
     take_for_older_release(sim, "d", older)
-    queries = record(sim, OUTCOME_QUERY, targets=older)
+    queries = sim.record(OUTCOME_QUERY, targets=older)
     client = forward(sim, "APPEND log 1", lose=FORWARDED)
     sim.kill("a")
     assert outcomes(client, append(sim, "d", "2")) == [1 if older == "b" else "TIMEOUT", 2]
@@ -321,7 +307,7 @@ def test_older_releases_are_never_queried(sim, older):
 
 
 def test_a_report_with_invalid_replies_changes_nothing(sim):
-    client, handle = forward(sim, "APPEND log 1", lose=FORWARDED), handle_of(sim, "d")
+    client, handle = forward(sim, "APPEND log 1", lose=FORWARDED), sim.handle("d")
     (request,) = handle.inflight.forwards
     for replies in (b"\xc1", encode(1), encode([1, 2]), encode([Simple(b"a\r\nb")])):
         with pytest.raises(BadMessage):
@@ -336,7 +322,7 @@ def write_tracked(sim, name):
     """Writes with a `TrackedCaller`, and returns the list that receives its callbacks' names and arguments."""
     calls = []
     callbacks = [lambda value, kind=kind: calls.append((kind, value)) for kind in ("reply", "failure", "overdue")]
-    sim.act(name, partial(handle_of(sim, name).write, TrackedCaller(None, *callbacks), 0, [b"APPEND", b"log", b"1"]))
+    sim.act(name, partial(sim.handle(name).write, TrackedCaller(None, *callbacks), 0, [b"APPEND", b"log", b"1"]))
     return calls
 
 
@@ -344,8 +330,8 @@ def write_tracked(sim, name):
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_a_tracked_caller_learns_the_outcome_of_an_entry_that_is_not_committed_in_time(sim, through, is_applied):
     for name in "abc":
-        handle_of(sim, name).timeout_s = 0.1
-    entries = sim.hold("a", "", raft)
+        sim.handle(name).timeout_s = 0.1
+    entries = sim.hold(sources="a", where=raft)
     other = submit(sim, through, "INCR other")
     calls = write_tracked(sim, through)
     sim.run_until(lambda: other)
@@ -362,10 +348,10 @@ def test_a_tracked_caller_learns_the_outcome_of_an_entry_that_is_not_committed_i
 @pytest.mark.parametrize("is_older", [False, True])
 def test_a_follower_asks_its_leader_for_an_overdue_batch_that_was_lost_with_the_link(sim, is_older):
     take_for_older_release(sim, "b", "a" * is_older)
-    handle_of(sim, "b").timeout_s = 0.1
+    sim.handle("b").timeout_s = 0.1
     calls = write_tracked(sim, "b")
-    sim.run_until(lambda: handle_of(sim, "b").inflight.forwards)
-    disconnect(sim, "b", "a")
+    sim.run_until(lambda: sim.handle("b").inflight.forwards)
+    sim.disconnect("b", "a")
     sim.run_until(lambda: calls)
     sim.heal()
     sim.run_until(lambda: len(calls) == 2, seconds=2)
@@ -384,7 +370,7 @@ def last_block(forwards):
 
 @pytest.mark.parametrize("evidence", ["served", "not served", "trimmed"])
 def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, evidence):
-    forwards, client = record(sim, FORWARD), forward(sim, "BLPOP jobs 0")
+    forwards, client = sim.record(FORWARD), forward(sim, "BLPOP jobs 0")
     sim.isolate("d")
     if evidence == "not served":  # a client of another node has the same number
         origin = Origin("b", -last_block(forwards).number, encode_replies([[b"jobs", b"job"]]))
@@ -396,7 +382,7 @@ def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, e
     sim.restart("abc")
     sim.settle()
     if evidence == "trimmed":
-        trim_logs(sim, "abc")
+        trim_logs(sim, "abc", force=True)
     sim.heal()
     if evidence == "served":
         assert client.reply() == [b"jobs", b"job"]
@@ -407,4 +393,4 @@ def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, e
         assert last_block(forwards).known >= index
         sim.call("a", "RPUSH jobs later")
         assert client.reply() == [b"jobs", b"later"]
-    assert not handle_of(sim, "d").blocked.unresolved
+    assert not sim.handle("d").blocked.unresolved

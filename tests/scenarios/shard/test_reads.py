@@ -9,19 +9,9 @@ import pytest
 
 from respkv.raft.messages import ACK, APPEND
 from respkv.shard.protocol.messages import FORWARDED, READ_DONE
-from tests.scenarios.shard.support import (
-    append,
-    assert_converged,
-    begin_transfer,
-    handle_of,
-    hold,
-    last_index,
-    outcomes,
-    send,
-    stored,
-    submit,
-)
+from tests.scenarios.shard.support import append, assert_converged, last_index, outcomes, stored
 from tests.sim.cluster import Sim
+from tests.sim.executions import submit
 
 both_read_modes = pytest.mark.parametrize("read_mode", ["lease", "readindex"])
 on_leader_and_follower = pytest.mark.parametrize("name", "ab", ids=["leader", "follower"])
@@ -39,24 +29,24 @@ def test_a_read_on_any_node_sees_every_write_acknowledged_before_it(read_mode):
     with Sim(read_mode=read_mode) as sim:
         for count, writer in enumerate("abc" * 10, 1):
             assert sim.call(writer, "APPEND log x") == count
-            assert outcomes(*(send(sim, name, "GET log") for name in "abc")) == [b"x" * count] * 3
+            assert outcomes(*(sim.send(name, "GET log") for name in "abc")) == [b"x" * count] * 3
         assert_converged(sim, b"x" * 30)
 
 
 @both_read_modes
 def test_a_read_is_served_immediately_with_the_lease_and_after_a_quorum_check_without_it(read_mode):
     with Sim(read_mode=read_mode) as sim:
-        client = send(sim, "a", "STRLEN log")
+        client = sim.send("a", "STRLEN log")
         assert client.socket.wait(0.0005) == (read_mode == "lease")  # less than a round trip to a follower
         assert client.outcome(within_s=0.02) == 0
 
 
 def test_an_ack_sent_before_the_read_does_not_confirm_leadership():
     with Sim(read_mode="readindex") as sim:
-        earlier = hold(sim, ACK)
+        earlier = sim.hold(ACK)
         sim.run_until(lambda: len(earlier.messages) >= 2)
-        later = hold(sim, APPEND)
-        client = send(sim, "a", "STRLEN log")
+        later = sim.hold(APPEND)
+        client = sim.send("a", "STRLEN log")
         sim.run(0.01)
         earlier.release()
         assert not client.socket.wait(0.02)
@@ -72,7 +62,7 @@ def test_a_deposed_leader_that_does_not_know_it_yet_serves_no_read(read_mode):
         assert sim.call("b", "APPEND log x") == 1
         assert sim.replica("a").group.leader
         first = submit(sim, "a", "GET log", is_read=True)  # ahead of the ticks that the pause has delayed
-        client = send(sim, "a", "GET log")
+        client = sim.send("a", "GET log")
         sim["a"].resume()
         sim.run(0.1)
         assert (first, client.has_reply) == ([], False)
@@ -110,13 +100,13 @@ def test_a_missing_file_descriptor_fails_only_the_read_of_the_large_value(read_m
 
 def test_a_waiting_read_joins_the_next_batch_ahead_of_its_writes():
     with Sim(read_mode="readindex") as sim:
-        assert send(sim, "a", "STRLEN log", "APPEND log x", "STRLEN log").outcomes() == [0, 1, 1]
+        assert sim.send("a", "STRLEN log", "APPEND log x", "STRLEN log").outcomes() == [0, 1, 1]
 
 
 def test_a_large_write_waits_for_earlier_reads():
     with Sim(read_mode="readindex") as sim:
-        acks = hold(sim, ACK)
-        client = send(sim, "a", "STRLEN log", [b"SET", b"log", bytes(1 << 20)])
+        acks = sim.hold(ACK)
+        client = sim.send("a", "STRLEN log", [b"SET", b"log", bytes(1 << 20)])
         sim.run(0.1)
         acks.release()
         assert client.outcomes() == [0, b"OK"]
@@ -124,10 +114,10 @@ def test_a_large_write_waits_for_earlier_reads():
 
 def test_a_read_that_joins_an_entry_counts_as_in_flight(sim):
     """Otherwise a later read, answered immediately once the lease is back, would see an older state."""
-    acks, restore_lease = hold(sim, ACK), drop_lease(sim)
-    reader = send(sim, "a", "STRLEN log")
+    acks, restore_lease = sim.hold(ACK), drop_lease(sim)
+    reader = sim.send("a", "STRLEN log")
     append(sim, "a", "x")
-    sim.run_until(lambda: handle_of(sim, "a").inflight.proposals)
+    sim.run_until(lambda: sim.handle("a").inflight.proposals)
     restore_lease()
     reader.send("STRLEN log")
     assert not reader.socket.wait(0.01)
@@ -140,14 +130,14 @@ def test_a_read_that_joins_an_entry_counts_as_in_flight(sim):
 def test_a_forwarded_read_stays_ahead_of_the_following_write(read_mode):
     with Sim(read_mode=read_mode) as sim:
         for n in range(20):
-            assert send(sim, "b", "STRLEN log", "APPEND log x").outcomes() == [n, n + 1]
+            assert sim.send("b", "STRLEN log", "APPEND log x").outcomes() == [n, n + 1]
 
 
 @pytest.mark.parametrize("in_one_iteration", [True, False])
 @pytest.mark.parametrize(("write", "reply"), [("SET log x", b"OK"), ("APPEND log x", 1)])
 def test_a_read_whose_response_is_lost_does_not_see_the_following_write(sim, in_one_iteration, write, reply):
-    hold(sim, READ_DONE, FORWARDED, sources="a")
-    client = send(sim, "b", "STRLEN log")
+    sim.hold(READ_DONE, FORWARDED, sources="a")
+    client = sim.send("b", "STRLEN log")
     if not in_one_iteration:
         sim.run(0.01)
     client.send(write)
@@ -160,15 +150,15 @@ def test_a_read_whose_response_is_lost_does_not_see_the_following_write(sim, in_
 
 
 def forward_unanswered_read(sim):
-    responses = hold(sim, READ_DONE, sources="a")
-    client = send(sim, "b", "STRLEN log")
+    responses = sim.hold(READ_DONE, sources="a")
+    client = sim.send("b", "STRLEN log")
     sim.run_until(lambda: responses.messages)
     return client
 
 
 def test_a_new_leader_serves_the_reads_that_it_had_forwarded(sim):
     client = forward_unanswered_read(sim)
-    begin_transfer(sim, "a", "b")
+    sim.begin_transfer("a", "b")
     sim.run_until("leader_elected", on="b")
     client.send("APPEND log x")
     assert client.outcomes() == [0, 1]
@@ -180,7 +170,7 @@ def test_a_forwarded_request_may_fail_after_one_of_its_reads_was_served_elsewher
         client.send("APPEND log x")
         assert client.outcomes() == [0, 1]
         sim.transfer(0, "b")
-        hold(sim, ACK)
+        sim.hold(ACK)
         late = append(sim, "b", "y")
         sim.run(0.1)
         sim.partition("a", "b", "c", notice=True)
@@ -195,7 +185,7 @@ def test_reads_sent_to_a_leader_that_dies_are_retried(sim):
 
 def test_a_read_sent_to_a_paused_leader_is_retried_at_the_next_leader(sim):
     sim["a"].pause(60)
-    client = send(sim, "b", "STRLEN log")
+    client = sim.send("b", "STRLEN log")
     sim.elect("c")
     assert client.outcome(within_s=0.2) == 0
     assert sim.world.network.linked("a", "b")
@@ -219,7 +209,7 @@ def test_a_read_that_needs_the_log_is_served_in_order_by_an_entry(read_mode, nam
     with Sim(read_mode=read_mode) as sim:
         sim.call("a", "APPEND log 1")
         expire_a_key(sim)
-        before, client = last_index(sim, "a"), send(sim, name, NEEDS_LOG, "STRLEN log")
+        before, client = last_index(sim, "a"), sim.send(name, NEEDS_LOG, "STRLEN log")
         sim.run_until(lambda: last_index(sim, "a") > before, seconds=0.02)
         client.send("APPEND log 2")
         assert client.outcomes() == [1, 1, 2]
@@ -241,9 +231,9 @@ def test_a_waiting_read_that_needs_the_log_precedes_later_writes_of_its_client(s
 
 def test_forwarded_reads_do_not_overtake_one_that_needs_the_log(sim):
     expire_a_key(sim)
-    acks = hold(sim, ACK)
+    acks = sim.hold(ACK)
     append(sim, "a", "x")
-    client = send(sim, "b", NEEDS_LOG, "STRLEN log")
+    client = sim.send("b", NEEDS_LOG, "STRLEN log")
     sim.run(0.01)
     acks.release()
     assert client.outcomes() == [1, 1]
@@ -253,8 +243,8 @@ def test_forwarded_reads_do_not_overtake_one_that_needs_the_log(sim):
 def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(sim):
     """This happens after corruption, for example. Writes then get `-TIMEOUT`, but reads can be retried."""
     expire_a_key(sim)
-    leader, acks = handle_of(sim, "a"), hold(sim, ACK)
-    client = send(sim, "b", NEEDS_LOG, "STRLEN log")
+    leader, acks = sim.handle("a"), sim.hold(ACK)
+    client = sim.send("b", NEEDS_LOG, "STRLEN log")
     sim.run_until(lambda: leader.inflight.proposals, seconds=0.02)
     sim.act("a", leader.installed)
     acks.release()
@@ -269,8 +259,8 @@ def hold_change_in_flight(sim):
     """Proposes the second element of `list`, and returns the hold that keeps it from being committed."""
     sim.call("a", "RPUSH list 1")
     sim.settle()
-    acks = hold(sim, ACK, targets="a")
-    send(sim, "a", "RPUSH list 2")
+    acks = sim.hold(ACK, targets="a")
+    sim.send("a", "RPUSH list 2")
     sim.run(0.005)
     return acks
 
@@ -279,9 +269,9 @@ def hold_change_in_flight(sim):
 def test_a_read_of_a_collection_in_flight_is_answered_in_order_without_another_entry(sim, name):
     sim.call("a", "SET log x")
     acks, index = hold_change_in_flight(sim), last_index(sim, "a")
-    client = send(sim, name, "LLEN list", "STRLEN log")
+    client = sim.send(name, "LLEN list", "STRLEN log")
     assert not client.socket.wait(0.01)
-    assert len(handle_of(sim, "a").reads.waiting) == 2
+    assert len(sim.handle("a").reads.waiting) == 2
     acks.release()
     assert client.outcomes() == [2, 1]
     assert last_index(sim, "a") == index
@@ -292,7 +282,7 @@ def test_a_read_of_a_collection_in_flight_is_answered_in_order_without_another_e
 @pytest.mark.parametrize(("write", "reply"), [("SET list x", b"OK"), ("RPUSH list 3", 3)])
 def test_a_read_of_a_collection_in_flight_does_not_see_later_writes_of_its_client(sim, name, write, reply):
     acks = hold_change_in_flight(sim)
-    client = send(sim, name, "LLEN list")
+    client = sim.send(name, "LLEN list")
     sim.run(0.01)
     client.send(write)
     sim.run(0.01)
@@ -303,9 +293,9 @@ def test_a_read_of_a_collection_in_flight_does_not_see_later_writes_of_its_clien
 
 def test_a_read_of_a_collection_in_flight_does_not_delay_reads_of_other_clients(sim):
     hold_change_in_flight(sim)
-    deferred = send(sim, "a", "LLEN list")
+    deferred = sim.send("a", "LLEN list")
     sim.run(0.001)
-    assert send(sim, "b", "STRLEN log").outcome(within_s=0.01) == 0
+    assert sim.send("b", "STRLEN log").outcome(within_s=0.01) == 0
     assert not deferred.has_reply
 
 

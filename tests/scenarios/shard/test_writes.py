@@ -11,18 +11,7 @@ from respkv.raft.messages import ACK, APPEND, TIMEOUT_NOW
 from respkv.shard.handle import EXPIRED_MAX
 from respkv.shard.pipeline.leader import HELD_BYTES_MAX
 from respkv.tunables import Tunables
-from tests.scenarios.shard.support import (
-    append,
-    assert_converged,
-    begin_transfer,
-    entries_after,
-    handle_of,
-    hold,
-    last_index,
-    outcomes,
-    send,
-    stored,
-)
+from tests.scenarios.shard.support import append, assert_converged, entries_after, last_index, outcomes, stored
 from tests.sim.cluster import Sim
 from tests.support.one_leader import corrupt_on_disk
 
@@ -36,7 +25,7 @@ def test_writes_on_the_leader_are_applied_in_order_and_answered_with_their_repli
 def test_writes_of_one_loop_iteration_form_one_entry(sim):
     before = last_index(sim, "a")
     for n in range(50):
-        send(sim, "a", *(f"INCR {key}" if n % 3 else f"SET {key} v" for key in (2 * n, 2 * n + 1)))
+        sim.send("a", *(f"INCR {key}" if n % 3 else f"SET {key} v" for key in (2 * n, 2 * n + 1)))
     sim.run(0.1)
     assert entries_after(sim, "a", before) == [[str(key) for key in range(100)]]
 
@@ -60,8 +49,8 @@ def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_
         flush()
 
     peers.flush = look_and_flush
-    sim.hold(where=lambda message: message[0] == ACK and message[3] <= index)  # only the commit renews the lease
-    client = send(sim, "a", "SET log x")
+    sim.hold(ACK, where=lambda message: message[3] <= index)  # only the commit renews the lease
+    client = sim.send("a", "SET log x")
     sim.run_until(lambda: last_index(sim, "a") == index)
     if does_lookups == "a read":
         group.lease_until = float("-inf")
@@ -75,15 +64,15 @@ def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_
 
 def send_in_own_iteration(sim, name, command):
     """Also makes the shard look at its open batch, which only a batch's first write does by itself."""
-    client = send(sim, name, command)
+    client = sim.send(name, command)
     sim.run(0.001)
-    sim.act(name, handle_of(sim, name).wake)
+    sim.act(name, sim.handle(name).wake)
     sim.run(0.001)
     return client
 
 
 def test_at_most_three_entries_of_plain_sets_are_in_flight_and_the_rest_is_batched(sim):
-    before, acks = last_index(sim, "a"), hold(sim, ACK)
+    before, acks = last_index(sim, "a"), sim.hold(ACK)
     for key in "0123456789":
         send_in_own_iteration(sim, "a", f"SET {key} v")
     assert entries_after(sim, "a", before) == [["0"], ["1"], ["2", "3"]]
@@ -94,7 +83,7 @@ def test_at_most_three_entries_of_plain_sets_are_in_flight_and_the_rest_is_batch
 
 @pytest.mark.parametrize("name", "ab", ids=["leader", "follower"])
 def test_a_second_batch_is_in_flight_only_if_it_is_as_large_as_the_first(sim, name):
-    inflight, acks, clients, counts = handle_of(sim, name).inflight, hold(sim, ACK), [], []
+    inflight, acks, clients, counts = sim.handle(name).inflight, sim.hold(ACK), [], []
     for size in (80, 10, 80, 10):
         clients.append(send_in_own_iteration(sim, name, f"SET log {'v' * size}"))
         counts.append(len(inflight.proposals or inflight.forwards))
@@ -110,13 +99,13 @@ def test_a_shard_holds_only_small_batches(nodes, value_bytes, entries):
     with Sim(nodes=nodes) as sim:
         pace, before = sim["a"].core.pace, last_index(sim, "a")
         pace.poll, pace.holds = lambda _batched: None, True
-        first = send(sim, "a", f"SET 1 {'v' * value_bytes}")
-        sim.run_until(lambda: handle_of(sim, "a").pending_bytes)
+        first = sim.send("a", f"SET 1 {'v' * value_bytes}")
+        sim.run_until(lambda: sim.handle("a").pending_bytes)
         sim.act("a", sim["a"].core.scheduler.run)
         assert entries_after(sim, "a", before) == entries[:-1]
         assert sim.replica("a").dirty or len(entries) == 2, "a held batch is looked at in the next loop iteration"
         sim["a"].pause(0.001)  # or that iteration would repeat while no time passes
-        second = send(sim, "a", "INCR 2")
+        second = sim.send("a", "INCR 2")
         sim.run_until(lambda: second.socket.protocol.reply_queue)
         pace.holds = False
         assert outcomes(first, second) == [b"OK", 1]
@@ -129,7 +118,7 @@ def test_commands_execute_only_after_all_earlier_entries_are_applied(sim, plain)
     before, clients = last_index(sim, "a"), []
     for n, letter in enumerate(ascii_letters[:20]):
         is_set = plain and n % 2 == 0
-        clients.append(send(sim, "a", f"SET log {ascii_letters[: n + 1]}" if is_set else f"APPEND log {letter}"))
+        clients.append(sim.send("a", f"SET log {ascii_letters[: n + 1]}" if is_set else f"APPEND log {letter}"))
         sim.run(0.001)
     assert outcomes(*clients) == [b"OK" if plain and n % 2 == 0 else n + 1 for n in range(20)]
     assert len(entries_after(sim, "a", before)) > 2
@@ -149,13 +138,13 @@ def test_a_slow_execution_is_split_between_entries():
 
 
 def test_a_new_leader_executes_nothing_before_an_entry_of_its_term_is_applied(sim):
-    acks = hold(sim, ACK, targets="b")
-    begin_transfer(sim, "a", "b")
+    acks = sim.hold(ACK, targets="b")
+    sim.begin_transfer("a", "b")
     sim.run_until("leader_elected", on="b")
     client = append(sim, "b", "x")
     sim.run(0.05)
-    assert handle_of(sim, "b").pending_bytes
-    assert not handle_of(sim, "b").inflight.proposals
+    assert sim.handle("b").pending_bytes
+    assert not sim.handle("b").inflight.proposals
     acks.release()
     assert client.outcome() == 1
     assert_converged(sim, b"x")
@@ -171,7 +160,7 @@ def test_the_active_expiry_limit_grows_while_a_backlog_remains(sim):
     sim.replica("a").machine.due = due
     sim.run_until(lambda: 0 in taken)
     assert taken[:6] == [256, 512, 1024, 2048, 4096, 4096]
-    assert handle_of(sim, "a").expiry_limit_hits == len(taken) - 2
+    assert sim.handle("a").expiry_limit_hits == len(taken) - 2
 
 
 def test_versions_of_watched_keys_end_with_the_leadership(sim):
@@ -196,8 +185,8 @@ def test_on_a_single_replica_only_the_command_that_needs_a_corrupt_record_fails(
     with Sim(nodes=1, engine="bitcask", read_cache_bytes=0) as sim:
         corrupt_a_record(sim)
         before = append(sim, "a", "12")
-        client = send(sim, "a", "APPEND log 3", "APPEND bad !", "APPEND log 4")
-        after = send(sim, "a", "APPEND log 5", "SET plain v")
+        client = sim.send("a", "APPEND log 3", "APPEND bad !", "APPEND log 4")
+        after = sim.send("a", "APPEND log 5", "SET plain v")
         assert (before.outcomes(), client.reply()) == ([1, 2], 3)
         assert "corrupt" in str(client.reply())
         assert (client.reply(), after.outcomes()) == (4, [5, b"OK"])
@@ -207,8 +196,8 @@ def test_on_a_single_replica_only_the_command_that_needs_a_corrupt_record_fails(
 def test_a_command_that_hits_corruption_is_executed_by_the_next_leader():
     with Sim(engine="bitcask", read_cache_bytes=0) as sim:
         corrupt_a_record(sim)
-        transfer = hold(sim, TIMEOUT_NOW)
-        clients = [send(sim, name, f"APPEND log {name}", "APPEND bad !") for name in "abc"]
+        transfer = sim.hold(TIMEOUT_NOW)
+        clients = [sim.send(name, f"APPEND log {name}", "APPEND bad !") for name in "abc"]
         sim.run_until("replica_damaged")
         clients.append(append(sim, "a", "z"))
         sim.run(0.1)

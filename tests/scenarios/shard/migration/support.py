@@ -1,7 +1,6 @@
 """A simulated cluster of three shards in which a scenario moves single slots and decides when they are handed over.
 
-The hash tags `{g}` and `{s}` are slots of shard 1: the first goes to another shard, and the second stays. `{a}` and
-`{m}` are slots of shard 0, and `{two}` is one of shard 2.
+The hash tags are listed in `tests.sim.slot_moves`. Usually `{g}` goes to another shard, and `{s}` stays.
 """
 
 from __future__ import annotations
@@ -13,18 +12,16 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from respkv.cluster import planner
-from respkv.cluster.map import Change, Transfer
 from respkv.cluster.migration import after_handover, source_report
-from respkv.cluster.planner import Decision, Plan
-from respkv.cluster.slots import slot_of
 from respkv.keyspace.system import SystemRecord
 from respkv.server.migration.coordinator import move_of
 from respkv.shard.migration.handover import Handover, hand_over
 from respkv.shard.migration.mover import Mover
 from respkv.shard.protocol.runs import sent_by
 from respkv.tunables import Tunables
-from tests.scenarios.shard.support import submit
 from tests.sim.cluster import Sim
+from tests.sim.executions import submit
+from tests.sim.slot_moves import begin_move, finish_move, submit_change
 
 SHARDS = 3
 
@@ -62,24 +59,9 @@ class MigrationSim(Sim):
 
     def begin(self, *moved, target=2):
         """Starts to copy slots, given as numbers or keys, and keeps the coordinator from handing them over."""
-        slots = sorted({each if isinstance(each, int) else slot_of(each.encode()) for each in moved})
-
-        def request(current, _view):
-            topology, placement = current.topology, current.placement
-            transfer = Transfer(topology.slots[slots[0]], target, tuple((slot, slot) for slot in slots))
-            change = Change(title="move slots", previous=placement, goal=placement, transfers=(transfer,))
-            changed = replace(current, topology=replace(topology, epoch=topology.epoch + 1), change=change)
-            return Decision(Plan(title=change.title, lines=()), changed)
-
-        self.world.delays_handover = True
-        self._request(request)
-        self.migration = self.run_until(lambda: self.world.cluster_map.copying)
+        self.migration = begin_move(self, *moved, target=target)
         current = self.world.cluster_map
         self.successor = replace(after_handover(current, self.migration.id), revision=current.revision + 1)
-
-    def _request(self, request):
-        name = self.leader()
-        self.act(name, partial(self[name].server.changes.submit, request, lambda _outcome: None))
 
     @property
     def problem(self):
@@ -119,14 +101,13 @@ class MigrationSim(Sim):
         return error
 
     def cancel(self):
-        self._request(partial(planner.cancel, rolls_back=False))
+        submit_change(self, partial(planner.cancel, rolls_back=False))
         self.wait_for_change()
 
     def migrate(self, *moved, target=2):
         """Lets the coordinator move slots, and waits until the source has dropped their keys."""
         self.begin(*moved, target=target)
-        self.world.delays_handover = False
-        self.wait_for_change()
+        finish_move(self)
 
 
 @contextmanager

@@ -21,7 +21,9 @@ from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.script_calls import NoServer
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
-from tests.scenarios.shard.support import handle_of, hold, send, stored, submit, trim_logs
+from tests.scenarios.shard.support import stored
+from tests.sim.executions import submit
+from tests.sim.storage import trim_logs
 
 OUTDATED = outdated_routing()
 LARGE_BYTES = 1000
@@ -55,14 +57,14 @@ def adopt_map(sim, names="abc"):
 
 def route_ahead(sim, name, shard):
     """Gives a node's requests the epoch of a handover that has not happened yet."""
-    sim.act(name, partial(handle_of(sim, name, shard).route, sim.successor.topology.epoch))
+    sim.act(name, partial(sim.handle(name, shard).route, sim.successor.topology.epoch))
 
 
 def hand_over(sim):
     """Completes the handover on all replicas."""
     outcome, shards = sim.start_handover(), (sim.migration.source, sim.migration.target)
     assert sim.run_until(lambda: outcome) == [None]
-    sim.run_until(lambda: all(handle_of(sim, name, shard).state.slot_epoch for name in "abc" for shard in shards))
+    sim.run_until(lambda: all(sim.handle(name, shard).state.slot_epoch for name in "abc" for shard in shards))
 
 
 def requests_for(key):
@@ -77,7 +79,7 @@ class SetCaller(SingleCaller):
 
 def submit_plain_set(sim, name, shard, key, value=b"v"):
     """Works like `submit`."""
-    replies, batcher = [], handle_of(sim, name, shard).batcher
+    replies, batcher = [], sim.handle(name, shard).batcher
     sim.act(name, partial(batcher.join, SetCaller("client", lambda _: replies.append(OK), replies.append)))
     batcher.put(slot_of(key), key, value)
     return replies
@@ -101,7 +103,7 @@ def test_outdated_requests_are_refused(sim, leader_has_map):
     for name in "c" if leader_has_map else ("c", leader):
         assert {str(sim.call(name, command)) for command in requests_for(key)} == {OUTDATED.text}
     assert stored(sim, leader, key, source) == b"old"
-    assert not any(handle_of(sim, name, source).pending_bytes for name in "abc")
+    assert not any(sim.handle(name, source).pending_bytes for name in "abc")
 
 
 @pytest.mark.parametrize("name", "bc")
@@ -139,7 +141,7 @@ def test_every_write_during_a_handover_reaches_the_target_or_is_refused(sim):
             outcome = sim.start_handover()
         for name in "abc":
             key = f"{{{tag}}}{name}{number}"
-            clients[key] = send(sim, name, f"SET {key} v")
+            clients[key] = sim.send(name, f"SET {key} v")
         sim.run(0.002)
     replies = {key: client.outcome() for key, client in clients.items()}
     assert outcome == [None]
@@ -150,14 +152,14 @@ def test_every_write_during_a_handover_reaches_the_target_or_is_refused(sim):
 
 @from_shard_0
 def test_a_new_leader_applies_its_log_before_it_proposes_plain_sets(sim):
-    hold(sim, FORWARD)  # a participant's queued request for the outcome would delay the SET too
-    sim.hold("a", "c", lambda message: message[:2] == [APPEND, 0])  # so that b is elected
+    sim.hold(FORWARD)  # a participant's queued request for the outcome would delay the SET too
+    sim.hold(sources="a", targets="c", where=lambda message: message[:2] == [APPEND, 0])  # so that b is elected
     log, last_index = sim.replica("b").group.log, sim.replica("a").group.log.last_index
     sim.start_handover()
     sim.run_until(lambda: log.last_index > last_index)
     sim.kill("a")
     sim.run_until("leader_elected", on="b", shard=0)
-    assert handle_of(sim, "b").state.slot_epoch == 0
+    assert sim.handle("b").state.slot_epoch == 0
     assert str(sim.call("b", "SET a new")) == OUTDATED.text
 
 
@@ -168,7 +170,7 @@ def test_newer_requests_wait_until_the_leader_has_the_map(sim):
     hand_over(sim)
     adopt_map(sim, "a")
     script = [b"EVAL", b"return redis.call('INCR', '{g}n')", b"1", b"{g}other"]
-    clients = [send(sim, "a", command) for command in ("GET g", script, "SET {g}k v")]
+    clients = [sim.send("a", command) for command in ("GET g", script, "SET {g}k v")]
     sim.run(0.2)
     assert not any(client.has_reply for client in clients)
     adopt_map(sim, "c")
@@ -178,7 +180,7 @@ def test_newer_requests_wait_until_the_leader_has_the_map(sim):
 def test_newer_requests_wait_until_the_replica_has_applied_the_handover(sim):
     for name in "abc":
         route_ahead(sim, name, 2)
-    local, forwarded = send(sim, "c", "APPEND {two}k 1"), send(sim, "a", "GET {two}absent")
+    local, forwarded = sim.send("c", "APPEND {two}k 1"), sim.send("a", "GET {two}absent")
     sim.run(0.2)
     assert (local.has_reply, forwarded.has_reply) == (False, False)
     hand_over(sim)
@@ -186,9 +188,9 @@ def test_newer_requests_wait_until_the_replica_has_applied_the_handover(sim):
 
 
 def test_a_request_that_waits_too_long_is_not_applied(sim):
-    handle_of(sim, "b", 1).timeout_s = 0.2
+    sim.handle("b", 1).timeout_s = 0.2
     route_ahead(sim, "b", 1)
-    clients = [send(sim, "b", command) for command in requests_for("g")]
+    clients = [sim.send("b", command) for command in requests_for("g")]
     error = errors.cluster_down("the shard and the cluster map disagree about its slots")
     assert {str(client.reply()) for client in clients} == {error.text}
     assert stored(sim, "b", "g", 1) == b"old"
@@ -199,13 +201,13 @@ def test_a_request_that_waits_too_long_is_not_applied(sim):
 
 def serves_stale_reads(sim, name):
     try:
-        return handle_of(sim, name, 1).machine.read([b"GET", b"s"], stale=True) is None
+        return sim.handle(name, 1).machine.read([b"GET", b"s"], stale=True) is None
     except ReadNeedsLog:
         return False
 
 
 def test_immediate_reads_need_the_map_that_matches_the_replica(sim):
-    leader = handle_of(sim, "b", 1)
+    leader = sim.handle("b", 1)
     assert (leader.serves_reads, serves_stale_reads(sim, "c")) == (True, True)
     hand_over(sim)
     assert (leader.serves_reads, serves_stale_reads(sim, "c")) == (False, False)
@@ -215,9 +217,12 @@ def test_immediate_reads_need_the_map_that_matches_the_replica(sim):
 
 
 def test_a_snapshot_that_replaces_the_record_disables_immediate_reads(sim):
-    entries, outcome = sim.hold("b", "c", lambda message: message[:2] == [APPEND, 1]), sim.start_handover()
+    entries, outcome = (
+        sim.hold(sources="b", targets="c", where=lambda message: message[:2] == [APPEND, 1]),
+        sim.start_handover(),
+    )
     sim.run_until(lambda: outcome and sim.machine(1).slot_epoch)
-    trim_logs(sim, "b", shard=1)
+    trim_logs(sim, "b", shard=1, force=True)
     entries.discard()
     assert serves_stale_reads(sim, "c")
     sim.run_until("snapshot_installed", on="c")
@@ -264,7 +269,7 @@ def test_internal_operations_overtake_waiting_commands(sim):
 def test_a_withdrawal_waits_for_the_registration(sim):
     hand_over(sim)
     adopt_map(sim, "a")
-    client = send(sim, "a", "BLPOP {g}list 0.05")
+    client = sim.send("a", "BLPOP {g}list 0.05")
     assert not client.socket.wait(0.3)
     adopt_map(sim, "bc")
     assert client.reply() is None
@@ -273,7 +278,7 @@ def test_a_withdrawal_waits_for_the_registration(sim):
 
 def test_a_client_that_registers_again_is_not_served_from_a_moved_key(sim):
     """These waiters have no connection, so the server does not route them again when it adopts the map."""
-    blocked, moved, staying, leaving = handle_of(sim, "a", 1).blocked, [], [], []
+    blocked, moved, staying, leaving = sim.handle("a", 1).blocked, [], [], []
     for key, replies in ((b"{g}list", moved), (b"{s}list", staying), (b"{g}other", leaving)):
         last = sim.act("a", partial(blocked.block, None, 0, [b"BLPOP", key, b"0"], replies.append))
     sim.run_until(lambda: last.known >= 0)
@@ -313,7 +318,7 @@ def test_a_round_keeps_the_epochs_of_the_map_that_routed_it(sim):
     sim.machine(0).settings.script_server = AdoptsMap()
     script = b"redis.call('PING') return redis.call('SET', 'g', 'new')"
     assert sim.on(0, transaction(b"EVAL", script, b"0")) == shard_unavailable()
-    assert handle_of(sim, "a", 1).slot_epoch
+    assert sim.handle("a", 1).slot_epoch
     assert stored(sim, "b", "g", 1) == b"old"
 
 
@@ -323,6 +328,6 @@ def test_a_handover_does_not_depend_on_the_epochs_of_the_coordinator():
         sim.migrate("g")
         sim.stage("g", target=1)
         for shard in (1, 2):
-            sim.act("a", partial(handle_of(sim, "a", shard).route, 0))
+            sim.act("a", partial(sim.handle("a", shard).route, 0))
         assert sim.try_handover() is None
         assert sim("GET g") == b"old"

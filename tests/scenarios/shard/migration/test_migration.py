@@ -27,7 +27,6 @@ from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from respkv.shard.state.restriction import Restriction
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
-from tests.scenarios.shard.support import handle_of, send
 from tests.support.one_leader import watched
 
 LIBRARY = b"#!lua name=%b\nredis.register_function('%b', function() return 7 end)"
@@ -175,7 +174,7 @@ def test_a_large_string_is_sent_once_in_chunks_and_then_as_deltas(sim):
 def test_a_large_item_announces_a_stall_and_moves_whole():
     with MigrationSim(migration_slow_part_bytes=1 << 20) as sim:
         stalls = []
-        handle_of(sim, "a", 1).leadership.extend_election_timeout = lambda: stalls.append(None)
+        sim.handle("a", 1).leadership.extend_election_timeout = lambda: stalls.append(None)
         sim([b"HSET", b"{g}h", b"f", bytes(2 << 20)])
         sim.migrate("g")
         assert (len(stalls), sim("HSTRLEN {g}h f")) == (1, 2 << 20)
@@ -184,7 +183,7 @@ def test_a_large_item_announces_a_stall_and_moves_whole():
 def test_only_a_shard_that_was_recreated_empty_adopts_the_maps_epoch(sim):
     assert sim("SET {two}k v") == b"OK"
     for shard in (1, 2):
-        sim.act("a", partial(handle_of(sim, "a", shard).route, 10))
+        sim.act("a", partial(sim.handle("a", shard).route, 10))
     assert sim("SET {s}k v") == b"OK"
     assert sim.on(2, request_args(AdoptEpoch(10))) == ACCEPTED
     assert [sim.machine(shard).slot_epoch for shard in (1, 2)] == [10, 0]
@@ -205,7 +204,7 @@ def test_the_target_gets_the_scripts_and_libraries_that_it_lacks(sim):
 @pytest.mark.parametrize("error", [errors.oom(), errors.misconf("it is full")], ids=["memory", "disk"])
 def test_a_full_target_stops_the_copy_until_it_has_room(sim, error):
     sim("SET {g}k v")
-    target = handle_of(sim, "a", 2)
+    target = sim.handle("a", 2)
     target.resource_restriction = Restriction(error, Growth.ADDS)  # before any report shows the shortage
     sim.begin("g")
     assert sim.run_until(lambda: sim.problem) == f"the target shard has no room: {error.text}"
@@ -256,7 +255,7 @@ def test_a_handover_waits_for_a_backlog(sim):
 
 def test_the_handover_includes_a_part_that_the_target_has_not_written(sim):
     sim.stage("g")
-    handle_of(sim, "a", 2).resource_restriction = Restriction(errors.oom(), Growth.ADDS)
+    sim.handle("a", 2).resource_restriction = Restriction(errors.oom(), Growth.ADDS)
     sim("SET {g}k v")
     sim.run_until(lambda: sim.problem)
     assert sim.try_handover() is None
@@ -265,11 +264,11 @@ def test_the_handover_includes_a_part_that_the_target_has_not_written(sim):
 
 def test_shard_0_executes_no_write_together_with_the_handover(sim):
     sim.stage("a")
-    home, outcome, clients = handle_of(sim, "a", 0), sim.start_handover(), []
+    home, outcome, clients = sim.handle("a", 0), sim.start_handover(), []
     while not home.state.slot_epoch:
         assert b"{m}k" not in home.machine.engine
         assert len(home.inflight.proposals) <= 1
-        clients.append(send(sim, "a", "SET {m}k v"))
+        clients.append(sim.send("a", "SET {m}k v"))
         sim.world.step_until(lambda: home.state.slot_epoch, 0.001)
     assert (b"{m}k" in home.machine.engine, home.inflight.proposals) == (False, {})
     assert sim.run_until(lambda: outcome) == [None]
@@ -279,7 +278,7 @@ def test_shard_0_executes_no_write_together_with_the_handover(sim):
 def test_all_reads_wait_while_the_handover_is_prepared(sim):
     sim("SET {g}k v")
     sim.stage("g")
-    source, handle = sim.machine(1), handle_of(sim, "a", 1)
+    source, handle = sim.machine(1), sim.handle("a", 1)
     assert source.read([b"GET", b"{g}k"]) == b"v"
     sim.start_handover()
     sim.run_until("prepare_committed", shard=1)
@@ -289,7 +288,7 @@ def test_all_reads_wait_while_the_handover_is_prepared(sim):
 
 
 def test_the_slot_epoch_is_reported_and_survives_a_restart(sim):
-    state, seen = handle_of(sim, "a", 2).state, []
+    state, seen = sim.handle("a", 2).state, []
     report = state.on_slot_epoch
     state.on_slot_epoch = lambda: (seen.append(state.slot_epoch), report())
     sim.migrate("g")

@@ -26,7 +26,7 @@ from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.machine import Machine
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
-from tests.scenarios.shard.support import submit
+from tests.sim.executions import submit
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
 

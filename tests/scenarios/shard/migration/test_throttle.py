@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from tests.scenarios.shard.migration.support import MigrationSim
-from tests.scenarios.shard.support import send
 
 KEYS = 60
 READ_EVERY_S = 0.02
@@ -19,7 +18,7 @@ def migrate(reads_per_s):
                 reader.send(*["GET {s}k"] * round(reads_per_s * READ_EVERY_S))
             return sim.world.now - began
 
-        keys, reader, source = sim.keys_of_shard(1, KEYS), send(sim, "a", "PING"), sim.machine(1)
+        keys, reader, source = sim.keys_of_shard(1, KEYS), sim.send("a", "PING"), sim.machine(1)
         sim("MSET " + " ".join(f"{key} v" for key in keys))
         warm_at = sim.world.now + 1
         read_until(lambda: sim.world.now >= warm_at)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from respkv import errors
@@ -42,11 +40,10 @@ def writable(sim: Sim) -> str:
 
 
 @pytest.fixture
-def sim() -> Iterator[Sim]:
-    with Sim() as sim:
-        sim.run(0.5)  # the nodes exchange their first reports
-        assert writable(sim) == "abc"
-        yield sim
+def sim(sim: Sim) -> Sim:
+    sim.run(0.5)  # the nodes exchange their first reports
+    assert writable(sim) == "abc"
+    return sim
 
 
 @finds("degraded_leader_stays", "restrictions_never_waived")
@@ -151,7 +148,7 @@ def test_a_healthy_node_wins_the_election(sim: Sim, degraded: str, healthy: str)
 def test_a_degraded_node_that_alone_has_the_whole_log_is_elected_and_hands_over(sim: Sim) -> None:
     run_short(sim, "b", "disk")
     sim.run(HANDOVER_S)
-    sim.world.network.cut_off("a", "c", notice=True)
+    sim.disconnect("a", "c")
     assert sim.call("a", "SET key value") == b"OK"
     sim["a"].kill()
     assert writable(sim) == "bc"
@@ -181,7 +178,7 @@ def test_a_healthy_leader_enforces_the_memory_limit_of_the_majority(sim: Sim) ->
     for name in "bc":
         run_short(sim, name, "memory")
     sim.run(HANDOVER_S)
-    assert [str(sim.call(name, "SET key value")).split()[0] for name in "abc"] == ["OOM"] * 3
+    assert [sim.send(name, "SET key value").outcome() for name in "abc"] == ["OOM"] * 3
     run_short(sim, "c", "memory", is_short=False)
     sim.run(0.5)
     assert writable(sim) == "abc"
@@ -193,7 +190,7 @@ def test_a_transaction_without_keys_fails_as_a_whole_without_a_majority(sim: Sim
     sim.run(2)
     client = sim.connect("c")
     client.send("MULTI", [command], "PING", "EXEC")
-    *queued, result = [client.reply() for _ in range(4)]
+    *queued, result = client.replies(4)
     assert queued == [b"OK", b"QUEUED", b"QUEUED"]
     assert isinstance(result, Exception)
     assert str(result).startswith("CLUSTERDOWN ")

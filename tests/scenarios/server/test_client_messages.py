@@ -21,10 +21,6 @@ def keys_of_all_shards(sim, count):
     return [key.encode() for shard in range(3) for key in sim.keys_of_shard(shard, count)]
 
 
-def replies(wire, count):
-    return [wire.reply() for _ in range(count)]
-
-
 def subscribed(wire, command="SUBSCRIBE a"):
     assert wire(command)[2] == 1
     return wire
@@ -48,7 +44,7 @@ def test_subscribers_on_any_node_receive_from_publishers_on_any_node(sim):
     for number, (name, cluster_view) in enumerate(views):
         assert sim.connect(name, cluster_view=cluster_view)(f"PUBLISH a {number}") == len(views)
     for wire in subscribers:
-        assert [message[-1] for message in replies(wire, len(views))] == [b"%d" % n for n in range(len(views))]
+        assert [message[-1] for message in wire.replies(len(views))] == [b"%d" % n for n in range(len(views))]
     assert sim.call("c", "PUBSUB CHANNELS") == [b"a"]
     assert sim.call("c", "PUBSUB NUMSUB a b") == [b"a", 3, b"b", 0]
     assert sim.call("c", "PUBSUB NUMPAT") == 1
@@ -59,9 +55,9 @@ def test_subscribers_on_any_node_receive_from_publishers_on_any_node(sim):
 def test_messages_of_one_publisher_arrive_in_order(sim):
     publisher, subscribers = sim.connect("a"), [subscribed(sim.connect(name)) for name in "ab"]
     publisher.send(*(f"PUBLISH a {number}" for number in range(2000)))
-    assert set(replies(publisher, 2000)) == {2}
+    assert set(publisher.replies(2000)) == {2}
     for wire in subscribers:
-        assert [message[2] for message in replies(wire, 2000)] == [b"%d" % number for number in range(2000)]
+        assert [message[2] for message in wire.replies(2000)] == [b"%d" % number for number in range(2000)]
 
 
 def test_shard_channels_are_bound_to_a_node_only_in_the_cluster_view(sim):
@@ -80,7 +76,7 @@ def test_a_node_failure_affects_only_its_own_subscribers(sim):
     assert publisher("PUBLISH a x") == 2
     sim.kill("c")
     assert publisher("PUBLISH a y") == 1
-    assert replies(near, 2) == [[b"message", b"a", b"x"], [b"message", b"a", b"y"]]
+    assert near.replies(2) == [[b"message", b"a", b"x"], [b"message", b"a", b"y"]]
 
 
 # -- keyspace notifications
@@ -99,7 +95,7 @@ def test_events_for_all_shards_are_sent_only_on_the_node_that_enabled_them():
         keys = keys_of_all_shards(sim, 7)
         for key in keys:
             sim.call("c", [b"SET", key, b"1"])
-        assert {event[3] for event in replies(here, len(keys))} == set(keys)
+        assert {event[3] for event in here.replies(len(keys))} == set(keys)
         sim.call("c", "PUBLISH __keyend x")
         assert keys_before_marker(elsewhere) == []
 
@@ -145,7 +141,7 @@ def test_a_blocked_client_receives_push_messages(sim, name):
     other("PUBLISH news hello")
     assert blocked.reply() == [b"message", b"news", b"hello"]
     other("LPUSH jobs one")
-    assert replies(blocked, 2) == [[b"jobs", b"one"], b"PONG"]
+    assert blocked.replies(2) == [[b"jobs", b"one"], b"PONG"]
 
 
 def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(sim):
@@ -204,7 +200,7 @@ def test_the_cluster_view_redirects_to_the_leader(sim):
     assert str(wire(f"SET {moved} 1")).startswith("MOVED")
     assert str(wire("EXEC")).startswith("EXECABORT")
     wire.send("MULTI", f"SET {stays} 1", "DBSIZE", "EXEC")
-    assert replies(wire, 4)[-1] == [b"OK", 1]
+    assert wire.replies(4)[-1] == [b"OK", 1]
     other = sim.connect("b")  # the standalone view of a node that leads neither
     other.send("MULTI", f"INCR {stays}", f"GET {stays}", "EXEC")
-    assert replies(other, 4)[-1] == [2, b"2"]
+    assert other.replies(4)[-1] == [2, b"2"]
