@@ -68,6 +68,7 @@ def test_info_reflects_the_cross_shard_write_before_it(node: Node) -> None:
     assert replies[3::4] == [{}] * 10
 
 
+@pytest.mark.slow
 def test_large_writes_cross_shards(node: Node) -> None:
     values = {node.a: "a" * 3_000_000, node.b: "b" * 6_000_000, node.c: "c" * 3_000_000}
     keys = [f"key{number}" for number in range(30_000)]

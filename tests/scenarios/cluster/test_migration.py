@@ -17,6 +17,7 @@ from tests.sim.executions import ENDLESS, slow_scripts
 from tests.sim.slot_moves import Handovers
 
 
+@pytest.mark.slow
 def test_steps_follow_each_other_without_ticks() -> None:
     with Sim(nodes=2, replicas=1) as sim:
         sim.client("a").mset({f"key{number}": number for number in range(100)})
@@ -62,6 +63,7 @@ def test_a_command_in_flight_postpones_the_handover() -> None:
         assert delayed.reply() == 2
 
 
+@pytest.mark.slow
 def test_a_full_target_blocks_the_change_until_it_has_room(capsys: pytest.CaptureFixture[str]) -> None:
     with Sim(nodes=2, replicas=1) as sim:
         client, handovers = sim.client("a"), Handovers(sim)

@@ -13,6 +13,7 @@ KEYS = [f"key {number}" for number in range(100)]
 FLAGS = recover.Flags(save_summary=None, summaries=(), recreate_lost_shards=False, yes=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_slots_can_move_again_after_a_recovery_in_the_middle_of_a_migration(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_committed: bool

@@ -105,6 +105,7 @@ def test_a_dropped_replica_frees_its_keys_and_keeps_its_counters(sim: Sim) -> No
     assert sim.info("a", "stats")["keyspace_misses"] == "1"
 
 
+@pytest.mark.slow
 def test_a_wiped_founding_node_holds_only_the_replicas_to_which_it_is_invited() -> None:
     with Sim(nodes=4, **SHORT_LOG) as sim:
         move(sim, "bcd")

@@ -18,6 +18,7 @@ def has_no_files(sim: Sim, shard: int) -> bool:
     return not any((node.disk.root / f"shard-{shard}").exists() for node in sim.world.up())
 
 
+@pytest.mark.slow
 def test_a_single_node_grows_restarts_and_shrinks(capsys: pytest.CaptureFixture[str]) -> None:
     with Sim(nodes=1, appendfsync="no", notify_keyspace_events="K$") as sim:
         client = sim.client("a")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.scenarios.faults.load import Client, Round, clients_on, running, wait_for_progress
 from tests.sim.cluster import Sim
 
@@ -36,6 +38,7 @@ class Consumer(Client):
             self._taken.append(reply[1] if isinstance(reply, list) else reply)
 
 
+@pytest.mark.slow
 def test_each_element_is_delivered_once_while_leaders_are_killed():
     with Sim() as sim:
         pushed, popped, moved = [], [], []

@@ -54,6 +54,7 @@ def test_all_nodes_accept_writes_after_the_leader_has_become_degraded() -> None:
         assert (sim.leader(), writable(sim)) == ("b", "abc")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resource", ["disk", "memory", "no victims", "files"])
 def test_a_degraded_leader_hands_over_until_the_cause_ends(sim: Sim, resource: str) -> None:
     run_short(sim, "a", resource)
@@ -70,6 +71,7 @@ def test_a_degraded_leader_hands_over_until_the_cause_ends(sim: Sim, resource: s
     assert writable(sim) == "abc"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resource", ["disk", "memory", "no victims"])
 def test_the_leader_stays_if_all_nodes_are_degraded(sim: Sim, resource: str) -> None:
     leadership = leader_and_term(sim)
@@ -82,6 +84,7 @@ def test_the_leader_stays_if_all_nodes_are_degraded(sim: Sim, resource: str) -> 
     assert not any(node.server.readiness.defers_to_healthy_node for node in sim.world.up())
 
 
+@pytest.mark.slow
 def test_leadership_does_not_return_to_a_node_that_hovers_around_its_limit(sim: Sim) -> None:
     run_short(sim, "a", "disk")
     sim.run(HANDOVER_S)

@@ -29,6 +29,7 @@ def shift_clocks(sim, names, seconds):
         sim[name].wall_offset_s += seconds
 
 
+@pytest.mark.slow
 def test_a_slow_disk_on_one_node_does_not_affect_clients_of_others(sim):
     """The majority does not wait for the slow node."""
     with writing(sim, "abc") as writers:

@@ -9,6 +9,7 @@ from tests.sim.cluster import Sim
 from tests.support.write_log import assert_no_errors, on_other_nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leader", "ab", ids=["coordinator", "other leader"])
 def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(leader):
     with Sim(shards=3) as sim, writing(sim, "abc") as writers:
@@ -21,6 +22,7 @@ def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(lea
         assert_no_errors(on_other_nodes(writers, leader))
 
 
+@pytest.mark.slow
 def test_shards_stop_without_a_majority_and_resume_when_one_node_returns():
     with Sim(shards=3) as sim, writing(sim, "abc") as writers:
         sim.kill("ab")
@@ -51,6 +53,7 @@ def test_a_frozen_leader_serves_no_stale_read_when_it_resumes():
         assert client("GET key") == b"new"
 
 
+@pytest.mark.slow
 def test_writes_to_a_frozen_and_deposed_leader_are_applied_at_most_once():
     with Sim(shards=3) as sim, writing(sim, "abc") as writers:
         sim["b"].pause()
@@ -83,6 +86,7 @@ class Incrementer(Client):
         self.acks += 1
 
 
+@pytest.mark.slow
 def test_a_failover_fails_no_write_and_repeats_none():
     """The clients write through a node that has no replica of the shard."""
     with Sim(nodes=4) as sim:

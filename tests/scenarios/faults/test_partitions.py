@@ -42,6 +42,7 @@ def test_a_partitioned_leader_serves_no_stale_reads():
         assert {reply for asked_at, reply in reader.replies if asked_at > written_at} == {b"new"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cuts", ["ba bc ab cb", "ba bc", "ab cb"], ids=["both directions", "outbound", "inbound"])
 def test_majority_side_clients_only_wait_when_a_leader_is_partitioned(cuts):
     with Sim(shards=3) as sim, writing(sim, "abc") as writers:

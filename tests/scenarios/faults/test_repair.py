@@ -93,6 +93,7 @@ def wait_repaired(sim, name):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "corruption",
     [flip_in_data, lose_a_data_file, flip_in_journal, lose_journal, lose_segments, lose_a_shard, lose_everything],
@@ -162,6 +163,7 @@ def test_corruption_found_by_a_digest_on_a_follower_is_repaired(sim):
     assert sim.call("c", ["GET", key]) == VALUE
 
 
+@pytest.mark.slow
 def test_corruption_found_by_a_merge_is_repaired(sim):
     corrupt, *others = (key for key in OLD if sim.shard_of(key) == 1)
     flip_value(sim, "c", corrupt)

@@ -9,6 +9,8 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 
+import pytest
+
 from tests.scenarios.faults.load import Client, Round, clients_on, running, wait_for_progress
 from tests.sim.cluster import Sim
 from tests.support.write_log import on_other_nodes
@@ -64,6 +66,7 @@ def check(sim, tags, clients):
     sim.assert_replicas_equal()
 
 
+@pytest.mark.slow
 def test_counters_lose_no_update_when_each_leader_is_killed():
     with Sim(shards=3) as sim:
         tags = [sim.keys_of_shard(shard)[0] for shard in range(3)]
@@ -77,6 +80,7 @@ def test_counters_lose_no_update_when_each_leader_is_killed():
         check(sim, tags, clients)
 
 
+@pytest.mark.slow
 def test_counters_lose_no_update_when_all_nodes_are_killed():
     with Sim() as sim:
         with running(sim, clients_on(sim, "abc", TransactionClient, ["tag"]), acks=2) as clients:

@@ -52,6 +52,7 @@ def test_subscribers_on_any_node_receive_from_publishers_on_any_node(sim):
     assert sim.connect("c", cluster_view=True)("PUBSUB NUMSUB a") == [b"a", 1]
 
 
+@pytest.mark.slow
 def test_messages_of_one_publisher_arrive_in_order(sim):
     publisher, subscribers = sim.connect("a"), [subscribed(sim.connect(name)) for name in "ab"]
     publisher.send(*(f"PUBLISH a {number}" for number in range(2000)))

@@ -196,6 +196,7 @@ def test_manual_topology_commands_are_rejected(wire: Wire) -> None:
     assert error(wire("CLUSTER ADDSLOTS")) == "ERR wrong number of arguments for 'cluster|addslots' command"
 
 
+@pytest.mark.slow
 def test_redis_py_cluster_client_sees_all_keys_and_nodes(client: RedisCluster) -> None:
     for i in range(100):
         client.set(f"key:{i}", i)

@@ -131,6 +131,7 @@ def test_a_scan_that_spans_a_leader_move_returns_the_shard_on_any_connection(clu
     assert {*found, *scan(cluster.view("b"), cursor)} >= expected
 
 
+@pytest.mark.slow
 def test_slots_that_move_to_another_node_stay_covered(cluster: Cluster) -> None:
     source = cluster.view("b")
     expected = set(source("KEYS *"))
@@ -245,6 +246,7 @@ def test_a_script_without_declared_keys_uses_the_slots_of_its_node(cluster: Clus
     assert cluster.view("b")("EVAL return(redis.call('DBSIZE')) 0") == 10
 
 
+@pytest.mark.slow
 def test_a_script_uses_all_shards_of_its_node(cluster: Cluster) -> None:
     cluster.lead("c", 1)
     client = cluster.view("c")
@@ -260,6 +262,7 @@ def test_a_script_uses_all_shards_of_its_node(cluster: Cluster) -> None:
     assert cluster.view("c")("EVAL return(redis.call('DBSIZE')) 1 k0{two}") == len(KEYS)
 
 
+@pytest.mark.slow
 def test_a_pipelined_script_that_leaves_its_shard_is_rolled_back_and_can_be_retried(cluster: Cluster) -> None:
     cluster.lead("c", 1)
     client, command = cluster.view("c"), f"EVAL redis.call('INCR',KEYS[1]);{INCREMENT} 1 k0{{two}}"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from respkv.admin.client import parse_info
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN
 from tests.sim.cluster import Sim
@@ -19,6 +21,7 @@ def add(wire: Wire, key: bytes, count: int) -> None:
         assert wire([b"SADD", key, *[b"%d" % number for number in range(start, start + 10_000)]]) == 10_000
 
 
+@pytest.mark.slow
 def test_a_node_collects_orphans_in_the_background_and_after_a_restart(sim: Sim, wire: Wire) -> None:
     for key in (b"a", b"b"):
         add(wire, key, 200_000)
@@ -35,6 +38,7 @@ def test_a_node_collects_orphans_in_the_background_and_after_a_restart(sim: Sim,
     sim.run_until(lambda: used(wire, "keys") < 0.05 * full)
 
 
+@pytest.mark.slow
 def test_eviction_waits_for_gc_to_free_the_memory_of_evicted_keys(sim: Sim, wire: Wire) -> None:
     """Otherwise eviction would remove more keys than necessary."""
     for key in (b"a", b"b", b"c", b"d"):

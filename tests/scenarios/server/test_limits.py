@@ -155,6 +155,7 @@ def test_lfu_log_factor_controls_the_frequency_counter(wire: Wire) -> None:
     assert wire("OBJECT FREQ other") == 6  # the first access to a new key always counts
 
 
+@pytest.mark.slow
 def test_replicas_agree_after_eviction_and_every_node_rejects_writes_to_a_full_shard() -> None:
     with Sim(nodes=3, shards=3, replicas=2) as sim:
         wires = [sim.connect(name) for name in "abc"]

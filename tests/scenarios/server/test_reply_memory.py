@@ -32,6 +32,7 @@ def is_answered(client: Socket) -> bool:
     return client.is_closed or len(data) == 1000 or b"-ERR pending replies" in data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_name", REQUESTS)
 @pytest.mark.parametrize("name", ["a", "b"], ids=["leader", "forwarded"])
 def test_clients_that_do_not_read_hold_a_bounded_total(request_name: str, name: str) -> None:

@@ -179,6 +179,7 @@ def test_a_request_number_from_before_a_restart_does_not_match(sim):
     assert_applied(sim, b"12")
 
 
+@pytest.mark.slow
 def test_a_batch_times_out_without_a_retry_if_every_log_has_lost_its_entry(sim):
     client = forward(sim, "APPEND log 1", lose=FORWARDED)
     sim.disconnect("d", "abc")

@@ -206,6 +206,7 @@ def serves_stale_reads(sim, name):
         return False
 
 
+@pytest.mark.slow
 def test_immediate_reads_need_the_map_that_matches_the_replica(sim):
     leader = sim.handle("b", 1)
     assert (leader.serves_reads, serves_stale_reads(sim, "c")) == (True, True)
@@ -322,6 +323,7 @@ def test_a_round_keeps_the_epochs_of_the_map_that_routed_it(sim):
     assert stored(sim, "b", "g", 1) == b"old"
 
 
+@pytest.mark.slow
 def test_a_handover_does_not_depend_on_the_epochs_of_the_coordinator():
     with MigrationSim(nodes=3) as sim:
         sim("SET g old")
