@@ -47,10 +47,15 @@ def test_a_frozen_leader_serves_no_stale_read_when_it_resumes():
     with Sim() as sim:
         client = sim.connect("a")
         assert client("SET key old") == b"OK"
+        news = sim.hold(targets="a")
         sim["a"].pause()
+        sim.elect("b")
         assert sim.call("b", "SET key new") == b"OK"
+        client.send("GET key")
         sim["a"].resume()
-        assert client("GET key") == b"new"
+        sim.run(0.01)
+        news.release()
+        assert client.reply() == b"new"
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 
 from tests.scenarios.faults.load import Client, Round, running
 from tests.sim.cluster import Sim
-from tests.sim.storage import edited
+from tests.sim.storage import edited, files_of
 from tests.support.alterations import ALTERATIONS, LARGE, alter, fill
 
 
@@ -38,11 +38,19 @@ def test_every_kind_of_difference_is_attributed_to_its_replica(alteration):
         fill(partial(sim.client, "a"))
         assert compare(sim)["mismatch"] is None
         with edited(sim, "c") as root:
+            intact = files_of(sim, "c")
             alter(root, *ALTERATIONS[alteration])
         sim.rejoin("c")
         mismatch = compare(sim)["last"]["mismatch"]
         assert (mismatch["suspects"], mismatch["has_majority"]) == (["c"], True)
         assert not sim.events("replica_damaged")
+        with edited(sim, "c") as root:
+            shutil.rmtree(root / "shard-0")
+            (root / "shard-0").mkdir()
+            for name in (name for name in intact if name.startswith("shard-0/")):
+                (root / name).write_bytes(intact[name])
+        sim.rejoin("c")
+        assert compare(sim)["last"]["mismatch"] is None
 
 
 def test_comparisons_of_an_idle_cluster_write_nothing():
