@@ -29,7 +29,7 @@ DURATIONS ?= 50
 
 # tests/conftest.py marks every test outside CORE as slow.
 CORE := tests/integration tests/scenarios tests/contract tests/unit
-EXTENDED := tests/crash tests/released tests/compat tests/fuzz tests/property tests/models tests/sim
+EXTENDED := tests/sim tests/released tests/crash tests/compat tests/fuzz tests/property tests/models
 
 # The tests start thousands of Python processes, which should not each compile what they import.
 unexport PYTHONDONTWRITEBYTECODE
@@ -61,7 +61,7 @@ run: .venv/.stamp
 	$(BIN)/respkv cluster ./data
 
 test: .venv/.stamp-dev
-	@$(MAKE) --no-print-directory -j2 -k -O lint test-quick
+	@$(MAKE) --no-print-directory -j2 -k lint test-quick
 
 # The installations run first and not beside tests, which their disk writes would stall.
 test-ci: .venv/.stamp-dev

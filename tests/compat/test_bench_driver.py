@@ -16,6 +16,8 @@ from tests.bench.applications import ApplicationBench, choose_workloads
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
 from tests.support.cluster import wait_until
 
+pytestmark = pytest.mark.campaign
+
 
 class Listener(socketserver.ThreadingTCPServer):
     """A stub server that records every command and replies with `answer`."""

@@ -23,6 +23,8 @@ from respkv.cli.top import _command_deltas
 from tests.support.cluster import ROOT, START_S, TestCluster, free_ports, running_cluster
 from tests.support.running import embedded_server
 
+pytestmark = pytest.mark.campaign
+
 HOSTILE = "<img src=x onerror=\"document.title='run'\">"
 
 

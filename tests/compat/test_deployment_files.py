@@ -18,6 +18,8 @@ from tests.support.machines import require
 from tests.support.markdown import anchors
 from tests.support.runbooks import sections
 
+pytestmark = pytest.mark.campaign
+
 SHARD = {"shard": "0"}
 NODE = {"instance": "n1"}
 

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.cluster import TestCluster
 
+pytestmark = pytest.mark.campaign
+
 PROGRAM = Path(__file__).with_name("go") / "go-redis"
 
 

@@ -144,6 +144,7 @@ def running_haproxy(directory: Path, ports: Sequence[int]) -> Iterator[int]:
         process.wait()
 
 
+@pytest.mark.campaign
 @pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
 def test_haproxy_routes_to_password_protected_nodes_and_drops_a_partitioned_one(tmp_path: Path) -> None:
     with (

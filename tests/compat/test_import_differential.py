@@ -21,6 +21,8 @@ from tests.compat.import_workload import RARE_TEMPLATES, SHORT_TTL_MS_MAX, TEMPL
 from tests.support.cluster import wait_until
 from tests.support.running import embedded_server
 
+pytestmark = pytest.mark.campaign
+
 _FIRST, _, _LAST = os.environ.get("IMPORT_SEEDS", "0").partition("-")
 SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)
 GENERATIONS = int(os.environ.get("IMPORT_GENERATIONS", "24"))

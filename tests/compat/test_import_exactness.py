@@ -17,6 +17,8 @@ from tests.compat.import_sources import WAIT_S, Connection, Sources, begin_migra
 from tests.support.cluster import ROOT, wait_until
 from tests.support.running import embedded_server
 
+pytestmark = pytest.mark.campaign
+
 HOUR_MS = 3_600_000
 SLOT = slot_of(b"{a}")  # the second of two masters owns it
 

@@ -18,6 +18,8 @@ from tests.compat.import_sources import PROGRAMS, WAIT_S, Connection, Sources
 from tests.support.cluster import ROOT, wait_until
 from tests.support.running import embedded_server
 
+pytestmark = pytest.mark.campaign
+
 LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 AOF = "--appendonly", "yes", "--appendfsync", "always", "--aof-timestamp-enabled", "yes"
 NO_PSYNC = "--rename-command", "PSYNC", ""

@@ -19,6 +19,8 @@ import redis
 
 from tests.support.cluster import NodeProcess, TestCluster, free_ports, running_redis, wait_until
 
+pytestmark = pytest.mark.campaign
+
 needs_memtier = pytest.mark.skipif(not shutil.which("memtier_benchmark"), reason="memtier_benchmark is not in PATH")
 needs_exporter = pytest.mark.skipif(
     not shutil.which("prometheus-redis-exporter"), reason="prometheus-redis-exporter is not in PATH"

@@ -13,6 +13,8 @@ import pytest
 from tests.compat.programs import JAVASCRIPT
 from tests.support.cluster import TestCluster
 
+pytestmark = pytest.mark.campaign
+
 
 @pytest.mark.parametrize("name", ["ioredis", "node-redis", "keyv", "connect-redis"])
 def test_a_javascript_client_works(cluster: TestCluster, name: str) -> None:

@@ -28,7 +28,10 @@ def _version() -> tuple[int, ...]:
     return tuple(map(int, found.groups())) if found else ()
 
 
-pytestmark = pytest.mark.skipif(_version() < (8, 8), reason="redis-server in PATH is not 8.8 or later")
+pytestmark = [
+    pytest.mark.campaign,
+    pytest.mark.skipif(_version() < (8, 8), reason="redis-server in PATH is not 8.8 or later"),
+]
 
 DIGEST = b"9555e8555c62dcfd"
 keys = st.sampled_from([b"a", b"a", b"a", b"b", b"c", LIST_KEY])

@@ -19,11 +19,14 @@ from tests.support.cluster import STABLE_LEADERS, STABLE_LINKS, START_S, TestClu
 
 SYNC_DELAY_MS = 10  # throttles redis-benchmark, which has no rate limit
 
-pytestmark = pytest.mark.skipif(
-    not all(map(shutil.which, ("redis-cli", "redis-benchmark", "node")))
-    or not (JAVASCRIPT / "node_modules" / ".package-lock.json").exists(),
-    reason="needs Redis's tools, node and the JavaScript clients (.ci/redis and .ci/node install them)",
-)
+pytestmark = [
+    pytest.mark.campaign,
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("redis-cli", "redis-benchmark", "node")))
+        or not (JAVASCRIPT / "node_modules" / ".package-lock.json").exists(),
+        reason="needs Redis's tools, node and the JavaScript clients (.ci/redis and .ci/node install them)",
+    ),
+]
 
 
 @contextmanager

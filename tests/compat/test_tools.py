@@ -15,9 +15,12 @@ import redis
 from tests.compat.programs import run
 from tests.support.cluster import START_S, TestCluster
 
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("redis-cli") and shutil.which("redis-benchmark")), reason="Redis's tools are not in PATH"
-)
+pytestmark = [
+    pytest.mark.campaign,
+    pytest.mark.skipif(
+        not (shutil.which("redis-cli") and shutil.which("redis-benchmark")), reason="Redis's tools are not in PATH"
+    ),
+]
 
 
 def cli(port: int, *words: str, stdin: str | bytes = b"") -> str:

@@ -1,6 +1,6 @@
 """Selects the storage engine for whole test suites: `RESPKV_TEST_ENGINE=rocksdb pytest tests/compat`.
 
-It applies to the nodes of `TestCluster` and `running_nodes`, and to the shards that are opened with `open_test_engine`.
+It applies to the nodes of `TestCluster` and `Sim`, and to the shards that are opened with `open_test_engine`.
 Tests of Bitcask's own files, or of settings that the selected engine refuses, pass only with the default.
 """
 
