@@ -13,7 +13,7 @@ from tests.support.cluster import NodeProcess, TestCluster, running_redis
 from tests.support.running import stable_cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     with stable_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
@@ -31,7 +31,7 @@ def cluster(shared_cluster: TestCluster) -> TestCluster:
     return shared_cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def shared_single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     with stable_cluster(tmp_path_factory.mktemp("single"), nodes=1, shards=3) as cluster:
         yield cluster.nodes[0]
@@ -47,7 +47,7 @@ def single(shared_single: NodeProcess) -> NodeProcess:
     return shared_single
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """A real redis-server to compare with."""
     with running_redis(tmp_path_factory.mktemp("redis")) as port:
