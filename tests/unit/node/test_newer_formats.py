@@ -14,6 +14,7 @@ from respkv.fileio.disk import Disk
 from respkv.node import manifest, node
 from respkv.raft.journal import Journal
 from respkv.storage import Bitcask, Damaged, NewerFormat
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.unit.node.support import files, set_version
 
@@ -51,7 +52,7 @@ def test_a_node_and_check_refuse_a_newer_format(directory: Path, upgrade: Callab
     upgrade(directory)
     before = files(directory)
     with pytest.raises(NewerFormat, match="run the newer version"):
-        node.Node(load(environ={}, flags={"dir": str(directory)}))
+        node.Node(load(environ={}, flags={"dir": str(directory)}), clock=stopped_clock(), tunables=DEFAULT_TUNABLES)
     with pytest.raises(ConfigError, match="written by a newer version"):
         check.run(directory)
     assert files(directory) == before
