@@ -41,6 +41,7 @@ def counted(wire: Wire) -> dict[str, str]:
     return {name or other: calls + errors + count for name, calls, errors, other, count in found}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shards", "database"), [("1", 0), ("3", 0), ("1", 3)])
 @pytest.mark.parametrize("pipelined", [True, False])
 def test_batched_and_general_routes_give_the_same_replies_and_statistics(

@@ -435,6 +435,7 @@ def test_maintenance_frees_deleted_data_without_further_writes(engine: Engine) -
     assert engine.file_bytes < len(LARGE)
 
 
+@pytest.mark.slow
 def test_measured_data_is_exact_despite_writes_during_the_count(engine: Engine) -> None:
     def stored_bytes() -> int:
         return sum(engine.stored_bytes(key) for _, keys in engine.scan(ALL) for key in keys)

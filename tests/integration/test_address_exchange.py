@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster import NodeProcess, wait_until
 from tests.support.running import stable_cluster
 
 
+@pytest.mark.slow
 def test_two_running_nodes_are_recorded_at_each_others_address(tmp_path: Path) -> None:
     with stable_cluster(tmp_path, nodes=1, shards=1) as cluster:
         first, second, third = cluster["n1"], cluster.join("n2"), cluster.join("n3")

@@ -447,6 +447,7 @@ def test_the_supervisor_reports_the_cause_and_exits_when_all_nodes_fail(
     assert "n1 last log line: it is broken" in out
 
 
+@pytest.mark.slow
 def test_check_finds_a_flipped_bit_and_names_the_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     Journal.open(tmp_path / "journal", [0]).close()
     shard = tmp_path / "shard-0"
@@ -512,6 +513,7 @@ def test_check_distinguishes_a_torn_write_from_corruption(tmp_path: Path, capsys
                 assert (b"first" in cask, b"second" in cask) == (True, False)
 
 
+@pytest.mark.slow
 def test_check_detects_a_missing_journal_and_a_missing_or_stale_shard(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

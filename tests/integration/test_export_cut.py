@@ -134,6 +134,7 @@ def test_the_idle_timeout_spares_a_connection_with_a_snapshot(cluster: TestClust
         assert holder.call("BACKUP", "READ", "0", "0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster_view", [False, True])
 def test_a_cut_includes_the_writes_pipelined_before_it(cluster: TestCluster, cluster_view: bool) -> None:
     node, value = cluster.leader(1), b"pipelined %d" % cluster_view

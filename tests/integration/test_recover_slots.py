@@ -60,6 +60,7 @@ def check_serves_all_keys(directory: Path, port: int) -> None:
     assert any(shard.slot_epoch for shard in map_store.read(directory).map.topology.shards)
 
 
+@pytest.mark.slow
 def test_recover_returns_the_slots_to_the_shard_that_has_their_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

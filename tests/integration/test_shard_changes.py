@@ -8,6 +8,8 @@ import shutil
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
+
 from respkv.admin.client import Address
 from respkv.admin.transfer.backup import write_backup
 from respkv.cli import check
@@ -19,6 +21,7 @@ from tests.support.wire import Wire
 NO_HANDOVER = Tunables(handover_first_limit_s=0)
 
 
+@pytest.mark.slow
 def test_a_full_target_ends_the_command_and_cancel_removes_the_new_shard(tmp_path: Path) -> None:
     with stable_cluster(tmp_path, nodes=1, shards=1, tunables=NO_HANDOVER) as cluster:
         node = cluster["n1"]
@@ -37,6 +40,7 @@ def test_a_full_target_ends_the_command_and_cancel_removes_the_new_shard(tmp_pat
         assert node.call("GET", "key") == b"value"
 
 
+@pytest.mark.slow
 def test_tools_and_a_detached_copy_skip_a_removed_shard(tmp_path: Path) -> None:
     with stable_cluster(tmp_path / "cluster", nodes=1, shards=3) as cluster:
         node = cluster["n1"]

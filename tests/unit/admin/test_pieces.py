@@ -44,6 +44,7 @@ STREAM = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "commands",
     [

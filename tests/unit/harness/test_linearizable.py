@@ -109,6 +109,7 @@ def test_exceeding_the_step_limit_is_undecided_and_not_a_pass() -> None:
     assert not verdict.is_linearizable
 
 
+@pytest.mark.slow
 def test_long_concurrent_histories_are_checked_within_the_step_limit() -> None:
     history, log = History(), dict.fromkeys(range(50), b"")
     for n in range(20_000):
@@ -180,6 +181,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
     return operations
 
 
+@pytest.mark.slow
 @settings(max_examples=1500, deadline=None)
 @given(histories())
 def test_the_checker_agrees_with_brute_force(operations: list[Operation]) -> None:

@@ -94,6 +94,7 @@ def test_gc_tracks_collections_that_became_large_after_its_first_scan(shard: One
     assert sweep(shard, orphans) == parts(shard) == 0
 
 
+@pytest.mark.slow
 def test_an_interrupted_gc_is_completed_by_the_next_one(shard: OneShard) -> None:
     add(shard, b"a", 200_000)
     everything = parts(shard)

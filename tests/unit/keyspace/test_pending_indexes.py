@@ -154,6 +154,7 @@ def assert_indexes_match_rows(replica: Leader, rng: random.Random) -> None:
         assert stream.consumer_count(group) == len(list(stream.consumers(group)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_indexes_match_the_rows_across_discarded_runs_eviction_and_leader_changes(tmp_path: Path, seed: int) -> None:
     tunables = Tunables(pending_scanned_max=5, page_items_max=8)

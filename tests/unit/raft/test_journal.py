@@ -528,6 +528,7 @@ def history(path: Path) -> list[tuple[int, dict[int, State]]]:
     return seen
 
 
+@pytest.mark.slow
 def test_the_newest_segment_cut_at_every_byte_gives_the_state_after_the_last_whole_frame(tmp_path: Path) -> None:
     source, copy = tmp_path / "source", tmp_path / "copy"
     seen = history(source)

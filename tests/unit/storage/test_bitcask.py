@@ -286,6 +286,7 @@ def test_dropped_maintenance_resumes_where_it_stopped(tmp_path: Path) -> None:
         assert all(file.hinted for file in cask.files[:-1])
 
 
+@pytest.mark.slow
 @each_merge_strategy
 @pytest.mark.parametrize("clears", [False, True])
 def test_writes_between_any_two_slices_of_maintenance_are_kept(

@@ -332,6 +332,7 @@ def bytes_in_use(cask: Bitcask, number: int) -> int:
     return sum(record.size_at(contents, offset_of(link)) for link in found)
 
 
+@pytest.mark.slow
 @each_merge_strategy
 @pytest.mark.parametrize("end", ["replaced", "deleted", "cleared", "group cleared", "deleted, and there again"])
 @pytest.mark.parametrize("first", [0, 1, 2, 3])
@@ -374,6 +375,7 @@ def test_a_dead_chain_never_comes_back(tmp_path: Path, tunables: Tunables, end: 
             cask.merge()
 
 
+@pytest.mark.slow
 @each_merge_strategy
 @pytest.mark.parametrize("after", ["change", "expire", "join", "replace", "delete"])
 def test_a_chain_may_change_at_any_moment_of_a_merge(tmp_path: Path, tunables: Tunables, after: str) -> None:

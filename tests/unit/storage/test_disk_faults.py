@@ -524,6 +524,7 @@ def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_stat
 # --- repair ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("corruption", ["data", "shard", "journal", "segments"])
 def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, corruption: str) -> None:
     def scenario(root: Path, disk: Disk) -> None:

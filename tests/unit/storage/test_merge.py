@@ -177,6 +177,7 @@ def full_disk(suffix: str, room: int = 0, code: int = errno.ENOSPC) -> tuple[Fau
     return disk, disk.fail("create write", code, when=is_refused)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [False, True])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize(
@@ -297,6 +298,7 @@ def test_a_corrupt_live_record_aborts_a_merge_and_changes_nothing(
         assert not list(tmp_path.glob("*.tmp"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["a record", "a header", "a large record"])
 @pytest.mark.parametrize("merged", [False, True])
 @each_merge_strategy

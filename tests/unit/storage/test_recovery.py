@@ -40,6 +40,7 @@ def write_log(path: Path, batches: int = 6) -> tuple[dict[int, State], dict[int,
     return states, ends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zeros", [False, True], ids=["short", "zero tail"])
 def test_a_log_truncated_at_any_byte_recovers_its_last_complete_batch(tmp_path: Path, zeros: bool) -> None:
     states, ends = write_log(tmp_path / "log")
