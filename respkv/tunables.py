@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-VARIABLE: Final = "RESPKVTEST_TUNABLES"
+TUNABLES_VARIABLE: Final = "RESPKVTEST_TUNABLES"
 
 
 class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -196,10 +196,14 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     fixture_cleanup_timeout_s: float = 30.0
     """`respkv_client` restarts a server that takes longer to reset."""
 
+    def __post_init__(self) -> None:
+        if not 64 << 10 <= self.reply_bytes_max <= 513 << 20:
+            raise ValueError("reply_bytes_max must be between 64 KiB and 513 MiB")
+
     @classmethod
     def from_environment(cls) -> Tunables:
-        """Returns the tunables of this process. A test that starts it may set `VARIABLE` to a JSON object."""
-        return msgspec.json.decode(os.environ.get(VARIABLE) or "{}", type=cls)
+        """Returns the tunables of this process. A test that starts it may set `TUNABLES_VARIABLE` to a JSON object."""
+        return msgspec.json.decode(os.environ.get(TUNABLES_VARIABLE) or "{}", type=cls)
 
 
 DEFAULT_TUNABLES: Final = Tunables()

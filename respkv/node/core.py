@@ -1,8 +1,8 @@
 """The core of a node: its replicas, its server, and the routing of peer messages, link events and ticks to them.
 
-The core opens no socket, starts no thread and sets no timer. It receives its event loop time, disk and network in an
-`Environment`, and its caller drives it with `tick` and `maintain`. `respkv.node.node` runs it in a real process, and
-the deterministic simulation in `tests/sim` runs the same code.
+The core opens no socket and starts no thread. It receives its clock, tunables, disk and network in an `Environment`,
+and its caller drives it with `tick` and `maintain`. `respkv.node.node` runs it in a real process, and the deterministic
+simulation in `tests/sim` runs the same code.
 
 The *journal* is the write-ahead log that holds the Raft logs of all the node's shards. A *link* is the connection to
 another node (a peer). *Vetting* checks that a peer's data directory has the same history as this node's before their

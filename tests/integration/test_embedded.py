@@ -15,7 +15,7 @@ import pytest
 import redis
 
 import respkv
-from respkv.tunables import VARIABLE
+from respkv.tunables import TUNABLES_VARIABLE
 from tests.support.cluster import ROOT, wait_until
 
 pytest_plugins = ["pytester"]
@@ -107,7 +107,7 @@ def test_the_server_restarts_after_acl_changed_the_password(tmp_path: Path) -> N
 
 @pytest.mark.slow
 def test_start_and_stop_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, '{"embedded_start_timeout_s": 0, "embedded_stop_timeout_s": 0}')
+    monkeypatch.setenv(TUNABLES_VARIABLE, '{"embedded_start_timeout_s": 0, "embedded_stop_timeout_s": 0}')
     os.mkfifo(tmp_path / "log")  # opening it blocks
     with pytest.raises(respkv.ServerError, match="did not start within"):
         respkv.Server(log_file=tmp_path / "log")
@@ -255,7 +255,7 @@ def test_blocked_clients_and_scripts_left_by_a_test_do_not_affect_the_next(pytes
 def test_fixtures_recover_from_whatever_a_test_does_to_the_server(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(VARIABLE, '{"fixture_cleanup_timeout_s": 5}')
+    monkeypatch.setenv(TUNABLES_VARIABLE, '{"fixture_cleanup_timeout_s": 5}')
     pytester.makepyfile(
         """
         import os

@@ -108,7 +108,10 @@ class Sim:
         return "".join(node.name for node in self.world.up())
 
     def leader(self, shard: int = 0) -> str:
-        """Waits until the shard has a leader that serves reads, and returns its name."""
+        """Waits until the shard has a leader that serves reads, and returns its name.
+
+        That can be a leader that has just been cut off. `elect` waits for its successor.
+        """
 
         def find() -> str | None:
             leader = self.world.leader_of(shard)
@@ -343,7 +346,10 @@ class Sim:
         self.settle()
 
     def partition(self, *groups: str, notice: bool = False) -> None:
-        """Cuts the links between nodes that share no group. With `notice`, both ends see a reset at once."""
+        """Cuts the links between nodes that share no group, so a node that is in none is isolated.
+
+        With `notice`, both ends see a reset at once.
+        """
         self.world.network.partition(*groups, notice=notice)
 
     def isolate(self, names: str, *, notice: bool = False) -> None:

@@ -35,7 +35,7 @@ from tests.sim.scenario import LARGE_VALUES
 
 
 def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
-    """Declares a mutation that a directed scenario finds."""
+    """Declares a mutation that a directed script finds."""
     return mutation(about, **scripts.SCENARIO | {"script": script.__name__} | bias)
 
 

@@ -1,4 +1,4 @@
-"""Directed scenarios: schedules in which one rule of `docs/internals/membership.md` matters.
+"""Directed scripts: schedules in which one rule of `docs/internals/membership.md` matters.
 
 Random faults rarely produce these schedules. Each script runs in place of them, with the usual clients, invariants and
 final checks; the seed still determines all delays. Node `a` holds shard 0 and is left alone, so that the map can always

@@ -1,4 +1,4 @@
-"""Directed scenarios for the cluster map, the coordinator, joining and `respkv recover`.
+"""Directed scripts for the cluster map, the coordinator, joining and `respkv recover`.
 
 They use the stage of `tests.sim.directed`, but make their requests through the planner, as an operator does.
 """

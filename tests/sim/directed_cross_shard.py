@@ -1,4 +1,4 @@
-"""Directed scenarios in which one rule of the cross-shard protocol (`docs/internals/cross-shard.md`) matters.
+"""Directed scripts in which one rule of the cross-shard protocol (`docs/internals/cross-shard.md`) matters.
 
 Shards 0, 1 and 2 have one replica each, on the nodes `a`, `b` and `c`, so `a` is the coordinator. Node `d` has none.
 The keys `X0`, `X1` and `X2` belong to the shard of their number. Most scripts only produce a schedule, and leave the

@@ -1,4 +1,4 @@
-"""Directed scenarios in which a node without a replica loses the response to a forwarded request.
+"""Directed scripts in which a node without a replica loses the response to a forwarded request.
 
 They use the cluster of `tests.sim.directed_cross_shard`: node `d` forwards to `b`, the only replica of shard 1.
 """

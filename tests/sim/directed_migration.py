@@ -1,4 +1,4 @@
-"""Directed scenarios in which one of the numbered rules of `docs/internals/migration.md` matters.
+"""Directed scripts in which one of the numbered rules of `docs/internals/migration.md` matters.
 
 `tests.sim.migration_controls` describes their cluster and the hash tags in their commands.
 """

@@ -32,7 +32,7 @@ Replace = Callable[[Any, str, Any], None]
 
 
 def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
-    """Declares a mutation that a directed scenario finds."""
+    """Declares a mutation that a directed script finds."""
     return mutation(about, **directed.SCENARIO | {"script": script.__name__} | bias)
 
 

@@ -38,7 +38,7 @@ from tests.sim.planting import Plant, mutation
 
 
 def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
-    """Declares a mutation that a directed scenario finds."""
+    """Declares a mutation that a directed script finds."""
     return mutation(about, **SCENARIO | {"script": script.__name__} | bias)
 
 

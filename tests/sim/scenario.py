@@ -131,7 +131,7 @@ class Scenario:
     replica_counts: tuple[int, ...] = (1, 3, 5, 3)  # the cycle that `shard replicas` requests follow
     aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
     first_faults: tuple[str, ...] = ()  # injected before the random ones, and before the first request
-    script: str = ""  # a directed scenario (`tests.sim.directed`), which replaces the random faults and requests
+    script: str = ""  # a directed script (`tests.sim.directed`), which replaces the random faults and requests
     is_scripted: bool = False  # a `Sim` drives it, on all 16,384 slots
     options: dict[str, Any] = field(default_factory=dict)  # further fields of every node's `Config`
     tunables: Tunables | None = None  # by default `small_tunables`

@@ -221,8 +221,9 @@ class SimWire(Wire):
         return found
 
     def reply(self) -> Any:
+        reply = super().reply()
         self._unanswered -= 1
-        return super().reply()
+        return reply
 
     @property
     def has_reply(self) -> bool:
@@ -230,7 +231,8 @@ class SimWire(Wire):
 
     def outcome(self, within_s: float = REPLY_S) -> Any:
         """Waits for the next reply, and returns its outcome."""
-        self.socket.settimeout(within_s)
+        if not (self.has_reply or self.socket.wait(within_s)):
+            raise TimeoutError(f"no reply from {self.socket.node.name} within {within_s} simulated seconds")
         reply = self.reply()
         return error_code(reply) if isinstance(reply, Exception) else reply
 

@@ -29,7 +29,7 @@ import redis
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cli import cluster as cluster_command
 from respkv.cluster.slots import slot_of
-from respkv.tunables import DEFAULT_TUNABLES, VARIABLE, Tunables
+from respkv.tunables import DEFAULT_TUNABLES, TUNABLES_VARIABLE, Tunables
 from tests.support.engines import ENGINE
 
 POLL_S = 0.02
@@ -89,7 +89,7 @@ def environment(options: Mapping[str, str], tunables: Tunables = DEFAULT_TUNABLE
     kept = {name: value for name, value in os.environ.items() if not name.startswith("RESPKV_")}
     path = os.pathsep.join(filter(None, [str(ROOT), kept.get("PYTHONPATH")]))
     settings = {f"RESPKV_{name}": value for name, value in options.items()}
-    return kept | settings | {"PYTHONPATH": path, VARIABLE: msgspec.json.encode(tunables).decode()}
+    return kept | settings | {"PYTHONPATH": path, TUNABLES_VARIABLE: msgspec.json.encode(tunables).decode()}
 
 
 def with_defaults(tunables: Tunables, defaults: Mapping[str, float]) -> Tunables:

@@ -165,7 +165,7 @@ class ClientBatch:
     sinks: list[Sink]  # the destinations of the replies, in command order; plain SETs have none
     callers: list[Caller]  # the callers that wait for the batch as a whole; may contain duplicates
     ok: bytes  # the provisional reply of its plain SETs
-    deadline: float  # the loop time at which it fails if it has no outcome
+    deadline: float  # the time at which it fails if it has no outcome
     size: int  # in bytes
     # The parts of its large values (`respkv.shard.protocol.large_values`).
     body: list[bytes] = field(default_factory=list)
