@@ -89,12 +89,13 @@ test-campaigns: .venv/.stamp-dev
 	$(BIN)/pytest $(PARALLEL) -m campaign $(EXTENDED) $(CORE)
 
 test-rocksdb: .venv/.stamp-dev
-	RESPKV_TEST_ENGINE=rocksdb $(BIN)/pytest $(PARALLEL) $(ROCKSDB)
+	RESPKV_TEST_ENGINE=rocksdb $(BIN)/pytest $(PARALLEL) -m 'not campaign' $(ROCKSDB)
 
 test-redis-8: .venv/.stamp-dev
 	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" \
 		$(BIN)/pytest -q -n $(WORKERS) $(NEWER:%=tests/compat/test_%.py) \
-		tests/compat/test_multi_key_commands.py::test_redis_8_commands
+		tests/compat/test_multi_key_commands.py::test_redis_8_commands \
+		tests/compat/test_hashes_and_sets.py::test_fields_expire_as_in_redis_8
 
 lint: .venv/.stamp-dev
 	$(BIN)/ruff check $(SOURCES)

@@ -126,6 +126,7 @@ expiring = st.one_of(
 )
 
 
+@pytest.mark.campaign
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(expiring, max_size=30))
 def test_fields_expire_as_in_redis_8(redis: SocketTarget, ours: Target, script: list[Command]) -> None:
