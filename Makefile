@@ -2,10 +2,11 @@
 #
 #   make run        start a three-node cluster in ./data; connect with: redis-cli -p 7001
 #   make lint       run ruff, the format check, mypy and the import contracts
-#   make test       lint, then the quick unit, contract, scenario and integration tests; installs nothing outside the checkout
+#   make test       lint, and the quick unit, contract, scenario and integration tests; installs only into .venv
 #   make test-ci    `make test`, then the slow tests, released versions, comparisons with Redis, the seeded simulation,
 #                   RocksDB and real crashes; as root, installs Redis with apt
-#   make test-all   `make test-ci`, then the long campaigns, third-party tools and `make lowest`; as root, installs the tools
+#   make test-all   `make test-ci`, then the long campaigns, third-party tools and `make lowest`; as root, installs
+#                   the tools with apt
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
 #   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
 #   make libraries  run Celery, BullMQ, Sidekiq and other libraries while nodes are killed
@@ -24,8 +25,7 @@ LOCK := tests/requirements.txt
 # A test with real nodes waits about half of the time, so three workers keep two cores busy. Each file runs on one
 # worker, in the order of the arguments: list the directories with slow files first.
 WORKERS ?= 3
-PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=$(DURATIONS)
-DURATIONS ?= 50
+PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=50
 
 # tests/conftest.py marks every test outside CORE as slow.
 CORE := tests/integration tests/scenarios tests/contract tests/unit
@@ -47,7 +47,8 @@ NEWER := command_docs redis_8 import_export
 ROCKSDB := $(addprefix tests/compat/test_, \
 	differential.py::test_replies_match_redis differential.py::test_replicas_end_in_the_same_state_as_redis \
 	differential.py::test_every_node_of_a_cluster_matches_redis transactions.py hashes_and_sets.py) \
-	tests/property/test_migration.py tests/scenarios/cluster/test_changes_under_load.py::test_a_cluster_grows_and_shrinks_under_load
+	tests/property/test_migration.py \
+	tests/scenarios/cluster/test_changes_under_load.py::test_a_cluster_grows_and_shrinks_under_load
 
 SEED ?= 0
 SECONDS ?= 60
