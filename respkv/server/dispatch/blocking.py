@@ -4,7 +4,8 @@ The shard keeps the wait queues and serves the command (`respkv.shard.pipeline.b
 commands wait until it is answered.
 
 When the slot of one of its keys moves to another shard, a command is *rerouted*: it is withdrawn from the wait queues,
-and submitted again with its original deadline, arrival time and stream IDs.
+and submitted again with its original deadline, arrival time and stream IDs. If it times out meanwhile and has not
+checked all its keys yet, it is submitted again only to do that.
 """
 
 from __future__ import annotations
@@ -47,6 +48,9 @@ class Arrival(NamedTuple):
 class Waiting(Protocol):
     """A submitted blocking command that has not been answered."""
 
+    has_checked_keys: bool
+    """Whether all its keys are checked for data before `give_up` takes effect."""
+
     @property
     def args(self) -> list[bytes]:
         """The command, with the stream IDs (such as `$`) that shards have resolved so far."""
@@ -64,6 +68,8 @@ Submit = Callable[[Arrival, Callable[[Reply], None]], Waiting]
 
 class ShardWait:
     """Submits a blocking command to one shard, which calls `answer` with its reply. It implements `Waiting`."""
+
+    has_checked_keys = True
 
     def __init__(
         self,
@@ -130,6 +136,7 @@ class BlockedCall:
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: Waiting | None = None  # None while the command is in no wait queue
         self._final_reply: Reply = None  # set once the wait must end
+        self._has_checked_keys = False  # before it was withdrawn
         connection.blocked = self
         call.session.blocked.append(self._unblock)
         self._waiting = submit(Arrival(self._arrived_ms), self._on_reply)
@@ -165,18 +172,25 @@ class BlockedCall:
     def _give_up(self, reply: Reply) -> None:
         if self._final_reply is None:
             self._final_reply = reply
-        if self._waiting is None:
-            self._end(self._final_reply)
-        else:
+        if self._waiting is not None:
             self._waiting.give_up(self._final_reply)
+        elif self._may_end:
+            self._end(self._final_reply)
+
+    @property
+    def _may_end(self) -> bool:
+        """Whether a withdrawn command ends now. A null reply would be wrong until all its keys have been checked."""
+        return isinstance(self._final_reply, RespError) or (self._final_reply is not None and self._has_checked_keys)
 
     def _on_reply(self, reply: Reply) -> None:
         if reply is not _WITHDRAWN:
             self._end(reply)
-        elif self._final_reply is not None:
+            return
+        assert self._waiting is not None
+        self._has_checked_keys |= self._waiting.has_checked_keys
+        if self._may_end:
             self._end(self._final_reply)
         else:
-            assert self._waiting is not None
             self._call, self._waiting = replace(self._call, args=self._waiting.args), None
             self._gate.run(self._resubmit)
 
@@ -189,6 +203,8 @@ class BlockedCall:
             self._end(error.with_traceback(None))
         else:
             self._waiting = submit(Arrival(self._arrived_ms, is_rerouted=True), self._on_reply)
+            if self._final_reply is not None and self._call.connection.blocked is self:
+                self._waiting.give_up(self._final_reply)
 
     def _end(self, reply: Reply) -> None:
         self._unregister()

@@ -61,7 +61,7 @@ class CrossShardWait:
             self._leading = list(takewhile(lambda key: router.shard_of(key) == first, self._keys))
         self._pop: ShardWait | None = None  # the waiter for the leading keys
         self._peeks: list[ShardWait] = []
-        self._has_attempted = False
+        self.has_checked_keys = False  # an attempt has been submitted
         self._final_reply: Reply = None  # set once the wait must end
         self._has_left = False
         self._start()
@@ -110,14 +110,14 @@ class CrossShardWait:
         if (
             self._has_left
             or isinstance(self._final_reply, RespError)
-            or (self._final_reply is not None and self._has_attempted)
+            or (self._final_reply is not None and self.has_checked_keys)
         ):
             self._end(self._final_reply)
         else:
             self._attempt()
 
     def _attempt(self) -> None:
-        self._has_attempted = True
+        self.has_checked_keys = True
         if not self._leading:  # it moves an element or reads streams, so there is nothing to push back
             self._route.submit_one(self._connection, self.args, self._on_attempt)
             return

@@ -12,9 +12,11 @@ import pytest
 
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.protocol.messages import FORWARDED
+from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import progress, waiters
 from tests.sim.cluster import Sim
-from tests.sim.slot_moves import Handovers
+from tests.sim.slot_moves import Handovers, begin_move
 
 
 @pytest.fixture
@@ -255,3 +257,21 @@ def test_a_removed_shard_gets_no_more_withdrawals_or_probes(two_shards: Sim) -> 
     coordinator._unavailable[1] = "has not responded"
     sim.act("a", coordinator.tick)
     assert not coordinator._unavailable
+
+
+@pytest.mark.parametrize("withdrawal_s", [0.01, 0.2], ids=["timeout at the gate", "timeout during the withdrawal"])
+def test_a_pop_on_several_shards_checks_all_its_keys_before_it_times_out(withdrawal_s: float) -> None:
+    with Sim(nodes=2, shards=2, replicas=1, tunables=Tunables(handover_first_limit_s=2)) as sim:
+        (empty,), (full,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        sim.call("a", f"RPUSH {full} element")
+        begin_move(sim, empty, target=0)
+        sim.run(0.5)
+        responses = sim.hold(FORWARDED)
+        client = sim.send("a", f"BLPOP {empty} {full} 0.15")
+        sim.world.delays_handover = False
+        sim.run_until("gate_closed", seconds=0.14, on="a")
+        sim.slow_disk("b", 0.3)  # the gate stays closed past the timeout
+        sim.run(withdrawal_s)
+        responses.release()
+        assert client.reply() == [full.encode(), b"element"]
+        assert sim.events("gate_opened", on="a")
