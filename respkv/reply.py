@@ -2,7 +2,7 @@
 
 Most replies are plain Python values: `bytes` is a bulk string, `int` an integer, `None` a null, `list` an array,
 `float` a double, `bool` a boolean, `dict` a map (a flat array in RESP2), and `set` or `frozenset` a set. This module
-defines types for the rest. `respkv.resp.encoder` encodes replies as RESP2 or RESP3, and `respkv.cluster.codec` as
+defines types for the rest. `respkv.resp.encoder` encodes replies as RESP2 or RESP3, and `respkv.peers.codec` as
 MessagePack for the connections between nodes.
 """
 

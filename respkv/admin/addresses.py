@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from respkv.admin.client import Address
-from respkv.cluster.status import ClusterStatus
+from respkv.control.status import ClusterStatus
 
 
 def standalone_addresses(status: ClusterStatus, first: Address, first_host: str) -> dict[str, Address]:

@@ -13,8 +13,8 @@ import msgspec
 
 from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError
-from respkv.cluster.planner import Plan
-from respkv.cluster.status import ChangeStatus, ClusterStatus
+from respkv.control.planning.planner import Plan
+from respkv.control.status import ChangeStatus, ClusterStatus
 from respkv.printable import counted
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import Tunables

@@ -12,10 +12,10 @@ from typing import Any, Final
 from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.probe import readiness_problem
-from respkv.cluster.status import ClusterStatus
-from respkv.cluster.status_info import from_info
 from respkv.cluster.topology import redis_id
 from respkv.config.advice import cluster_warnings, overridden_warning
+from respkv.control.status import ClusterStatus
+from respkv.control.status_info import from_info
 from respkv.printable import printable
 
 _QUERIES_IN_FLIGHT: Final = 16

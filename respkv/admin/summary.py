@@ -18,7 +18,7 @@ import msgspec
 from respkv.admin.changes import describe_progress
 from respkv.admin.overview import NodeStatus, find_leaders, find_mismatches, find_warnings
 from respkv.cluster.map import FIRST_VERSION
-from respkv.cluster.status import ChangeStatus, ClusterStatus, ShardStatus
+from respkv.control.status import ChangeStatus, ClusterStatus, ShardStatus
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
 _REMEDIES: Final = {

@@ -12,10 +12,10 @@ from respkv.admin.changes import ChangeClient, describe_progress, describe_step,
 from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import ask, console, print_error, say
-from respkv.cluster.planner import Plan
-from respkv.cluster.status import ChangeStatus, ClusterStatus
 from respkv.config import ConfigError
 from respkv.config.load import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET
+from respkv.control.planning.planner import Plan
+from respkv.control.status import ChangeStatus, ClusterStatus
 from respkv.printable import printable
 
 GIVE_UP_S: Final = 30.0  # how long to retry while no member gives an answer

@@ -10,7 +10,7 @@ from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import cell, console, print_error
 from respkv.cli.status import describe_downtime
-from respkv.cluster.status import ClusterStatus
+from respkv.control.status import ClusterStatus
 from respkv.printable import printable
 
 

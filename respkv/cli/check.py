@@ -11,8 +11,8 @@ from respkv.cli.process import require_stopped_node
 from respkv.config import ConfigError
 from respkv.fileio.finding import Finding
 from respkv.keyspace.system import LAYOUT
-from respkv.node import manifest
 from respkv.node.engines import describe_mixed_engines, replica_directories
+from respkv.node.identity import manifest
 from respkv.printable import counted, printable
 from respkv.raft import journal_reader
 from respkv.storage import opening

@@ -18,8 +18,8 @@ from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION
 from respkv.config import ConfigError, machine
 from respkv.keyspace.system import LAYOUT
-from respkv.node import manifest
 from respkv.node.engines import replica_directories, require_installed
+from respkv.node.identity import manifest
 from respkv.node.recovery.rewrite import locked
 from respkv.raft.journal_files import JournalInUse
 from respkv.storage import conversion, opening

@@ -9,8 +9,8 @@ from respkv.admin.client import Client, ClientError, parse_info
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
 from respkv.cli.status import address_of
-from respkv.cluster.slots import slot_of
-from respkv.cluster.status_info import from_info
+from respkv.control.status_info import from_info
+from respkv.keyspace.hash_slot import slot_of
 from respkv.printable import printable
 
 

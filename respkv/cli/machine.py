@@ -33,8 +33,9 @@ from respkv.config.machine import FILE, PROCESSES_MAX, Machine, check_ports, pro
 from respkv.config.tree import SHARDS_MAX
 from respkv.fileio.disk import make_directory
 from respkv.net.shared_port import check_supported
-from respkv.node import layout, manifest
+from respkv.node import layout
 from respkv.node.engines import replica_directories
+from respkv.node.identity import manifest
 from respkv.node.startup import changed_map
 from respkv.server.host.memory import usable_bytes
 from respkv.storage.opening import engine_of

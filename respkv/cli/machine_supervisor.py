@@ -19,7 +19,7 @@ from respkv.admin.client import Address
 from respkv.cli.process import running_pid
 from respkv.cli.supervisor import Process, Supervisor, is_port_in_use, last_line, print_block, say
 from respkv.config import Config
-from respkv.node.manifest import WRONG_DIRECTORY
+from respkv.node.identity.manifest import WRONG_DIRECTORY
 from respkv.system import platform
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import Tunables

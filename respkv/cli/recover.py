@@ -21,12 +21,12 @@ from respkv.admin.tls import TlsOptions
 from respkv.cli.output import ask, print_error, say
 from respkv.cli.process import require_data_directory
 from respkv.cli.recover_check import check_other_members
-from respkv.cluster.planner import Refused
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
+from respkv.control.planning.planner import Refused
 from respkv.fileio.disk import Disk
-from respkv.node import manifest
-from respkv.node.manifest import WrongDirectory
+from respkv.node.identity import manifest
+from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.recovery import report, rewrite
 from respkv.node.recovery.plan import Plan, make_plan
 from respkv.node.recovery.rewrite import Pending

@@ -10,9 +10,9 @@ from respkv.admin.client import Address
 from respkv.admin.members import Answer, find_running
 from respkv.admin.tls import TlsOptions
 from respkv.cli.credentials import AUTH_VARIABLE
-from respkv.cluster.planner import Refused
 from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
+from respkv.control.planning.planner import Refused
 from respkv.node.recovery.plan import newest_map
 from respkv.node.recovery.survey import Survivor
 

@@ -35,10 +35,10 @@ from respkv.admin.overview import NodeStatus, find_leaders
 from respkv.cli.output import console
 from respkv.cli.process import running_pid
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.status import ClusterStatus
 from respkv.config import Cluster, Config, ConfigError, options
 from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX
+from respkv.control.status import ClusterStatus
 from respkv.log import FILE_MODE
 from respkv.node.startup import changed_map
 from respkv.printable import counted, printable

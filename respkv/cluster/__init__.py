@@ -1,1 +1,1 @@
-"""The cluster: the mapping from keys to hash slots, shards and nodes, and the links between nodes."""
+"""Describes the cluster: its nodes, its shards and their slots, as the cluster map records them."""

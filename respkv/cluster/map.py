@@ -18,8 +18,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from respkv.cluster.slots import SLOTS
 from respkv.cluster.topology import Topology
+from respkv.keyspace.hash_slot import SLOTS
 
 FIRST_VERSION: Final = 1  # fixed membership; the peer messages and files of commit bf34db6
 MEMBERSHIP_VERSION: Final = 2  # online membership changes
@@ -43,7 +43,7 @@ class Transfer(msgspec.Struct, frozen=True):
 
 
 class Migration(msgspec.Struct, frozen=True):
-    """A transfer of slots that has begun. `respkv.cluster.migration` describes its states.
+    """A transfer of slots that has begun. `respkv.control.planning.migration` describes its states.
 
     Attributes:
         id: higher than that of every earlier migration of the cluster.

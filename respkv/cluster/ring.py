@@ -27,7 +27,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Final
 
-from respkv.cluster.slots import SLOTS
+from respkv.keyspace.hash_slot import SLOTS
 
 SHARDS_MAX: Final = 100  # beyond about 117, arcs shrink to single slots and cannot be split
 

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from respkv.address import HostPort
 from respkv.cluster import ring
-from respkv.cluster.slots import SLOTS
 from respkv.config import Config
+from respkv.keyspace.hash_slot import SLOTS
 
 SHARD_IDS: Final = 1 << 16  # a journal record stores the shard's number in two bytes
 

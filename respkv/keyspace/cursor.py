@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from respkv.cluster.slots import SLOTS
+from respkv.keyspace.hash_slot import SLOTS
 from respkv.keyspace.system import DATABASES_MAX, bucket_of, buckets_of, prefix_of
 from respkv.storage.engine import hash_of
 

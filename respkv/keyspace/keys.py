@@ -18,8 +18,8 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Final
 
-from respkv.cluster.slots import SLOTS, slot_of
 from respkv.keyspace.cursor import RANK_SHIFT, RANKS, Cursor
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.sampling import CachedSample
 from respkv.keyspace.system import buckets_of, prefix_of
 from respkv.keyspace.view import ReadView

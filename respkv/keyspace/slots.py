@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from respkv.cluster.slots import SLOTS, slot_of
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.system import (
     BUCKETS,
     DATABASES_MAX,

@@ -37,7 +37,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, TypedDict
 
 from respkv import errors
-from respkv.cluster.slots import OPEN, SLOTS, slot_of
+from respkv.keyspace.hash_slot import OPEN, SLOTS, slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 
 TYPE: Final = 254

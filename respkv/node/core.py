@@ -20,26 +20,32 @@ from functools import partial
 from typing import Any, Final
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv.cluster.handlers import HandlerRegistry
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.peers import Peers
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.config.example import may_bootstrap
 from respkv.config.live import Live
+from respkv.control.membership import reports
+from respkv.control.membership.changes import Changes
+from respkv.control.migration import messages as gate_messages
+from respkv.control.verification import messages as verification_messages
+from respkv.control.verification.verifier import Verifier
 from respkv.fileio.disk import Disk, make_directory
 from respkv.net.schema import BadMessage
-from respkv.node import engines, manifest, standalone, startup
+from respkv.node import engines, standalone, startup
 from respkv.node.gossip import MapGossip
+from respkv.node.identity import manifest
+from respkv.node.identity.vetting import Vetting
 from respkv.node.idle_journal import IdleJournal
 from respkv.node.journal_sync import JournalSync, SyncDone, Syncer
 from respkv.node.majority_log import MajorityLog
 from respkv.node.prepared_log import PreparedLog
 from respkv.node.replica_set import ReplicaSet
 from respkv.node.scheduler import Scheduler
-from respkv.node.vetting import Vetting
+from respkv.peers.handlers import HandlerRegistry
+from respkv.peers.peers import Peers
 from respkv.raft import validation as raft_messages
 from respkv.raft.follower import LogDivergence
 from respkv.raft.identity import Identity
@@ -52,13 +58,8 @@ from respkv.server.host.process import NodeControl
 from respkv.server.limits import eviction
 from respkv.server.limits.degradation import Degradation
 from respkv.server.limits.disk_space import DiskSpaceMonitor
-from respkv.server.membership import reports
-from respkv.server.membership.changes import Changes
-from respkv.server.migration import messages as gate_messages
 from respkv.server.sentinel import selection
 from respkv.server.server import Server
-from respkv.server.verification import messages as verification_messages
-from respkv.server.verification.verifier import Verifier
 from respkv.shard.cross_shard import messages as cross_shard_messages
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages

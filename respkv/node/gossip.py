@@ -23,7 +23,7 @@ and *control messages* (those that concern no shard, such as the status and the 
 | belongs to another cluster                         | it is ignored                                           |
 
 The map *admits* a link if the peer is a member of this cluster and supports its protocol version
-(`respkv.cluster.admission`). Any other link is closed, after `GRACE_S` at the latest. That delay leaves time for the
+(`respkv.peers.admission`). Any other link is closed, after `GRACE_S` at the latest. That delay leaves time for the
 map to arrive, and for a removed node to complete its requests in flight. This module does no network I/O.
 """
 
@@ -36,16 +36,16 @@ from typing import Any, Final, Protocol
 import msgspec
 import structlog
 
-from respkv.cluster.admission import rejection_reason
-from respkv.cluster.frames import Message
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.messages import ACKNOWLEDGED, DUPLICATE, MAP, STATUS, Status, decode_map, decode_payload
 from respkv.net.schema import BadMessage, decode_field
-from respkv.node import cluster_id
-from respkv.node.claims import Claim
-from respkv.node.manifest import WrongDirectory
-from respkv.node.vetting import Vetting
+from respkv.node.identity import cluster_id
+from respkv.node.identity.claims import Claim
+from respkv.node.identity.manifest import WrongDirectory
+from respkv.node.identity.vetting import Vetting
+from respkv.peers.admission import rejection_reason
+from respkv.peers.frames import Message
+from respkv.peers.messages import ACKNOWLEDGED, DUPLICATE, MAP, STATUS, Status, decode_map, decode_payload
 from respkv.system.clock import Clock
 from respkv.tunables import DEFAULT_TUNABLES
 
@@ -84,7 +84,7 @@ class MapGossip:
     """Exchanges cluster maps on each peer link, and passes the links that the map admits to `vetting`.
 
     It receives the events of every link and decides which links carry traffic (the interface
-    `respkv.cluster.peers.Gate`). An error other than a malformed message is fatal, including `WrongDirectory`: the data
+    `respkv.peers.peers.Gate`). An error other than a malformed message is fatal, including `WrongDirectory`: the data
     directory does not belong to this node or cluster.
 
     Args:
@@ -124,7 +124,7 @@ class MapGossip:
 
     @property
     def refounders(self) -> list[str]:
-        """The members that were last seen in a second cluster (`respkv.node.refounding`)."""
+        """The members that were last seen in a second cluster (`respkv.node.identity.refounding`)."""
         return [name for name in self._maps.current.node_ids if name in self._vetting.refounders.names]
 
     # -- events

@@ -15,8 +15,8 @@ from typing import Final
 import structlog
 
 from respkv.config import Config, machine
-from respkv.node import stamps
-from respkv.node.manifest import WrongDirectory
+from respkv.node.identity import stamps
+from respkv.node.identity.manifest import WrongDirectory
 from respkv.storage import opening
 
 log = structlog.get_logger()

@@ -11,8 +11,8 @@ from typing import Final
 
 import structlog
 
-from respkv.cluster.link_failures import Failure
 from respkv.cluster.topology import Topology
+from respkv.peers.link_failures import Failure
 from respkv.raft.group import Group
 from respkv.tunables import Tunables
 

@@ -25,22 +25,23 @@ import uvloop
 
 from respkv.acl.users import UsersError
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.peers import Peers
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
 from respkv.config.example import FOUNDING_REFUSED
 from respkv.config.live import Live
 from respkv.log import set_level
 from respkv.net import tls
-from respkv.node import engines, journal_sync, manifest, redis_files, standalone, startup
-from respkv.node.claims import State
+from respkv.node import engines, journal_sync, redis_files, standalone, startup
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, TICK_S, DataDirectory, Environment, NodeCore
 from respkv.node.credentials_log import CredentialsLog
 from respkv.node.heap import free_closed_engines
+from respkv.node.identity import manifest
+from respkv.node.identity.claims import State
 from respkv.node.listeners import ClientListeners
 from respkv.node.recovery.start import prepare_directory
 from respkv.node.reset_users import ResetRequests
 from respkv.node.secret_reload import SecretReloader
+from respkv.peers.peers import Peers
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt

@@ -36,12 +36,12 @@ import structlog
 from msgspec.structs import replace
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
-from respkv.cluster.peers import Peers
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import list_entries
 from respkv.node.scheduler import Scheduler
+from respkv.peers.peers import Peers
 from respkv.raft.configuration import Configuration
 from respkv.raft.forcing import force_configuration
 from respkv.raft.group import Group

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from respkv.cluster.peers import Peers
+from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer

@@ -24,16 +24,16 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from respkv.cluster.frames import Message
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.messages import MAP, STATUS, Status, decode_map
-from respkv.cluster.peers import Peers
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.net import tls
-from respkv.node.manifest import WrongDirectory
+from respkv.node.identity.manifest import WrongDirectory
+from respkv.peers.frames import Message
+from respkv.peers.messages import MAP, STATUS, Status, decode_map
+from respkv.peers.peers import Peers
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 

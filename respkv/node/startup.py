@@ -26,8 +26,9 @@ from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
-from respkv.node import manifest, standalone
-from respkv.node.manifest import WrongDirectory
+from respkv.node import standalone
+from respkv.node.identity import manifest
+from respkv.node.identity.manifest import WrongDirectory
 from respkv.raft.identity import journal_existed
 from respkv.shard.replica import shard_count
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Container, Sequence
 from operator import itemgetter
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Shard, Topology
 from respkv.commands.core.fanout import FanOut, Part
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import check_keys
 from respkv.reply import RespError
 from respkv.server.session.session import Session

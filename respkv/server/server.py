@@ -10,12 +10,16 @@ import structlog
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.migration import moved_slots
-from respkv.cluster.peers import Peers
-from respkv.cluster.slots import slot_of
 from respkv.config import Config
 from respkv.config.live import Live
+from respkv.control.membership.changes import Changes
+from respkv.control.migration.service import Migrations
+from respkv.control.migration.stats import MigrationStats
+from respkv.control.planning.migration import moved_slots
+from respkv.control.verification.verifier import Verifier
 from respkv.keyspace.collections.encodings import LIMITS, Encodings
+from respkv.keyspace.hash_slot import slot_of
+from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.resp.limits import Limits
 from respkv.server.auth import users
@@ -25,6 +29,7 @@ from respkv.server.auth.users import SharedUsers
 from respkv.server.clients import slow_path
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.gate import Gate
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.commands.backup import BackupSnapshots
@@ -56,18 +61,13 @@ from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.fairness import TimeSlices
 from respkv.server.limits.pause import Pause
-from respkv.server.membership.changes import Changes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
-from respkv.server.migration.gate import Gate
-from respkv.server.migration.service import Migrations
-from respkv.server.migration.stats import MigrationStats
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.service import Sentinel
-from respkv.server.verification.verifier import Verifier
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle

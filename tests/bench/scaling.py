@@ -16,7 +16,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, Literal, NamedTuple
 
-from respkv.cluster.slots import SLOTS, slot_of
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from tests.bench import peers
 from tests.bench.driver import Load, Sample
 from tests.bench.peers import Target

@@ -16,16 +16,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from respkv.cluster.codec import encode
-from respkv.cluster.handshake import Handshake
 from respkv.cluster.map import NEWEST_VERSION
-from respkv.cluster.messages import ACKNOWLEDGED, HELLO, MAP, PING, STATUS, Greeting, Status
 from respkv.cluster.topology import Topology
 from respkv.config import load
 from respkv.fileio.checksum import crc32
-from respkv.node import manifest
-from respkv.node.claims import Claim, State
+from respkv.node.identity import manifest
+from respkv.node.identity.claims import Claim, State
 from respkv.node.node import agreement
+from respkv.peers.codec import encode
+from respkv.peers.handshake import Handshake
+from respkv.peers.messages import ACKNOWLEDGED, HELLO, MAP, PING, STATUS, Greeting, Status
 from tests.bench.processes import cpu_seconds
 from tests.support.cluster import REPLY_S, START_S, NodeProcess, TestCluster, environment, wait_until
 

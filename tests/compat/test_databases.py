@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.cluster.slots import SLOTS, slot_of
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.system import (
     BUCKETS,
     DATABASES_MAX,

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.slots import slot_of
 from respkv.keyspace import hyperloglog
+from respkv.keyspace.hash_slot import slot_of
 from tests.compat import import_sources
 from tests.compat.import_sources import WAIT_S, Connection, Sources, compare, is_error
 from tests.compat.import_workload import RARE_TEMPLATES, SHORT_TTL_MS_MAX, TEMPLATES, Workload

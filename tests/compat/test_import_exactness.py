@@ -12,7 +12,7 @@ import pytest
 
 import respkv
 from respkv.admin.transfer.source import RIGHTS
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from tests.compat.import_sources import WAIT_S, Connection, Sources, begin_migration, compare, end_migration
 from tests.support.cluster import ROOT, wait_until
 from tests.support.running import embedded_server

@@ -9,9 +9,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node, Topology
 from respkv.commands.core.table import COMMANDS
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import RespError
 from respkv.server.commands.transactions import WATCHED_MAX
 from respkv.server.session.request import Request

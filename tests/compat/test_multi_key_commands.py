@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 import pytest
 
 import respkv.server.commands  # noqa: F401  (fills the table)
-from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node, Topology
 from respkv.commands.core.table import COMMANDS, Spec
+from respkv.keyspace.hash_slot import slot_of
 from tests.compat.multi_key_cases import CALLS, REDIS_8_CALLS, SHARED_KEYS, VALUES
 from tests.compat.targets import Command, SocketTarget, comparable, parse_reply
 from tests.support import running

@@ -31,8 +31,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from respkv.cli import main
 from respkv.cluster.map import ClusterMap, Migration
+from respkv.control.migration.coordinator import HandoverCoordinator
 from respkv.keyspace.slots import SlotRecord
-from respkv.server.migration.coordinator import HandoverCoordinator
 from respkv.server.server import Server
 from respkv.shard.cross_shard.coordinator import Coordinator
 from respkv.shard.migration import copy, dropper, handover, mover

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from respkv.node import manifest
+from respkv.node.identity import manifest
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 

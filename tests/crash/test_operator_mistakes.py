@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from respkv.config.example import EXAMPLE_SECRET
-from respkv.node import manifest, stamps
+from respkv.node.identity import manifest, stamps
 from respkv.raft import identity
 from tests.crash.directories import cluster_with, keys, replace_directory, save, wait_identified, wipe, write
 from tests.released.version import CURRENT, Version, single

@@ -12,7 +12,7 @@ import pytest
 
 from respkv.cli import recover as command
 from respkv.cluster import map_store
-from respkv.node import manifest
+from respkv.node.identity import manifest
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import CONFIGURATION
 from respkv.raft.segment import list_segments

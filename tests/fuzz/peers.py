@@ -11,17 +11,17 @@ from types import SimpleNamespace
 from typing import Any
 
 from respkv.acl.user import User
-from respkv.cluster.codec import decode, encode
-from respkv.cluster.frames import FRAGMENT, LAST, RAW
-from respkv.cluster.handshake import MAGIC, Handshake, HandshakeError
-from respkv.cluster.link import Link
-from respkv.cluster.messages import HELLO, LEAVING, LEFT, PING
-from respkv.cluster.peers import Peers
-from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node, Topology
 from respkv.config.live import Live
 from respkv.fileio.checksum import crc32
+from respkv.keyspace.hash_slot import slot_of
 from respkv.net.schema import BadMessage
+from respkv.peers.codec import decode, encode
+from respkv.peers.frames import FRAGMENT, LAST, RAW
+from respkv.peers.handshake import MAGIC, Handshake, HandshakeError
+from respkv.peers.link import Link
+from respkv.peers.messages import HELLO, LEAVING, LEFT, PING
+from respkv.peers.peers import Peers
 from respkv.raft import messages as raft
 from respkv.raft.chunking import LAST as LAST_PIECE
 from respkv.raft.chunking import PIECE

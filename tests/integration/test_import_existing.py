@@ -21,10 +21,10 @@ from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users
 from respkv.cli import transfer
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.config import ConfigError
 from respkv.keyspace import rdb
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.rdb.strings import encode_length
 from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.keyspace.system import RESERVED

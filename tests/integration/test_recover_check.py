@@ -14,9 +14,9 @@ from respkv.admin.overview import NodeStatus
 from respkv.admin.tls import TlsOptions
 from respkv.cli.recover_check import check_other_members
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.planner import Refused
 from respkv.cluster.topology import Node, Topology
 from respkv.config import load
+from respkv.control.planning.planner import Refused
 from tests.support.cluster import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET, free_ports
 from tests.unit.node.support import survivor
 

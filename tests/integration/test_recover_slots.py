@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from respkv.cli import recover
 from respkv.cluster import map_store
-from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node
 from respkv.config import load
 from respkv.fileio.disk import Disk
-from respkv.node.manifest import WrongDirectory
+from respkv.keyspace.hash_slot import slot_of
+from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.recovery.start import prepare_directory
 from tests.support.cluster import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET, free_ports
 from tests.support.running import embedded_server

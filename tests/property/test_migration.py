@@ -14,11 +14,11 @@ from typing import Any
 import hiredis
 import pytest
 
-from respkv.cluster.slots import slot_of
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.digest import digest
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import BUCKETS, PARTS_BUCKET, part_key
 from respkv.resp.encoder import encode
 from respkv.shard.protocol.entry import columns_of, decode_entry, is_entry

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.cluster import ring
-from respkv.cluster.slots import SLOTS
 from respkv.config import tree
+from respkv.keyspace.hash_slot import SLOTS
 
 
 @cache

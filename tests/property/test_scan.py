@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from respkv.cluster import ring
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.fanout import SCAN
 from respkv.keyspace.db import Db
+from respkv.keyspace.hash_slot import slot_of
 from tests.support.engines import open_test_engine
 from tests.support.one_shard import NOW_MS, OneShard
 

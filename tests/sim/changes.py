@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from respkv.cluster import planner, shard_planner
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
-from respkv.cluster.planner import Decision, Request
+from respkv.control.planning import planner, shard_planner
+from respkv.control.planning.planner import Decision, Request
 from respkv.reply import RespError
 from tests.sim import data_loss
 from tests.sim.invariants import Broken

@@ -30,7 +30,7 @@ from pysyncobj import syncobj
 
 from respkv.admin.client import parse_info
 from respkv.cluster.map import NEWEST_VERSION
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.raft.messages import PREVOTE
 from respkv.shard.handle import ShardHandle
 from respkv.tunables import DEFAULT_TUNABLES, Tunables

@@ -6,17 +6,17 @@ from typing import Any
 
 from msgspec.structs import replace as changed
 
-from respkv.cluster import planner, steps
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
+from respkv.control.membership.changes import Changes
+from respkv.control.membership.record import MapRecord
+from respkv.control.planning import planner, steps
 from respkv.keyspace.system import SystemRecord
 from respkv.node.gossip import MapGossip
+from respkv.node.identity.vetting import Vetting
 from respkv.node.recovery import plan, rewrite, survey
 from respkv.node.replica_set import ReplicaSet
-from respkv.node.vetting import Vetting
 from respkv.raft.configuration import Configuration
-from respkv.server.membership.changes import Changes
-from respkv.server.membership.record import MapRecord
 from respkv.server.metrics import readiness
 from respkv.shard.state.executor import Executor
 from tests.sim import directed_cluster as scripts

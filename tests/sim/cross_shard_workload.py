@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable
 from functools import cache
 
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from tests.sim.model import NEXT, READS, SCRIPTS
 from tests.sim.scenario import SLOTS
 

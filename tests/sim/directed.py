@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
-from respkv.cluster.planner import Decision, Plan
+from respkv.control.planning.planner import Decision, Plan
 from respkv.raft.log import NO_OP, VoterStatus
 from respkv.raft.messages import (
     ACK,

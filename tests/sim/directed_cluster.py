@@ -11,8 +11,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from respkv.cluster import planner, ring
-from respkv.cluster.planner import Decision, Request
+from respkv.cluster import ring
+from respkv.control.planning import planner
+from respkv.control.planning.planner import Decision, Request
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
 from respkv.node.recovery import plan, rewrite, slot_owners, survey

@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from functools import partial
 
+from respkv.control.membership import reports
+from respkv.control.migration.messages import GateDrained, OpenGate
 from respkv.raft.messages import PREVOTE, REPLICA_KIND_MAX
-from respkv.server.membership import reports
-from respkv.server.migration.messages import GateDrained, OpenGate
 from respkv.shard.protocol.messages import ForwardResponse
 from tests.sim.directed_cross_shard import STEP_S
 from tests.sim.invariants import Broken

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from respkv.cluster import planner
+from respkv.control.membership import reports
+from respkv.control.migration.messages import GateDrained
+from respkv.control.planning import planner
 from respkv.raft.messages import PREVOTE
-from respkv.server.membership import reports
-from respkv.server.migration.messages import GateDrained
 from respkv.shard.cross_shard.messages import Outcome
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP, FinishDrop, decode_request
 from tests.sim.directed_cross_shard import STEP_S

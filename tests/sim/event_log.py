@@ -9,8 +9,8 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
 
-from respkv.cluster.messages import PING
 from respkv.fileio.checksum import crc32
+from respkv.peers.messages import PING
 from respkv.raft import messages as raft
 from respkv.shard.protocol import messages as shard
 

@@ -7,19 +7,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from respkv.control.membership.changes import Changes
+from respkv.control.migration import coordinator
+from respkv.control.migration.coordinator import HandoverCoordinator
+from respkv.control.migration.messages import GateDrained, OpenGate
 from respkv.server import server
+from respkv.server.clients import gate
 from respkv.server.clients.backlog import NodeBacklog
+from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait
 from respkv.server.dispatch.cross_shard import CrossShardRoute, _Submission
 from respkv.server.dispatch.cross_shard_read import OptimisticRead
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.plan import Plan
 from respkv.server.limits.pause import Pause
-from respkv.server.membership.changes import Changes
-from respkv.server.migration import coordinator, gate
-from respkv.server.migration.coordinator import HandoverCoordinator
-from respkv.server.migration.gate import Gate
-from respkv.server.migration.messages import GateDrained, OpenGate
 from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
 from respkv.shard.pipeline.batcher import ClientBatch

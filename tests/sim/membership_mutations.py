@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace as changed
 
+from respkv.node.identity.vetting import Vetting
 from respkv.node.journal_sync import JournalSync
 from respkv.node.replica_set import ReplicaSet
-from respkv.node.vetting import Vetting
 from respkv.raft import reconfiguration
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
 from respkv.raft.elections import Elections, Transfer

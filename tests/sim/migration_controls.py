@@ -15,10 +15,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from respkv.cluster import planner, slots
 from respkv.cluster.map import Change, ClusterMap, Transfer
-from respkv.cluster.messages import MAP
-from respkv.cluster.planner import Decision, Plan, Request
+from respkv.control.planning import planner
+from respkv.control.planning.planner import Decision, Plan, Request
+from respkv.keyspace import hash_slot as slots
+from respkv.peers.messages import MAP
 from respkv.shard.pipeline.batcher import SingleCaller
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.operations import SWEEP_OP

@@ -19,8 +19,8 @@ import pytest
 from respkv import errors
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.keyspace.db import Db
-from respkv.node.claims import Claim, State
-from respkv.node.vetting import Vetting
+from respkv.node.identity.claims import Claim, State
+from respkv.node.identity.vetting import Vetting
 from respkv.raft import group as group_module
 from respkv.raft import lease as lease_module
 from respkv.raft import segment

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from respkv.cluster.codec import decode, encode
+from respkv.peers.codec import decode, encode
 from respkv.raft.messages import REPLICA_KIND_MAX
 
 if TYPE_CHECKING:

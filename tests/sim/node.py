@@ -12,10 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from respkv.cluster.link import Counts
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
-from respkv.cluster.messages import GATE_KINDS, PING, Ping, parse_ping
-from respkv.cluster.peers import Gate
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
 from respkv.config.live import Live
@@ -23,9 +20,13 @@ from respkv.config.tree import Cluster
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.digest import digest
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET
-from respkv.node import manifest, startup
+from respkv.node import startup
 from respkv.node.core import MAINTENANCE_S, TICK_S, DataDirectory, Environment, NodeCore
+from respkv.node.identity import manifest
 from respkv.node.journal_sync import INTERVAL_S, SyncDone
+from respkv.peers.link import Counts
+from respkv.peers.messages import GATE_KINDS, PING, Ping, parse_ping
+from respkv.peers.peers import Gate
 from respkv.raft.journal import Journal
 from respkv.reply import RespError
 from respkv.server.server import Server
@@ -130,7 +131,7 @@ class SimLink:
 
 
 class SimPeers:
-    """Replaces `respkv.cluster.peers.Peers`: the links of one process, on the simulated network."""
+    """Replaces `respkv.peers.peers.Peers`: the links of one process, on the simulated network."""
 
     gate: Gate
 

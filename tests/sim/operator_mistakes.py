@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
-from respkv.node import manifest
+from respkv.node.identity import manifest
 from respkv.raft.journal import Journal
 from respkv.raft.log import NO_OP, ShardLog
 from tests.sim.invariants import Broken

@@ -21,14 +21,14 @@ from pysyncobj.node import Node as LibraryNode
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.cluster import map as map_module
 from respkv.cluster import ring as ring_module
-from respkv.cluster import slot_plans
 from respkv.cluster import topology as topology_module
-from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Topology
+from respkv.control.planning import slot_plans
 from respkv.keyspace.collections import memory as memory_module
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
 from respkv.keyspace.write_txn import WriteTxn
-from respkv.node import manifest as manifest_module
+from respkv.node.identity import manifest as manifest_module
 from respkv.raft import identity as identity_module
 from respkv.raft import journal as journal_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
@@ -57,7 +57,7 @@ _uncached_tokens = ring_module.tokens.__wrapped__
 
 
 def few_slots(key: bytes) -> int:
-    """Replaces `respkv.cluster.slots.slot_of`."""
+    """Replaces `respkv.keyspace.hash_slot.slot_of`."""
     return slot_of(key) % SLOTS
 
 

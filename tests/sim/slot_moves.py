@@ -14,8 +14,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from respkv.cluster.map import Change, ClusterMap, Migration, Transfer
-from respkv.cluster.planner import Decision, Plan, Request
-from respkv.cluster.slots import slot_of
+from respkv.control.planning.planner import Decision, Plan, Request
+from respkv.keyspace.hash_slot import slot_of
 from tests.sim.cluster import Sim
 
 

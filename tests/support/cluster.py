@@ -28,7 +28,7 @@ import redis
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cli import cluster as cluster_command
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.tunables import DEFAULT_TUNABLES, TUNABLES_VARIABLE, Tunables
 from tests.support.engines import ENGINE
 

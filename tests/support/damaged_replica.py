@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import Shard
 from respkv.fileio.disk import Disk
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.shard.replica.repair import open_journal

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 import respkv.commands  # noqa: F401  (fills the table)
-from respkv.cluster.slots import slot_of
 from respkv.keyspace.digest import Digest, digest
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, is_entry, written
 from respkv.shard.protocol.runs import Ops, Puts

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from respkv.cluster.status import ChangeStatus, ClusterStatus, MemberStatus, ShardStatus
-from respkv.cluster.status_info import to_info
 from respkv.cluster.topology import Node
+from respkv.control.status import ChangeStatus, ClusterStatus, MemberStatus, ShardStatus
+from respkv.control.status_info import to_info
 
 CHANGE = ChangeStatus(
     id=7,

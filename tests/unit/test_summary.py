@@ -16,8 +16,8 @@ from respkv.admin.sample import CROSS_SHARD_COUNTERS
 from respkv.admin.summary import summarize
 from respkv.cli import main, top
 from respkv.cli import status as status_command
-from respkv.cluster.status import ClusterStatus
 from respkv.cluster.topology import redis_id
+from respkv.control.status import ClusterStatus
 from tests.support.cluster import ROOT
 from tests.support.statuses import CHANGE, info_text, member, shard, status
 

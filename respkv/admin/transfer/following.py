@@ -33,7 +33,7 @@ from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databa
 from respkv.admin.transfer.source import KeyState, Redirect, is_transient, read_keys, unknown_master
 from respkv.admin.transfer.target import OutcomeUnknown, Target
 from respkv.admin.transfer.unsupported import unsupported_name
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 

@@ -18,8 +18,8 @@ from respkv.admin.transfer.files import Key, Library, Position
 from respkv.admin.transfer.pieces import is_large, restoring, string_in
 from respkv.admin.transfer.tally import Tally
 from respkv.admin.transfer.target import Target, TargetError
-from respkv.cluster.slots import slot_of
 from respkv.errors import busy_key
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 
 OnExisting = Literal["fail", "keep", "replace"]

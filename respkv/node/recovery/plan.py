@@ -16,9 +16,9 @@ import msgspec
 from msgspec.structs import replace
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
-from respkv.cluster.planner import Refused
 from respkv.cluster.ring import SHARDS_MAX
 from respkv.cluster.topology import Shard, Topology
+from respkv.control.planning.planner import Refused
 from respkv.node.recovery.slot_owners import Reconciled, SlotPlan, claims, latest_topology, reconcile
 from respkv.node.recovery.slot_state import slots_in
 from respkv.node.recovery.survey import Survivor

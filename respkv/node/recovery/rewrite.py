@@ -23,8 +23,8 @@ from respkv.cluster import map_store
 from respkv.cluster.map_store import StoredMap
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk, make_directory
-from respkv.node import manifest, stamps
-from respkv.node.manifest import Manifest, WrongDirectory
+from respkv.node.identity import manifest, stamps
+from respkv.node.identity.manifest import Manifest, WrongDirectory
 from respkv.node.recovery.plan import Plan
 from respkv.node.recovery.slot_state import rewrite_slots
 from respkv.node.recovery.survey import Contents, ReplicaSummary

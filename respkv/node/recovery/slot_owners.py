@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from respkv.cluster import ring
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.migration import after_handover
-from respkv.cluster.slots import SLOTS, as_ranges
 from respkv.cluster.topology import Topology
+from respkv.control.planning.migration import after_handover
+from respkv.keyspace.hash_slot import SLOTS, as_ranges
 from respkv.node.recovery.slot_state import Ranges, SlotRewrite, SlotSummary, slots_in
 
 

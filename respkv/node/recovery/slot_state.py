@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from respkv.cluster.slots import as_ranges
+from respkv.keyspace.hash_slot import as_ranges
 from respkv.keyspace.slots import SlotRecord, decode_slot_record, encode_slot_record, slot_of_stored
 from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, SLOT_RECORD_KEY, TIMERS_BUCKET, TYPE
 from respkv.raft.chunking import LAST, Body, ChunkedAppend, collect

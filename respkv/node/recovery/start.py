@@ -20,8 +20,9 @@ from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.node import layout, manifest, refounding, startup
-from respkv.node.manifest import WrongDirectory
+from respkv.node import layout, startup
+from respkv.node.identity import manifest, refounding
+from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.recovery import rewrite
 from respkv.node.recovery.plan import Plan
 from respkv.node.recovery.rewrite import Pending

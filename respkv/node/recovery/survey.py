@@ -15,8 +15,8 @@ from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
-from respkv.node import manifest
-from respkv.node.manifest import Manifest, WrongDirectory
+from respkv.node.identity import manifest
+from respkv.node.identity.manifest import Manifest, WrongDirectory
 from respkv.node.recovery.slot_state import SlotState, SlotSummary, open_data
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed

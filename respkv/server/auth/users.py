@@ -49,7 +49,7 @@ from respkv.shard.protocol.operations import system_op
 from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
-    from respkv.cluster.peers import Peers
+    from respkv.peers.peers import Peers
     from respkv.shard.replica.replica import Replica
 
 log = structlog.get_logger()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from respkv.cluster.peers import Peers
+from respkv.peers.peers import Peers
 from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
 from respkv.shard.pipeline.backlog import Backlog

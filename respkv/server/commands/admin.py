@@ -13,10 +13,10 @@ from collections.abc import Callable
 from functools import partial
 
 from respkv import errors
-from respkv.cluster.peers import Peers
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.config.live import Live
+from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.reply import OK, Reply, Simple
 from respkv.server.commands.shared_port import require_own_port

@@ -19,10 +19,10 @@ from functools import partial
 from typing import Any, Final
 
 from respkv import errors
-from respkv.cluster.peers import Peers
-from respkv.cluster.slots import SLOTS
 from respkv.cluster.topology import Node, Shard
 from respkv.commands.core.table import command
+from respkv.keyspace.hash_slot import SLOTS
+from respkv.peers.peers import Peers
 from respkv.reply import OK, Reply, Simple, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call

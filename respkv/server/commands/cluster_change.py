@@ -15,15 +15,15 @@ import msgspec
 import structlog
 
 from respkv import errors
-from respkv.cluster import planner, shard_planner
-from respkv.cluster.planner import Decision, Request
 from respkv.cluster.topology import Node
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.config.values import HOST, NODE_ID, Parser
+from respkv.control.membership.changes import Changes
+from respkv.control.planning import planner, shard_planner
+from respkv.control.planning.planner import Decision, Request
 from respkv.reply import Reply, RespError
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.membership.changes import Changes
 from respkv.tunables import Tunables
 
 log = structlog.get_logger()

@@ -15,15 +15,15 @@ from respkv.address import is_loopback
 from respkv.cluster.join import REQUEST_BYTES_MAX, JoinRequest, sign_request, sign_response
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.peers import Peers
 from respkv.commands.core.table import command
 from respkv.config import Config, ConfigError
 from respkv.config.example import is_example_secret
 from respkv.config.live import Live
+from respkv.control.membership.changes import Changes
+from respkv.peers.peers import Peers
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.membership.changes import Changes
 
 log = structlog.get_logger()
 

@@ -8,9 +8,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from respkv import errors
-from respkv.cluster.slots import SLOTS, slot_of
 from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.table import command
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.keys import Keys
 from respkv.reply import Reply
 from respkv.server.dispatch.call import Call

@@ -10,9 +10,9 @@ import msgspec
 
 from respkv import errors
 from respkv.commands.core.table import command
+from respkv.control.verification.verifier import Verifier
 from respkv.reply import OK, Reply
 from respkv.server.dispatch.call import Call
-from respkv.server.verification.verifier import Verifier
 
 
 @command(

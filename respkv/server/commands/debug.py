@@ -21,7 +21,6 @@ from typing import Any, TypeVar
 import structlog
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.commands.core.table import command
@@ -33,18 +32,19 @@ from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.db import Db
 from respkv.keyspace.digest import digest, digest_of_value
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import check_keys, prefix_of
 from respkv.keyspace.values import STRING
 from respkv.reply import OK, BigNumber, Encoded, Reply, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode
 from respkv.server.clients.batches import InternalBatch
+from respkv.server.clients.gate import Gate
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handler, Handlers
 from respkv.server.host.replicas import LocalReplicas
-from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.replica.replica import Replica

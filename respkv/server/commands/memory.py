@@ -10,10 +10,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from respkv.cluster.peers import Peers
 from respkv.commands.core.table import command
 from respkv.commands.keys import introspect  # noqa: F401 - declares MEMORY itself
 from respkv.keyspace.system import DATABASES_MAX, buckets_of
+from respkv.peers.peers import Peers
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.containers import declare_help

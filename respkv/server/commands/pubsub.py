@@ -12,8 +12,8 @@ from functools import partial
 from typing import Final
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import KeySpec, command
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import at_most, container, declare_help

@@ -25,8 +25,8 @@ from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, Literal, cast
 
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import COMMANDS, Spec
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import UNRESERVED, bucket_of, prefix_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.reply import RespError

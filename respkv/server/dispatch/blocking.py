@@ -18,15 +18,15 @@ from typing import Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import spec_keys
 from respkv.commands.waiting import Wait
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import Hooks
-from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.runs import command_of

@@ -21,10 +21,10 @@ from typing import Final
 from zlib import crc32
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.args import scan_cursor
 from respkv.commands.core.fanout import SCAN, FanOut, Part, SlotOf
 from respkv.commands.core.table import Spec
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.server.events.flushes import FLUSHES
 from respkv.server.routing import SlotRouter

@@ -23,13 +23,13 @@ from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
+from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cross_shard_read import OptimisticRead, SplitRead
 from respkv.server.dispatch.hooks import for_shard, noloop_mark
 from respkv.server.dispatch.shards import check_admission
 from respkv.server.dispatch.spanning_scripts import SpanningScripts
 from respkv.server.events.flushes import FLUSHES, flush_logger
-from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session

@@ -13,13 +13,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.fanout import Part
 from respkv.commands.core.table import Spec, resolve, spec_keys
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import size_of, too_large
 from respkv.server.clients.connection import Connection
-from respkv.server.migration.gate import Gate
+from respkv.server.clients.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.commands import join_stream_reads, split_stream_read
 from respkv.shard.cross_shard.stats import CrossShardStats

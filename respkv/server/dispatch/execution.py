@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Any
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import ALLOWANCE_BYTES, backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import encode

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.fanout import FanOut, Part
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.server.clients.connection import Connection

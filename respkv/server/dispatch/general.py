@@ -22,11 +22,11 @@ from typing import Final
 import structlog
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.fanout import FanOut, Part
 from respkv.commands.core.table import COMMANDS, Spec, find, resolve, spec_keys
 from respkv.commands.waiting import Wait, wait_of
 from respkv.config.live import Live
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import check_keys
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import QUEUED, Reply, RespError
@@ -37,6 +37,7 @@ from respkv.server.auth.renaming import original
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
+from respkv.server.clients.gate import Gate
 from respkv.server.clients.slow_path import IN_TRANSACTION, OTHER_DATABASE
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait, Submit
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
@@ -66,7 +67,6 @@ from respkv.server.dispatch.shards import (
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.timekeeper import Timekeeper
-from respkv.server.migration.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_ON, REPLY_SKIP

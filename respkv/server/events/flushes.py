@@ -28,7 +28,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.state.executor import ScriptFlush
 
 if TYPE_CHECKING:
-    from respkv.cluster.peers import Peers
+    from respkv.peers.peers import Peers
 
 log = structlog.get_logger()
 

@@ -22,7 +22,7 @@ from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
 if TYPE_CHECKING:
-    from respkv.cluster.peers import Peers
+    from respkv.peers.peers import Peers
 
 log = structlog.get_logger()
 

@@ -19,7 +19,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import client_key
 from respkv.reply import Push
 from respkv.resp.encoder import encode

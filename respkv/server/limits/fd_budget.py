@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from respkv.cluster.peers import HANDSHAKES_MAX
 from respkv.config import Config, ConfigError
 from respkv.fileio.disk import Disk
 from respkv.net.listener import ACCEPTS_PER_ITERATION
+from respkv.peers.peers import HANDSHAKES_MAX
 from respkv.storage.opening import count_files
 from respkv.system import platform
 

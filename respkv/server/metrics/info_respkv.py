@@ -26,8 +26,8 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.cluster.comparison import ComparisonReport
-from respkv.cluster.status_info import to_info
 from respkv.config.example import is_example_secret
+from respkv.control.status_info import to_info
 from respkv.server.metrics.cross_shard import cross_shard_fields
 from respkv.server.metrics.migration import migration_fields
 from respkv.server.metrics.shortages import rejecting_resources, shortage_fields

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from respkv.cluster.status import ClusterStatus, MemberStatus, ShardStatus
+from respkv.control.status import ClusterStatus, MemberStatus, ShardStatus
 from respkv.server.metrics.prometheus import Gauge, Labelled
 
 _Gauge = Gauge[ClusterStatus]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from respkv.server.migration.stats import MigrationStats
+from respkv.control.migration.stats import MigrationStats
 
 if TYPE_CHECKING:  # prometheus_client is imported only if metrics are enabled
     from respkv.server.metrics.prometheus import Metrics

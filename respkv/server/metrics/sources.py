@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from respkv.cluster.peers import Peers
 from respkv.config.live import Live
+from respkv.control.membership.changes import Changes
+from respkv.control.migration.stats import MigrationStats
+from respkv.control.verification.verifier import Verifier
+from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.server.auth.access import Access
 from respkv.server.clients.registry import ClientRegistry
@@ -18,13 +21,10 @@ from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
-from respkv.server.membership.changes import Changes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
-from respkv.server.migration.stats import MigrationStats
 from respkv.server.routing import SlotRouter
-from respkv.server.verification.verifier import Verifier
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
 from respkv.system.clock import Clock

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from respkv.cluster.peers import Peers
+from respkv.peers.peers import Peers
 from respkv.server.clients.connection import Connection
 from respkv.system import platform
 from respkv.system.clock import Clock

@@ -16,9 +16,9 @@ from respkv import errors
 from respkv.acl.user import User
 from respkv.cluster.map import MEMBERSHIP_VERSION
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.peers import Peers
 from respkv.config.live import Live
 from respkv.net.schema import parse_message
+from respkv.peers.peers import Peers
 from respkv.reply import RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.registry import ClientRegistry

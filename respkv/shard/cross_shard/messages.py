@@ -15,8 +15,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from respkv.cluster import codec
 from respkv.net.schema import BadMessage, Count, Message, decode_field
+from respkv.peers import codec
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
 from respkv.shard.protocol.messages import Hint, check_replies
 from respkv.shard.protocol.operations import can_run

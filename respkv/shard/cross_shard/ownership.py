@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import Spec, spec_keys
+from respkv.keyspace.hash_slot import slot_of
 
 
 def changes_data(spec: Spec) -> bool:

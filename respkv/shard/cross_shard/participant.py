@@ -24,9 +24,9 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from respkv import errors, reply_limit
-from respkv.cluster import codec
 from respkv.keyspace.suspension import Abandoned
 from respkv.keyspace.system import INTENT_KEY, PARTS_BUCKET, RECORDS_BUCKET, RESERVED, TYPE, is_name
+from respkv.peers import codec
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.scripting import Ended

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from respkv import errors, reply_limit
-from respkv.cluster import codec
 from respkv.keyspace.suspension import Suspender
 from respkv.net.schema import BadMessage
+from respkv.peers import codec
 from respkv.reply import Reply, RespError
 from respkv.shard.cross_shard.messages import (
     ANNOUNCING_ROUNDS_FROM,

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.fanout import Part
 from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.commands.keys.sort import indirect_key_option
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import client_key
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import Meter

@@ -11,8 +11,8 @@ from __future__ import annotations
 import random
 
 from respkv import errors
-from respkv.cluster.frames import Parts
 from respkv.commands.core.table import Growth
+from respkv.peers.frames import Parts
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import growth_of_runs, reduce
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch

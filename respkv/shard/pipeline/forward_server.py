@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from respkv.cluster.frames import Parts
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
+from respkv.peers.frames import Parts
 from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest

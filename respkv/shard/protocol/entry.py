@@ -5,7 +5,7 @@ followed by the MessagePack array `[now_ms, origins, writes]`:
 
 - `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
-  outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.cluster.codec`, and
+  outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.peers.codec`, and
   is empty if it would exceed `entry_replies_bytes_max`. `request` is the number that `node` gave the request. If the
   entry completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
 - `writes`: storage records in *columns* (parallel lists), as `[0, buckets, keys, sizes, records, fields]`
@@ -25,8 +25,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from respkv.cluster import codec
 from respkv.keyspace.system import BUCKETS
+from respkv.peers import codec
 from respkv.reply_limit import ELEMENT_BYTES, size_of
 from respkv.shard.protocol.runs import Puts
 from respkv.storage.batch import Columns

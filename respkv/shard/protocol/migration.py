@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 from respkv import errors
-from respkv.cluster.slots import SLOTS
+from respkv.keyspace.hash_slot import SLOTS
 from respkv.keyspace.slots import Attempt
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.reply import RespError

@@ -15,11 +15,11 @@ from typing import Final, Protocol
 import msgspec
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.args import database
 from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
 from respkv.commands.keys.sort import SORTS, indirect_key_option
 from respkv.keyspace.db import Db
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import DATABASES_MAX, check_keys
 from respkv.reply import OK, PONG, Reply, RespError
 from respkv.scripting import Ended

@@ -14,8 +14,8 @@ from hashlib import sha1
 from typing import TYPE_CHECKING, Any, Final
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import COMMANDS, Growth
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import TYPE, library_key, script_key
 from respkv.reply import Reply, RespError
 from respkv.scripting.header import ALLOW_CROSS_SLOT, ALLOW_OOM, FLAGS, NO_CLUSTER, NO_WRITES, split_header

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from respkv.cluster.status import ChangeStatus
+from respkv.control.status import ChangeStatus
 from tests.sim.cluster import Sim
 from tests.support.wire import Wire
 

@@ -10,7 +10,7 @@ from itertools import count
 import pytest
 
 from respkv.cli import check
-from respkv.cluster.slots import SLOTS
+from respkv.keyspace.hash_slot import SLOTS
 from respkv.raft.log import VoterStatus
 from tests.scenarios.cluster.changes import SHORT_LOG, Workload, is_placed, offer_placement, request, run_workloads
 from tests.sim.cluster import Sim

@@ -8,10 +8,10 @@ import pytest
 import redis
 
 from respkv import errors
-from respkv.cluster import codec
 from respkv.commands.core.table import Growth
 from respkv.keyspace.system import PARTS_BUCKET
 from respkv.keyspace.usage import LFU_INIT
+from respkv.peers import codec
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS, Execute
 from respkv.shard.state.restriction import Restriction
 from tests.scenarios.cluster.rounds import SET_ALL, Node

@@ -11,9 +11,9 @@ import pytest
 import redis
 from msgspec.structs import replace
 
-from respkv.cluster import codec
 from respkv.keyspace.view import ReadView
 from respkv.net.schema import Message
+from respkv.peers import codec
 from respkv.server.dispatch.cross_shard_read import _Gather
 from respkv.shard.cross_shard.messages import ANNOUNCING_ROUNDS_FROM, Executed, ReplySizes
 from respkv.tunables import Tunables

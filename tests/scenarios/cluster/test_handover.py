@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.cluster.slots import SLOTS, slot_of
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.shard.pipeline.batcher import Caller, finish
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.tunables import Tunables

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from respkv.cluster.codec import encode
+from respkv.peers.codec import encode
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.sim.cluster import Sim
 

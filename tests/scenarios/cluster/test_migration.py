@@ -8,7 +8,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from respkv.cli.change import add_shard_request
-from respkv.server.migration.messages import CloseGate, OpenGate
+from respkv.control.migration.messages import CloseGate, OpenGate
 from respkv.shard.protocol.messages import FORWARD
 from tests.scenarios.cluster.changes import progress
 from tests.sim.cluster import Sim

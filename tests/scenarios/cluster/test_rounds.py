@@ -10,10 +10,10 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from respkv.cluster import codec
 from respkv.commands.core.fanout import MSET
 from respkv.keyspace.system import PARTS_BUCKET
 from respkv.net.schema import BadMessage
+from respkv.peers import codec
 from respkv.server.dispatch import cross_shard
 from respkv.shard.cross_shard.messages import Available, Execute, Executed, Outcome, Probe, Unavailable
 from respkv.shard.protocol.transaction import exec_args

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from respkv.cli import check
 from respkv.cli.change import add_shard_request
-from respkv.cluster import map_store, shard_planner
+from respkv.cluster import map_store
 from respkv.cluster.map import ClusterMap
+from respkv.control.planning import shard_planner
 from tests.sim.cluster import Sim
 from tests.sim.command_line import run_command_line
 from tests.sim.slot_moves import Handovers, finish_move

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from respkv.node import manifest, stamps
+from respkv.node.identity import manifest, stamps
 from tests.sim.cluster import Sim
 from tests.sim.storage import edited, files_of, forget_history, refusal, replace_directory, start_refused
 

@@ -12,8 +12,8 @@ import pytest
 from redis.cluster import RedisCluster
 
 from respkv.admin.client import parse_info
-from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import redis_id
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from tests.sim.cluster import Sim
 from tests.support.replies import error, pairs
 from tests.support.wire import Wire

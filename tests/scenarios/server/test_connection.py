@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import hiredis
 import pytest
 
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from tests.sim.cluster import Sim
 from tests.support.replies import error
 from tests.support.wire import Wire

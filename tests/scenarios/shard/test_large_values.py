@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from respkv.cluster.frames import is_large
+from respkv.peers.frames import is_large
 from respkv.raft import chunking
 from respkv.raft.messages import APPEND, EXTEND_TIMEOUT
 from respkv.shard.pipeline.forward_server import REPLY_BYTES_MAX

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from respkv import errors
-from respkv.cluster.codec import encode
 from respkv.net.schema import BadMessage
+from respkv.peers.codec import encode
 from respkv.raft import chunking
 from respkv.raft.messages import ACK, APPEND
 from respkv.reply import Simple

@@ -9,9 +9,9 @@ from itertools import product
 import msgspec
 import pytest
 
-from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import Node, Topology, redis_id
 from respkv.config import load
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 
 
 def nodes(count: int, hosts: int | None = None) -> list[Node]:

@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from respkv.cluster import ring
-from respkv.cluster.slots import slot_of
 from respkv.commands.core import fanout
 from respkv.commands.core.table import COMMANDS, resolve
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import OK, RespError
 from tests.support.one_shard import OneShard
 

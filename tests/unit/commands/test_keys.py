@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import COMMANDS
 from respkv.commands.keys.keys import expire_keys
 from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import OK, RespError, Simple
 from tests.support.one_shard import NOW_MS, OneShard
 

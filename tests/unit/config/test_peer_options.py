@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from respkv.cluster.codec import decode, encode
 from respkv.cluster.join import JoinRequest
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError, Live, load
+from respkv.peers.codec import decode, encode
 from respkv.reply import RespError
 from respkv.server.commands import cluster_join
 from respkv.server.host.endpoints import Endpoints

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.transfer.dumping import live_keys
+from respkv.control.verification.coordinator import next_range
 from respkv.keyspace.collections import orphans
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PARTS_BUCKET, script_key
 from respkv.keyspace.victims import keys_bytes
-from respkv.server.verification.coordinator import next_range
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
 from respkv.tunables import Tunables

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import SCAN
 from respkv.commands.keys.keys import scan
 from respkv.keyspace import keys as keys_module
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.keys import SCAN_PART_KEYS
 from respkv.keyspace.usage import Recency
 from respkv.keyspace.victims import victims

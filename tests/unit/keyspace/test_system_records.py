@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import NONE, RECORDS_BUCKET, SystemRecord, bucket_of, system_key
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.shard.protocol.operations import system_op

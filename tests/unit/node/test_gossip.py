@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION, Change, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
-from respkv.cluster.messages import DUPLICATE, MAP, PING, STATUS
 from respkv.cluster.topology import Node, Topology
 from respkv.net.schema import BadMessage
-from respkv.node import cluster_id, manifest, refounding
 from respkv.node.gossip import DUPLICATE_S, GRACE_S, MapGossip
-from respkv.node.manifest import WrongDirectory
-from respkv.node.vetting import Vetting
+from respkv.node.identity import cluster_id, manifest, refounding
+from respkv.node.identity.manifest import WrongDirectory
+from respkv.node.identity.vetting import Vetting
+from respkv.peers.messages import DUPLICATE, MAP, PING, STATUS
 from respkv.raft.identity import Identity
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.fault_disk import FaultDisk

@@ -11,7 +11,7 @@ from respkv.cli import cluster, recover
 from respkv.cli.cluster_files import ClusterFlags
 from respkv.cli.process import require_stopped_node
 from respkv.config import ConfigError, load
-from respkv.node.manifest import WrongDirectory
+from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.recovery.start import prepare_directory
 
 

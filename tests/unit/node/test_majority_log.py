@@ -7,10 +7,10 @@ import socket
 import pytest
 from structlog.testing import capture_logs
 
-from respkv.cluster.link_failures import Failure, connect_failure, tls_failure
 from respkv.cluster.topology import Node, Topology
 from respkv.net.resolver import LookupFailed
 from respkv.node.majority_log import REPEAT_S, MajorityLog
+from respkv.peers.link_failures import Failure, connect_failure, tls_failure
 from respkv.tunables import DEFAULT_TUNABLES
 
 FIRST_S = DEFAULT_TUNABLES.no_majority_log_after_s

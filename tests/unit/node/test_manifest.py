@@ -14,9 +14,9 @@ from respkv.cluster.topology import Node, Topology
 from respkv.config import load
 from respkv.config.example import EXAMPLE_SECRET, may_bootstrap
 from respkv.fileio.disk import Disk
-from respkv.node import claims, manifest, stamps
-from respkv.node.claims import Applied, Claim, State
-from respkv.node.manifest import Run, WrongDirectory
+from respkv.node.identity import claims, manifest, stamps
+from respkv.node.identity.claims import Applied, Claim, State
+from respkv.node.identity.manifest import Run, WrongDirectory
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import NO_OP, ShardLog, VoterStatus

@@ -11,7 +11,8 @@ from respkv.cli import check
 from respkv.config import ConfigError, load
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
-from respkv.node import manifest, node
+from respkv.node import node
+from respkv.node.identity import manifest
 from respkv.raft.journal import Journal
 from respkv.storage import Bitcask, Damaged, NewerFormat
 from respkv.tunables import DEFAULT_TUNABLES

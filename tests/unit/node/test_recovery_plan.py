@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.planner import Refused
+from respkv.control.planning.planner import Refused
 from respkv.node.recovery.plan import make_plan
 from respkv.node.recovery.report import actions, warnings
 from respkv.node.recovery.survey import Contents, Survivor

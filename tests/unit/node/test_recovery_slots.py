@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.cli.recover import _refuse_lost_slots
-from respkv.cluster import migration
 from respkv.cluster.map import Change, ClusterMap, Migration
-from respkv.cluster.planner import Refused
-from respkv.cluster.slots import SLOTS
 from respkv.cluster.topology import Node, Topology
+from respkv.control.planning import migration
+from respkv.control.planning.planner import Refused
+from respkv.keyspace.hash_slot import SLOTS
 from respkv.node.recovery.plan import make_plan
 from respkv.node.recovery.report import actions, warnings
 from respkv.node.recovery.slot_owners import reconcile

@@ -14,8 +14,9 @@ from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, load
 from respkv.fileio.disk import Disk
-from respkv.node import manifest, startup
-from respkv.node.manifest import Manifest, WrongDirectory
+from respkv.node import startup
+from respkv.node.identity import manifest
+from respkv.node.identity.manifest import Manifest, WrongDirectory
 
 
 def store_member(directory: Path, owner: str, hosts: dict[str, str], removed: tuple[str, ...] = ()) -> ClusterMap:

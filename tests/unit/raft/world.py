@@ -24,7 +24,7 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.codec import decode, encode
+from respkv.peers.codec import decode, encode
 from respkv.raft.chunking import PIECE
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
 from respkv.raft.group import Group

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from respkv.acl.user import User
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.net.schema import BadMessage
 from respkv.resp.encoder import encode
 from respkv.server.events.changes import LINGER_S, Feed

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.codec import decode, encode
 from respkv.net.schema import BadMessage, Message, parse_message
+from respkv.peers.codec import decode, encode
 from respkv.server.auth import users
 from respkv.server.events import peer_messages
 from respkv.server.host import acks, endpoints

@@ -11,8 +11,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from respkv import errors
-from respkv.cluster.slots import SLOTS, slot_of
 from respkv.commands.core.table import COMMANDS, Growth
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, RespError
 from respkv.resp.limits import Limits

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.cluster.codec import decode, encode
 from respkv.net.schema import BadMessage, parse_message
+from respkv.peers.codec import decode, encode
 from respkv.server.sentinel.selection import SHAPES, STATUS, MasterSelection
 
 NAMES = ("n1", "n2", "n3", "n4")

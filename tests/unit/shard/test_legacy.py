@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import BY_OP, LargePut, Ops

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster import codec
+from respkv.peers import codec
 from respkv.shard.protocol import messages
 from respkv.shard.protocol.blocking import Block, Withdraw
 from respkv.shard.protocol.operations import OPERATIONS

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from respkv import errors
-from respkv.cluster.slots import SLOTS, slot_of
 from respkv.config import Config
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.system import LAYOUT
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus

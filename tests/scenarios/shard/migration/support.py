@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from respkv.cluster import planner
-from respkv.cluster.migration import after_handover, source_report
+from respkv.control.migration.coordinator import move_of
+from respkv.control.planning import planner
+from respkv.control.planning.migration import after_handover, source_report
 from respkv.keyspace.system import SystemRecord
-from respkv.server.migration.coordinator import move_of
 from respkv.shard.migration.handover import Handover, hand_over
 from respkv.shard.migration.mover import Mover
 from respkv.shard.protocol.runs import sent_by

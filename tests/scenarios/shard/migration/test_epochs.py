@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from respkv import errors
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import SystemRecord
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import APPEND

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import Attempt, decode_slot_record, encode_slot_record
 from respkv.shard.protocol.migration import REFUSED, Chunk, Row, Stage, not_caught_up, request_args
 from respkv.shard.state import migration as ops

@@ -10,9 +10,9 @@ import pytest
 
 from respkv import errors
 from respkv.admin.transfer.dumping import live_keys
-from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import Growth
 from respkv.keyspace.events import Observer
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import PARTS_BUCKET, TIMERS_BUCKET
 from respkv.keyspace.values import ChangeInFlight
 from respkv.keyspace.victims import victims

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import SlotRecord
 from respkv.keyspace.system import SLOT_RECORD_KEY, TIMERS_BUCKET
 from respkv.node.recovery.plan import make_plan

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from respkv.cluster.slots import slot_of
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import Attempt
 from respkv.keyspace.system import SLOT_RECORD_KEY
 from respkv.shard.protocol.migration import (

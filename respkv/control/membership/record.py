@@ -1,0 +1,197 @@
+"""Stores the cluster map (topology, protocol version and any membership change in progress) in shard 0.
+
+The map is the value of an internal key, the *record*. Its *revision* increases with every write, and any node may write
+it by compare-and-set. With `appendfsync everysec` or `no`, a power failure can lose a committed map, and a different
+map could then reuse its revision. A map therefore takes effect only when it is durable:
+
+1. Each replica of shard 0 applies the record, syncs its journal (the Raft log on disk) and reports the revision.
+2. When a majority of the voters have reported it, the leader adopts the map and saves it in its data directory.
+3. Nodes send the newer map to their peers, so it spreads to all of them.
+
+While slots are being moved, all nodes sync every write, so the leader adopts a map as soon as it is committed
+(`respkv.control.planning.migration.is_durable_once_committed`).
+
+After a backup is restored, or `respkv recover` has rebuilt a cluster that lost its quorum, the record can be older than
+the nodes' maps or belong to another cluster. The next change overwrites it, with a revision above both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import structlog
+from msgspec.structs import replace
+
+from respkv.cluster.map import ClusterMap
+from respkv.cluster.map_store import MapStore
+from respkv.cluster.reports import ClusterView
+from respkv.keyspace.system import CLUSTER_MAP, NONE, SystemRecord
+from respkv.raft.journal import Journal
+from respkv.reply import Reply, RespError
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.protocol.operations import system_op
+
+if TYPE_CHECKING:
+    from respkv.shard.replica.replica import Replica
+
+log = structlog.get_logger()
+
+
+class Conflict(NamedTuple):
+    """A compare-and-set has failed. It can be retried once this node's map has reached `revision`."""
+
+    revision: int
+
+
+WriteOutcome = ClusterMap | Conflict | RespError
+"""The result of writing the record: the committed map, a conflict, or the error that shard 0 returned."""
+
+
+class _Write(Caller):
+    """Receives the reply to one compare-and-set."""
+
+    __slots__ = ("_on_reply", "_reply")
+
+    def __init__(self, size: int, on_reply: Callable[[Reply], None]) -> None:
+        super().__init__(size)
+        self._on_reply = on_reply
+        self._reply: Reply = None
+
+    def put(self, token: int, value: Reply) -> None:
+        self._reply = value
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Does nothing: shards call this only for a failed SET, which this class never submits. Errors go to `put`."""
+
+    def done(self) -> None:
+        self._on_reply(self._reply)
+
+
+class MapRecord:
+    """Writes the record, and tracks the copy in this node's replica of shard 0 until that copy is durable.
+
+    Attributes:
+        synced_revision: the revision that the local replica has applied, once it is synced to disk; 0 until then.
+    """
+
+    def __init__(
+        self,
+        maps: MapStore,
+        handles: Sequence[ShardHandle],
+        journal: Journal,
+        cluster_id: Callable[[], str],
+        sync_journal: Callable[[], None],
+    ) -> None:
+        self.synced_revision = 0
+        self._maps = maps
+        self._handles = handles
+        self._journal = journal
+        self._cluster_id = cluster_id
+        self._sync_journal = sync_journal
+        self._replica: Replica | None = None
+        self._applied = NONE
+        self._log_index: int | None = None  # a log index at or after the entry of `_applied`
+        self._frame: int | None = None  # a journal frame at or after the one that holds that entry
+        self._obsolete: int | None = None  # the version of a record that the next write must replace
+
+    @property
+    def cluster(self) -> str:
+        """The id of this node's cluster, or "" if the nodes have not agreed on one yet."""
+        return self._maps.current.cluster or self._cluster_id()
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the local replica has applied a map that has not taken effect yet."""
+        return self._successor(self._applied) is not None
+
+    def _successor(self, record: SystemRecord) -> ClusterMap | None:
+        """Returns the map in `record` if it belongs to this cluster and is newer than this node's."""
+        if record.version <= self._maps.current.revision:
+            return None
+        found = ClusterMap.from_bytes(record.content)
+        return found if self.cluster in ("", found.cluster) else None
+
+    def read_revision(self, done: Callable[[int | RespError], None]) -> None:
+        """Calls `done` with the revision that this node's map must reach to include every change committed so far.
+
+        The read is a compare-and-set that cannot succeed, so it is linearizable and changes nothing.
+        """
+
+        def on_reply(reply: Reply) -> None:
+            if isinstance(reply, RespError):
+                done(reply)
+                return
+            assert isinstance(reply, list)
+            done((self._successor(SystemRecord(*reply)) or self._maps.current).revision)
+
+        self._handles[0].write(_Write(0, on_reply), 0, system_op(CLUSTER_MAP, NONE.version, NONE))
+
+    # -- writing
+
+    def write(self, changed: ClusterMap, done: Callable[[WriteOutcome], None]) -> None:
+        """Proposes `changed`, which was derived from the current map, as the next revision."""
+        base = self._maps.current.revision
+        known = base if self._obsolete is None else self._obsolete
+        self._obsolete = None
+        revision = max(base, known) + 1
+        change = changed.change
+        if change is not None and not change.id:
+            change = replace(change, id=revision)
+        changed = replace(changed, revision=revision, change=change)
+        content = changed.to_bytes()
+
+        def on_reply(reply: Reply) -> None:
+            if isinstance(reply, list):
+                done(self._conflict(base, SystemRecord(*reply)))
+            else:
+                done(reply if isinstance(reply, RespError) else changed)
+
+        args = system_op(CLUSTER_MAP, known, SystemRecord(revision, content))
+        self._handles[0].write(_Write(len(content), on_reply), 0, args)
+        log.debug("map_proposed", revision=revision)
+
+    def _conflict(self, base: int, found: SystemRecord) -> Conflict:
+        if self._successor(found) is not None:
+            return Conflict(found.version)
+        if self._maps.current.revision == base:
+            self._obsolete = found.version
+        return Conflict(base)
+
+    # -- taking effect
+
+    def poll(self, replica: Replica | None) -> None:
+        """Advances `synced_revision`. `replica` is this node's current replica of shard 0."""
+        if replica is not self._replica:
+            self._replica = replica
+            self._on_record(NONE)
+            if replica is not None:
+                replica.on_system_record(CLUSTER_MAP, self._on_record)
+        if replica is None or self.synced_revision == self._applied.version:
+            return
+        if self._log_index is None:
+            self._log_index = replica.group.applied
+        if self._frame is None and replica.group.log.durable >= self._log_index:
+            self._frame = self._journal.sequence
+            self._sync_journal()
+        if self._frame is not None and self._journal.synced >= self._frame:
+            self.synced_revision = self._applied.version
+
+    def _on_record(self, record: SystemRecord) -> None:
+        if record != self._applied:
+            self._applied, self._log_index, self._frame = record, None, None
+            self.synced_revision = 0
+
+    def publish_if_durable(self, view: ClusterView) -> None:
+        """On shard 0's leader, adopts the applied map once a majority of the voters have synced it.
+
+        `view` holds the latest state that each connected node has reported, including its `synced_revision`.
+        """
+        successor = self._successor(self._applied)
+        if successor is None or 0 not in view.leaders:
+            return
+        voters = view.leaders[0][1].voters
+        reports = [view.reports[node] for node in voters if node in view.reports]
+        if 2 * sum(report.synced_revision >= successor.revision for report in reports) > len(voters):
+            self._maps.offer(successor)

@@ -1,0 +1,208 @@
+"""Decides when a migration is handed over. It runs on shard 0's leader, the *coordinator*.
+
+Once the source reports that its copy has caught up, the coordinator closes the gate (`respkv.server.clients.gate`) on
+all connected nodes, waits for their confirmations, executes the handover and publishes the new cluster map, which opens
+the gates. If that has not succeeded within a time limit, it opens them itself and retries later with twice the limit.
+
+A coordinator that loses its leadership sends nothing more, because its handover may still commit. The next one knows
+the outcome as soon as it has applied an entry of its own term.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import structlog
+from msgspec.structs import replace
+
+from respkv.cluster.map import ClusterMap, Migration
+from respkv.cluster.map_store import MapStore
+from respkv.cluster.reports import ClusterView
+from respkv.control.membership.changes import Changes
+from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send, affected_shards
+from respkv.control.migration.stats import MigrationStats
+from respkv.control.planning import steps
+from respkv.control.planning.migration import after_handover, source_report
+from respkv.keyspace.system import SystemRecord
+from respkv.reply import RespError
+from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.handle import ShardHandle
+from respkv.shard.migration.handover import Handover, hand_over
+from respkv.shard.migration.mover import Move
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.shard.protocol.migration import not_caught_up
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
+
+log = structlog.get_logger()
+
+BACKOFF_FACTOR: Final = 3
+"""After a failure, the gates stay open for this many times the limit."""
+CATCH_UP_S: Final = 0.05
+"""The delay before a handover is repeated, with the gates closed, because the source had too much left to copy."""
+
+
+def move_of(migration: Migration) -> Move:
+    return Move(migration.id, migration.source, migration.target, frozenset(migration.slots))
+
+
+@dataclass(slots=True, eq=False)
+class _Attempt:
+    """One closure of the gates for `handover`, which writes the map `successor` and moves about `keys` keys.
+
+    Attributes:
+        deadline: the time at which the gates are opened again, unless the handover is in flight.
+        drained: the nodes that have confirmed `request`.
+        retry_at: the earliest time at which the handover is executed.
+    """
+
+    request: CloseGate
+    handover: Handover
+    successor: ClusterMap
+    keys: int
+    deadline: float
+    drained: set[str] = field(default_factory=set)
+    retry_at: float = float("-inf")
+    is_in_flight: bool = False
+
+
+class HandoverCoordinator:
+    """Hands over the migration in this node's map while the node leads shard 0.
+
+    Args:
+        transactions: the coordinator of cross-shard transactions.
+        nodes: returns this node and its connected peers.
+        wake: schedules a call of `advance`.
+
+    Attributes:
+        problem: why the handover was last postponed, for the operator; empty if it was not.
+    """
+
+    def __init__(
+        self,
+        maps: MapStore,
+        handles: Sequence[ShardHandle],
+        changes: Changes,
+        transactions: Coordinator,
+        stats: MigrationStats,
+        *,
+        nodes: Callable[[], Collection[str]],
+        send: Send,
+        wake: Callable[[], None],
+        clock: Clock,
+        tunables: Tunables,
+    ) -> None:
+        self.problem = ""
+        self._maps = maps
+        self._home = handles[COORDINATOR_SHARD]
+        self._changes = changes
+        self._transactions = transactions
+        self._stats = stats
+        self._nodes = nodes
+        self._send = send
+        self._wake = wake
+        self._now = clock.now
+        self._attempt: _Attempt | None = None
+        self._attempts = 0
+        self._limit_s = self._first_limit_s = tunables.handover_first_limit_s
+        self._retry_at = float("-inf")
+        self._sent: dict[str, CloseGate | OpenGate] = {}
+
+    def advance(self) -> None:
+        """Takes the next step, if any, and tells each node whether its gate should be closed."""
+        attempt, migration, group = self._attempt, self._maps.current.copying, self._home.group
+        if attempt is not None and attempt.is_in_flight:
+            self._announce(attempt.request)
+            return
+        if migration is None or group is None or not group.readable or self._changes.is_map_pending:
+            self._attempt, self.problem, self._limit_s, self._retry_at = None, "", self._first_limit_s, float("-inf")
+            return
+        if attempt is None or not self._is_current(attempt, group.term):
+            self._attempt = self._plan(migration, group.term) if self._now() >= self._retry_at else None
+        if self._attempt is not None:
+            self._continue(self._attempt)
+        self._announce(OpenGate(0, group.term) if self._attempt is None else self._attempt.request)
+
+    def on_drained(self, node: str, message: GateDrained) -> None:
+        if self._attempt is not None and message.number == self._attempt.request.number:
+            self._attempt.drained.add(node)
+            self._wake()
+
+    def link_changed(self, peer: str) -> None:
+        """Forgets what was exchanged over the previous link to `peer`, whose process may have restarted."""
+        self._sent.pop(peer, None)
+        if self._attempt is not None:
+            self._attempt.drained.discard(peer)
+
+    def _announce(self, message: CloseGate | OpenGate) -> None:
+        for node in self._nodes():
+            if self._sent.get(node) != message:
+                self._sent[node] = message
+                self._send(node, message)
+
+    def _is_current(self, attempt: _Attempt, term: int) -> bool:
+        return attempt.request.term == term and attempt.handover.known_revision == self._maps.current.revision
+
+    def _plan(self, migration: Migration, term: int) -> _Attempt | None:
+        """Returns a new attempt if the handover is likely to succeed at once. The gates are still open meanwhile."""
+        current, view = self._maps.current, self._changes.view()
+        report = source_report(migration, view)
+        if report is None or not report.is_ready or steps.blocked_by(current, view):
+            return None
+        if (busy := _busy_shard(migration, view)) is not None:
+            self.problem = f"a script or a slow command is running on shard {busy}"
+            return None
+        successor = replace(after_handover(current, migration.id, report.keys), revision=current.revision + 1)
+        record = SystemRecord(successor.revision, successor.to_bytes())
+        handover = Handover(move_of(migration), successor.topology.epoch, current.revision, record)
+        self._attempts += 1
+        request = CloseGate(0, term, self._attempts, migration.id, self._limit_s + self._home.timeout_s)
+        log.info("gates_closing", migration=migration.id, limit_ms=round(self._limit_s * 1000))
+        return _Attempt(request, handover, successor, report.keys, self._now() + self._limit_s)
+
+    def _continue(self, attempt: _Attempt) -> None:
+        """Executes the handover if all gates are drained, or gives up at the deadline.
+
+        A confirmation also shows that the node has the migration in its map, and so syncs every write to disk.
+        """
+        missing, now = sorted(set(self._nodes()) - attempt.drained), self._now()
+        if not missing and now >= attempt.retry_at:
+            attempt.is_in_flight = True
+            log.info("handover_started", migration=attempt.request.migration)
+            hand_over(self._transactions, attempt.handover, partial(self._on_outcome, attempt))
+        elif missing and now >= attempt.deadline:
+            self._postpone(attempt, f"commands are still in flight on {', '.join(missing)}")
+
+    def _on_outcome(self, attempt: _Attempt, error: RespError | None) -> None:
+        """Handles the handover's outcome. It is unknown only if this node has lost the leadership of shard 0."""
+        attempt.is_in_flight = False
+        if error is None:
+            self._publish(attempt)
+        elif error == not_caught_up() and self._now() < attempt.deadline:
+            attempt.retry_at = self._now() + CATCH_UP_S
+        else:
+            self._postpone(attempt, error.text.partition(" ")[2])
+        self._wake()
+
+    def _publish(self, attempt: _Attempt) -> None:
+        self._attempt, stats = None, self._stats
+        stats.handovers += 1
+        stats.slots_moved += len(attempt.handover.move.slots)
+        stats.keys_moved += attempt.keys
+        log.info("handover_committed", migration=attempt.request.migration, keys=attempt.keys)
+        self._changes.publish(attempt.successor)
+
+    def _postpone(self, attempt: _Attempt, reason: str) -> None:
+        self._attempt, self.problem = None, reason
+        self._stats.handover_retries += 1
+        self._retry_at = self._now() + BACKOFF_FACTOR * self._limit_s
+        self._limit_s = min(2 * self._limit_s, max(self._home.timeout_s, self._first_limit_s))
+        log.info("handover_postponed", migration=attempt.request.migration, reason=reason)
+
+
+def _busy_shard(migration: Migration, view: ClusterView) -> int | None:
+    """Returns a shard whose running script would keep the gates closed, if there is one. All must have a leader."""
+    return next((shard for shard in affected_shards(migration) if view.leaders[shard][1].is_busy), None)

@@ -1,0 +1,270 @@
+"""Connects one node's shards, gate and reports to the slot migration in its cluster map.
+
+Everything runs on ticks and callbacks, so that the deterministic simulation can run it. Ticks only drive retries and
+timeouts. Each event that completes a step schedules the next one for the next event loop iteration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import structlog
+from msgspec.structs import replace
+
+from respkv.cluster.map import Change, ClusterMap, Migration
+from respkv.cluster.map_store import MapStore
+from respkv.cluster.reports import Report, ShardReport
+from respkv.control.membership.changes import Changes
+from respkv.control.migration.coordinator import HandoverCoordinator, move_of
+from respkv.control.migration.messages import SHAPES, CloseGate, GateDrained, OpenGate, Send
+from respkv.control.migration.stats import MigrationStats
+from respkv.control.planning import steps
+from respkv.keyspace.slots import slot_set
+from respkv.net.schema import Message, parse_message
+from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.handle import ShardHandle
+from respkv.shard.migration.mover import Mover, Phase
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
+
+if TYPE_CHECKING:
+    from respkv.peers.peers import Peers
+
+log = structlog.get_logger()
+
+_COUNT_KEYS_TICKS: Final = 10
+_STATE_EVENTS: Final = {
+    "copying": "migration_started",
+    "handed_over": "migration_handed_over",
+    "aborted": "migration_aborted",
+}
+_PHASE_EVENTS: Final = {
+    Phase.COPYING: "migration_copying",
+    Phase.READY: "migration_copied",
+    Phase.DROPPING: "migration_dropping",
+    Phase.DONE: "migration_dropped",
+}
+
+
+class LocalGate(Protocol):
+    """This node's gate, which `respkv.server.clients.gate` implements."""
+
+    def receive(self, coordinator: str, message: CloseGate | OpenGate) -> None: ...
+
+    def confirm_if_drained(self, send: Send) -> None: ...
+
+    def review(self) -> None: ...
+
+
+class Migrations:
+    """Does the part of the node `node` in slot migrations.
+
+    Args:
+        handles: this node's interface to each shard. The caller extends it before `follow`.
+        transactions: the coordinator of cross-shard transactions.
+        wake: schedules an event loop iteration.
+
+    Attributes:
+        is_active: the caller must call `begin_iteration` and `end_iteration` in each event loop iteration.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        maps: MapStore,
+        handles: Sequence[ShardHandle],
+        peers: Peers,
+        *,
+        changes: Changes,
+        gate: LocalGate,
+        transactions: Coordinator,
+        stats: MigrationStats,
+        wake: Callable[[], None],
+        clock: Clock,
+        tunables: Tunables,
+    ) -> None:
+        self.is_active = False
+        self._node = node
+        self._maps = maps
+        self._handles = handles
+        self._peers = peers
+        self._changes = changes
+        self._gate = gate
+        self._wake_loop = wake
+        self._coordinator = HandoverCoordinator(
+            maps,
+            handles,
+            changes,
+            transactions,
+            stats,
+            nodes=lambda: (*peers.links, node),
+            send=self._send,
+            wake=self._wake,
+            clock=clock,
+            tunables=tunables,
+        )
+        self._movers: list[Mover] = []
+        self._change: Change | None = None  # the running change, if it moves slots
+        self._migration: Migration | None = None
+        self._keys: int | None = None  # about how many keys it moves; None if they must be counted again
+        self._ticks = 0
+        self._is_due = False
+        self._progress: object = None
+        self._logged_phase: tuple[int, Phase] | None = None
+        changes.extend_report, changes.on_progress = self._extend_report, self._wake_if_active
+
+    # -- the cluster map
+
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Passes the migration of a new cluster map to the shards. It executes no client command."""
+        change = cluster_map.change if cluster_map.change is not None and cluster_map.change.transfers else None
+        migration = None if change is None else change.migration
+        if self._change is not None and (change is None or change.id != self._change.id):
+            self._reclaim(self._change)
+        if migration != self._migration:
+            self._log_transition(self._migration, migration)
+            self._keys = None
+        self._change, self._migration = change, migration
+        self._movers += [Mover(handle, self._target_handle) for handle in self._handles[len(self._movers) :]]
+        move, ended_id = None, cluster_map.revision
+        if migration is not None:
+            move, ended_id = move_of(migration), migration.id if migration.state == "aborted" else migration.id - 1
+        for mover in self._movers:
+            mover.follow(move, ended_id)
+        if change is not None or self.is_active:
+            self._wake()
+
+    def _log_transition(self, before: Migration | None, after: Migration | None) -> None:
+        if before is not None and (after is None or after.id != before.id):
+            log.info("migration_finished", migration=before.id)
+        if after is not None:
+            event, slots = _STATE_EVENTS[after.state], len(after.slots)
+            log.info(event, migration=after.id, source=after.source, target=after.target, slots=slots)
+
+    def _reclaim(self, ended: Change) -> None:
+        """Frees the disk space of the keys that the local replicas have dropped during a change."""
+        owners = self._maps.current.topology.slots
+        for shard in sorted({each.source for each in ended.transfers if owners[each.ranges[0][0]] != each.source}):
+            machine = self._handles[shard].state.writer
+            if machine is not None and not machine.engine.closed:
+                machine.engine.reclaim(wholly=True)
+
+    def _target_handle(self, shard: int) -> ShardHandle | None:
+        """Returns the handle for copying to `shard`, or None while one of its replicas is out of memory or disk."""
+        is_full = steps.no_room_reason(shard, self._maps.current.topology.shards[shard].replicas, self._changes.view())
+        return None if is_full else self._handles[shard]
+
+    # -- scheduling
+
+    def tick(self) -> None:
+        """Drives retries and timeouts. Call it about ten times per second."""
+        self._ticks += 1
+        if self._ticks % _COUNT_KEYS_TICKS == 0:
+            self._keys = None
+        for mover in self._movers:
+            mover.tick()
+        self._wake_if_active()
+
+    def _wake(self) -> None:
+        self._is_due = self.is_active = True
+        self._wake_loop()
+
+    def _wake_if_active(self) -> None:
+        if self.is_active:
+            self._wake()
+
+    def begin_iteration(self) -> None:
+        """Takes the steps that have become possible. Opening the gate executes the commands that it has held."""
+        if not self._is_due:
+            return
+        self._is_due = False
+        self._changes.tick()
+        self._gate.review()
+        self._coordinator.advance()
+        if (progress := self._read_progress()) != self._progress:
+            self._progress = progress
+            self._on_progress()
+        self.is_active = self._is_due or self._change is not None
+
+    def end_iteration(self) -> None:
+        """Checks whether this iteration has drained the gate or completed a phase of the migration."""
+        self._gate.confirm_if_drained(self._send)
+        if self._is_due or self._read_progress() != self._progress:
+            self._wake()
+
+    def _read_progress(self) -> object:
+        """Returns a value that changes whenever the migration enters another phase on this node."""
+        migration = self._migration
+        if migration is None:
+            return None
+        shards = migration.source, migration.target
+        phases = [status and status.phase for status in (self._movers[shard].status() for shard in shards)]
+        return migration.id, migration.state, phases, [self._handles[shard].state.slot_epoch for shard in shards]
+
+    def _on_progress(self) -> None:
+        """Starts the next phase of the source or the target without waiting for a tick, and logs it."""
+        migration = self._migration
+        for shard in () if migration is None else (migration.source, migration.target):
+            self._movers[shard].tick()
+            status = self._movers[shard].status()
+            if status is not None and (status.migration, status.phase) != self._logged_phase:
+                self._logged_phase = status.migration, status.phase
+                event = _PHASE_EVENTS[status.phase]
+                log.info(event, migration=status.migration, shard=shard)
+
+    def close(self) -> None:
+        for mover in self._movers:
+            mover.close()
+
+    # -- reports
+
+    def _extend_report(self, report: Report) -> Report:
+        if self._migration is None:
+            return report
+        shards = tuple(self._extend_shard_report(each, self._migration) for each in report.shards)
+        return replace(report, shards=shards, handover_problem=self._coordinator.problem)
+
+    def _extend_shard_report(self, report: ShardReport, migration: Migration) -> ShardReport:
+        handle, status = self._handles[report.shard], self._movers[report.shard].status()
+        report = replace(report, is_busy=handle.leader_role is not None and handle.leader_role.is_delayed)
+        if status is None or status.phase is Phase.DONE:
+            return report
+        if status.phase is Phase.DROPPING:  # a cancellation that is not committed yet may hide no slots
+            return replace(report, hidden_slots=len(migration.slots))
+        assert handle.state.writer is not None
+        if self._keys is None:
+            self._keys = slot_set(frozenset(migration.slots)).estimate_keys(handle.state.writer.engine)
+        keys, is_ready = self._keys, status.phase is Phase.READY
+        return replace(
+            report,
+            migration=migration.id,
+            keys=keys,
+            copied_keys=keys if is_ready else min(keys, status.copied_keys),
+            is_ready=is_ready,
+            blocked_by=status.problem,
+        )
+
+    # -- peers
+
+    def receive(self, peer: str, wire: Any) -> None:
+        """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
+        self._deliver(peer, parse_message(wire, SHAPES))
+        self._wake_loop()
+
+    def link_changed(self, peer: str) -> None:
+        """Handles a link to `peer` that has come up or gone down."""
+        self._coordinator.link_changed(peer)
+        self._wake_if_active()
+
+    def _send(self, node: str, message: Message) -> None:
+        if node == self._node:
+            self._deliver(node, message)
+        else:
+            self._peers.send(node, message.wire())
+
+    def _deliver(self, sender: str, message: Message) -> None:
+        if isinstance(message, GateDrained):
+            self._coordinator.on_drained(sender, message)
+        elif isinstance(message, CloseGate | OpenGate):
+            self._gate.receive(sender, message)

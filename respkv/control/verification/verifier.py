@@ -1,0 +1,199 @@
+"""Checks that the replicas of each shard hold the same data, by comparing their checksums.
+
+Each shard's leader runs the comparisons, and publishes their progress and results as a *report*. This module routes a
+node's messages about comparisons, and keeps the newest report of every shard.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import structlog
+
+from respkv.cluster.comparison import ComparisonReport, ComparisonStatus, Mismatch
+from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv.config.live import Live
+from respkv.control.verification.coordinator import Coordinator, Services
+from respkv.control.verification.messages import RESEND_S, SHAPES, ChecksumRequest, ChecksumResponse, Report, Start
+from respkv.control.verification.responder import Responder
+from respkv.net.schema import Message, decode_field, parse_message
+from respkv.shard.handle import ShardHandle
+from respkv.shard.replica.replica import Replica
+from respkv.system.clock import Clock
+from respkv.system.threads import Worker
+
+if TYPE_CHECKING:
+    from respkv.peers.peers import Peers
+
+log = structlog.get_logger()
+
+STARTUP_DELAY_S: Final = 600  # the uptime before a first background comparison, unless the interval is shorter
+LEADER_TIMEOUT_S: Final = 15.0
+OLD_RELEASE: Final = "runs an older release of respkv"
+
+
+@dataclass
+class _Pending:
+    """A comparison that a client of this node has requested. Each new report of the shard extends the deadline."""
+
+    request: int
+    deadline: float
+    resend_at: float = 0.0
+
+
+class Verifier:
+    """Compares the replicas of the shards that this node leads, and answers the requests of other leaders.
+
+    `replicas` must be updated in place when the node gains or loses one.
+
+    Attributes:
+        reports: the newest known report of each shard, by its number. Other threads may read it.
+    """
+
+    def __init__(
+        self,
+        live: Live,
+        handles: Sequence[ShardHandle],
+        replicas: Mapping[int, Replica],
+        peers: Peers,
+        *,
+        worker: Worker,
+        clock: Clock,
+        unix_ms: Callable[[], int],
+    ) -> None:
+        self.reports = {handle.shard: ComparisonReport() for handle in handles}
+        self._live = live
+        self._node = live.config.node
+        self._handles = handles
+        self._replicas = replicas
+        self._peers = peers
+        self._now = clock.now
+        self._started_at = clock.now()
+        self._services = Services(
+            send=self._send, unreachable=self._unreachable, publish=self._publish, now=clock.now, unix_ms=unix_ms
+        )
+        self._responder = Responder(replicas, worker, self._send, clock.now)
+        self._coordinators: dict[int, Coordinator] = {}
+        self._pending: dict[int, _Pending] = {}
+        self._problems: dict[int, str] = {}
+
+    def follow(self, shards: Iterable[int]) -> None:
+        """Sets the shards that exist, after one was added or removed."""
+        self.reports = {shard: self.reports.get(shard, ComparisonReport()) for shard in shards}
+        self._pending = {shard: pending for shard, pending in self._pending.items() if shard in self.reports}
+
+    def start(self) -> None:
+        """Requests a new comparison of each shard's replicas, begun after this call. `status` shows the outcome."""
+        request, deadline = 1 + secrets.randbits(52), self._now() + LEADER_TIMEOUT_S  # exact in any JSON parser
+        self._pending = {shard: _Pending(request, deadline) for shard in self.reports}
+        self._problems = {}
+
+    def status(self) -> list[ComparisonStatus]:
+        return [
+            ComparisonStatus(shard, shard in self._pending, self._problems.get(shard, ""), report)
+            for shard, report in self.reports.items()
+        ]
+
+    def tick(self) -> None:
+        """Advances all comparisons. Call it every 25 ms; each call does one time slice of checksum work."""
+        interval_s = self._live.config.verify_interval_s
+        may_start = self._now() - self._started_at >= min(interval_s, STARTUP_DELAY_S)
+        self._follow_leadership()
+        for shard, pending in list(self._pending.items()):
+            self._request(shard, pending)
+        self._responder.tick()
+        for coordinator in self._coordinators.values():
+            coordinator.tick(interval_s, may_start=may_start)
+
+    def _follow_leadership(self) -> None:
+        for shard, coordinator in list(self._coordinators.items()):
+            replica = coordinator.replica
+            if self._replicas.get(shard) is not replica or replica.group.term != coordinator.term:
+                del self._coordinators[shard]
+        for shard, replica in self._replicas.items():
+            if not replica.group.leader or shard not in self.reports:
+                self._coordinators.pop(shard, None)
+            elif shard not in self._coordinators and replica.group.term >= self.reports[shard].term:
+                self._coordinators[shard] = Coordinator(replica, self.reports[shard], self._services)
+
+    def _request(self, shard: int, pending: _Pending) -> None:
+        now, handle = self._now(), self._handles[shard]
+        leader = handle.leadership.leader()
+        is_old = leader is not None and 0 < self._peers.version_of(leader[0]) < MEMBERSHIP_VERSION
+        is_certain = shard in self._replicas  # without a replica, the leader is only a guess
+        if now >= pending.deadline or (is_old and is_certain):
+            del self._pending[shard]
+            self._problems[shard] = f"its leader {leader[0]} {OLD_RELEASE}" if leader and is_old else "it has no leader"
+        elif now >= pending.resend_at:
+            pending.resend_at = now + RESEND_S
+            for name in (self._node, *self._peers.links):
+                self._send(name, Start(shard, pending.request))
+
+    # -- messages
+
+    def link_up(self, peer: str) -> None:
+        for shard, report in self.reports.items():
+            if report.sequence:
+                self._send(peer, Report(shard, msgspec.msgpack.encode(report)))
+
+    def receive(self, peer: str, wire: Any) -> None:
+        """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
+        self._handle(peer, parse_message(wire, SHAPES))
+
+    def _handle(self, sender: str, message: Message) -> None:
+        coordinator = self._coordinators.get(message.shard)
+        match message:
+            case ChecksumRequest():
+                self._responder.on_request(sender, message)
+            case ChecksumResponse() if coordinator is not None:
+                coordinator.on_response(sender, message)
+            case Start() if coordinator is not None and coordinator.replica.group.leader:
+                coordinator.on_start(message.request)
+            case Report():
+                if self._adopt(message.shard, decode_field(message.report, ComparisonReport)):
+                    self._coordinators.pop(message.shard, None)  # a leader continues from the newer report
+
+    def _unreachable(self, name: str) -> str:
+        if name == self._node or self._peers.version_of(name) >= MEMBERSHIP_VERSION:
+            return ""
+        return f"it {OLD_RELEASE}" if name in self._peers.links else "it is not connected to the leader"
+
+    def _send(self, name: str, message: Message) -> None:
+        if name == self._node:
+            self._handle(name, message)
+        elif not self._unreachable(name):
+            self._peers.send(name, message.wire())
+
+    # -- reports
+
+    def _publish(self, shard: int, report: ComparisonReport) -> None:
+        self._adopt(shard, report)
+        message = Report(shard, msgspec.msgpack.encode(report))
+        for peer in list(self._peers.links):
+            self._send(peer, message)
+
+    def _adopt(self, shard: int, report: ComparisonReport) -> bool:
+        """Stores `report` if it is newer than the known one, and returns whether it is."""
+        known = self.reports.get(shard)
+        if known is None or (report.term, report.sequence) <= (known.term, known.sequence):
+            return False
+        self.reports[shard] = report
+        _log_change(shard, known.mismatch, report.mismatch)
+        if pending := self._pending.get(shard):
+            pending.deadline = self._now() + LEADER_TIMEOUT_S
+            if report.last is not None and report.last.request == pending.request:
+                del self._pending[shard]
+        return True
+
+
+def _log_change(shard: int, before: Mismatch | None, after: Mismatch | None) -> None:
+    if after is None:
+        if before is not None:
+            log.info("replicas_match_again", shard=shard)
+    elif before is None or before.describe() != after.describe():
+        remedy = "run `respkv verify`, then refill the replica that differs"
+        log.error("replicas_differ", shard=shard, reason=after.describe(), remedy=remedy)

@@ -1,0 +1,252 @@
+"""Opens the connections for peer links: the peer listener, and a dialing task for each other node of the cluster map.
+
+A node dials a peer whenever it has no link to it, alternating between the peer's address in the map and the one in this
+node's configuration. The node with the higher id waits before dialing, so that two nodes rarely dial at once. At
+cluster version 1 (the oldest peer protocol) the wait is long, because a peer of that version cannot choose between two
+links.
+
+After a change of `tls-cluster`, a link that differs from the new value in the use of TLS stays open until a dial with
+the new value succeeds. A peer that is not ready for the change therefore stays connected.
+
+A single node listens too, in case it is a cluster member that has lost its disk: the other members then dial it and
+tell it so (`respkv.node.standalone`). Unless it has had a peer before, it starts even if its peer port is taken.
+
+The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import random
+import socket
+import ssl
+from collections.abc import Callable, Iterable, Sequence
+
+import structlog
+
+from respkv.address import HostPort
+from respkv.cluster.map import FIRST_VERSION, ClusterMap
+from respkv.cluster.topology import Node, precedes
+from respkv.config import ConfigError
+from respkv.net import resolver
+from respkv.net.listener import cannot_listen, connect, listen
+from respkv.net.tls import PeerTls
+from respkv.peers.acceptor import Acceptor
+from respkv.peers.link import Link
+from respkv.peers.link_failures import ALIGN_TLS, Failure, FailureLog, connect_failure, tls_failure
+from respkv.tunables import Tunables
+
+log = structlog.get_logger()
+
+BACKLOG = 512
+REDIAL_MIN_S = 0.05
+REDIAL_MAX_S = 1.0
+REPLACE_RETRY_S = 10.0
+REPLACE_GAP_S = 0.25  # a leader that lost several links at once would lose its majority
+
+
+class Connector:
+    """Listens for peers and dials them.
+
+    Args:
+        configured: the nodes of the configuration, whose addresses are dialed as well as those in the map.
+        make_link: creates a connection's asyncio protocol, given the id of the dialed node or None for an accepted one.
+        link_to: returns the current link to a node, or None.
+    """
+
+    def __init__(
+        self,
+        cluster_map: ClusterMap,
+        node: str,
+        configured: Iterable[Node],
+        tls: PeerTls,
+        failures: FailureLog,
+        tunables: Tunables,
+        *,
+        make_link: Callable[[str | None], Link],
+        link_to: Callable[[str], Link | None],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._map = cluster_map
+        self._node = node
+        self._configured = {each.id: each for each in configured}
+        self._failures = failures
+        self._tunables = tunables
+        self._acceptor = Acceptor(tls, lambda: make_link(None), failures, tunables.link_handshake_s)
+        self._make_link = make_link
+        self._link_to = link_to
+        self._bind: tuple[Sequence[str], int] | None = None  # set while the connector runs
+        self._servers: list[asyncio.Server] = []
+        self._opening: asyncio.Task[None] | None = None
+        self._dialers: dict[str, asyncio.Task[None]] = {}
+        self._replacing: asyncio.Task[None] | None = None
+        self._tls_changed = asyncio.Event()
+
+    @property
+    def tls(self) -> PeerTls:
+        return self._acceptor.tls
+
+    async def start(self, addresses: Sequence[str], port: int) -> None:
+        """Starts to listen and to dial. Raises ConfigError if it cannot listen on the peer port."""
+        if self._needs_listener():
+            await self._listen(addresses, port)
+        self._bind = (addresses, port)
+        self._replacing = self._loop.create_task(self._keep_replacing())
+        self.use(self._map)
+
+    def use(self, cluster_map: ClusterMap) -> None:
+        """Dials the nodes of `cluster_map` from now on, and opens the listener if it is closed."""
+        self._map = cluster_map
+        if self._bind is None:
+            return
+        if not self._servers and self._opening is None:
+            self._opening = self._loop.create_task(self._listen_when_possible(*self._bind))
+        others = {node.id for node in cluster_map.topology.nodes} - {self._node}
+        for name in self._dialers.keys() - others:
+            self._dialers.pop(name).cancel()
+        for name in others - self._dialers.keys():
+            self._dialers[name] = self._loop.create_task(self._keep_dialing(name))
+
+    def use_tls(self, tls: PeerTls) -> None:
+        """Uses these settings for connections that are established from now on."""
+        self._acceptor.tls = tls
+        self._tls_changed.set()
+
+    async def stop(self) -> None:
+        """Closes the listener and stops dialing. Established connections stay open."""
+        self._bind = None
+        tasks = [*self._dialers.values(), *filter(None, [self._opening, self._replacing])]
+        for task in tasks:
+            task.cancel()
+        for server in self._servers:
+            server.close()
+        await asyncio.gather(*tasks, self._acceptor.stop(), return_exceptions=True)
+
+    # -- listening
+
+    def check_listener(self) -> None:
+        """Raises ConfigError if the listener is closed and its port could not be opened now."""
+        if self._servers or self._bind is None:
+            return
+        addresses, port = self._bind
+        for address in addresses:
+            host = address.removeprefix("-")
+            try:
+                for ip in resolver.known(host)[:1]:
+                    socket.create_server((ip, port), family=resolver.family_of(ip)).close()
+            except OSError as error:
+                if host == address or error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
+                    raise cannot_listen("peer-port", f"{port} at {host}", error) from None
+
+    def _needs_listener(self) -> bool:
+        """Whether the node cannot start without its listener: it has, or has had, other members in its cluster.
+
+        Former members may still dial it, and must be told to stop.
+        """
+        return bool(len(self._map.topology.nodes) > 1 or self._map.removed or self._map.former_clusters)
+
+    async def _listen(self, addresses: Sequence[str], port: int) -> None:
+        self._servers = await listen(self._loop, self._acceptor.accept, addresses, port, BACKLOG, option="peer-port")
+
+    async def _listen_when_possible(self, addresses: Sequence[str], port: int) -> None:
+        """Opens the listener of a running node. Until that succeeds, the node has only the links that it dials."""
+        logged = None
+        while not self._servers:
+            try:
+                await self._listen(addresses, port)
+            except ConfigError as error:
+                if self._needs_listener() or error.reason != logged:
+                    log.warning("peer_listener_failed", option=error.option, reason=error.reason)
+                logged = error.reason
+                await asyncio.sleep(self._tunables.peer_port_retry_s)
+
+    # -- dialing
+
+    async def _keep_dialing(self, name: str) -> None:
+        if self._map.version == FIRST_VERSION:
+            await asyncio.sleep(self._head_start_s(name))
+        delay_s = REDIAL_MIN_S
+        while True:
+            await self._dial_each(name, None)
+            if (link := self._link_to(name)) is not None:
+                for address in self._addresses_of(name):  # the peer may have dialed, so that no lookup was needed
+                    resolver.refresh(address.host)
+                await link.closed.wait()
+                delay_s = REDIAL_MIN_S if link.was_unblocked else delay_s
+            await asyncio.sleep(self._head_start_s(name) + delay_s * (0.75 + random.random() / 2))
+            delay_s = min(delay_s * 1.5, REDIAL_MAX_S)
+
+    def _head_start_s(self, name: str) -> float:
+        """Returns how long this node waits for node `name` to dial first."""
+        if precedes(self._node, name):
+            return 0.0
+        if self._map.version == FIRST_VERSION:
+            return self._tunables.dial_first_version_head_start_s
+        return self._tunables.dial_head_start_s
+
+    async def _keep_replacing(self) -> None:
+        """Redials, one at a time, the peers whose links differ from `tls-cluster` in the use of TLS."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REPLACE_RETRY_S):
+                    await self._tls_changed.wait()
+            self._tls_changed.clear()
+            for name in sorted(self._dialers):
+                link = self._link_to(name)
+                if link is not None and link.is_tls != (self.tls.dials is not None):
+                    await self._dial_each(name, link)
+                    await asyncio.sleep(REPLACE_GAP_S)
+
+    def _addresses_of(self, name: str) -> list[HostPort]:
+        in_map = self._map.topology.node(name) if name in self._map.node_ids else None
+        entries = filter(None, (in_map, self._configured.get(name)))
+        return list(dict.fromkeys(HostPort(entry.host, entry.peer_port) for entry in entries))
+
+    async def _dial_each(self, name: str, current: Link | None) -> None:
+        """Dials the addresses of node `name` for as long as its link is `current`, and records why that has failed."""
+        failures = {}
+        for address in self._addresses_of(name):
+            if self._link_to(name) is current and (failure := await self._dial(name, address, current)):
+                failures[address] = failure
+        if failures and self._link_to(name) is current:
+            self._failures.dial_failed(name, failures)
+
+    async def _dial(self, name: str, address: HostPort, current: Link | None) -> Failure | None:
+        """Dials one address, and again without TLS if `tls-cluster` allows that and there is no link to replace."""
+        tls = self.tls
+        failure = await self._connect(name, address, tls.dials, current)
+        if _is_about_tls(failure) and tls.mode == "optional" and current is None:
+            plaintext = await self._connect(name, address, None, current)
+            return failure if _is_about_tls(plaintext) else plaintext
+        return failure
+
+    async def _connect(
+        self, name: str, address: HostPort, context: ssl.SSLContext | None, current: Link | None
+    ) -> Failure | None:
+        """Opens one connection to node `name`, and waits for its handshake. Returns why that failed, if it did."""
+        timeout_s = self._tunables.link_handshake_s
+        try:
+            sock = await connect(self._loop, *address, timeout_s, lookup_s=self._tunables.link_lookup_s)
+        except OSError as error:
+            return connect_failure(error)
+        if self._link_to(name) is not current:  # the peer has dialed in the meantime
+            sock.close()
+            return None
+        try:
+            async with asyncio.timeout(timeout_s):
+                _, link = await self._loop.create_connection(
+                    lambda: self._make_link(name),
+                    sock=sock,
+                    ssl=context,
+                    server_hostname=address.host if context is not None else None,
+                )
+        except OSError as error:
+            return connect_failure(error) if context is None else tls_failure(error)
+        await link.handshake_done.wait()
+        return link.failure
+
+
+def _is_about_tls(failure: Failure | None) -> bool:
+    return failure is not None and failure.remedy == ALIGN_TLS

@@ -1,0 +1,167 @@
+"""The framing of messages between nodes: encoding and incremental decoding, without I/O.
+
+| bytes | content                                                                             |
+| ----- | ----------------------------------------------------------------------------------- |
+| 4     | the payload's length, little endian; the top three bits are FRAGMENT, LAST and RAW  |
+| 4     | CRC-32 of the payload                                                               |
+| ...   | the payload: a MessagePack array of messages (`respkv.peers.codec`)               |
+
+A message of `LARGE_BYTES` or more is sent as fragments of `FRAGMENT_BYTES`. Each is a frame with FRAGMENT set, and the
+last also has LAST. If a message's last field is `Parts`, its other fields are sent first as a MessagePack array, and
+the parts follow unencoded in fragments with RAW set. The parts arrive as a list of smaller byte strings and are copied
+only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from respkv.fileio.checksum import crc32
+from respkv.peers.codec import decode, encode
+
+HEADER_BYTES = 8
+FRAGMENT = 1 << 31
+LAST = 1 << 30
+RAW = 1 << 29
+LENGTH = RAW - 1
+FRAGMENT_BYTES = 256 << 10
+LARGE_BYTES = 8 << 20
+FRAME_BYTES_MAX = 64 << 20
+FIRST_FRAME_BYTES_MAX = 4096
+MESSAGE_BYTES_MAX = 2 << 30
+
+Message = Any
+
+
+class BadFrame(Exception):
+    """The received bytes are not a valid frame. The message gives the reason."""
+
+
+class Parts(list[bytes]):
+    """A message's large last field, as a list of byte strings. The receiver may get them split, but never joined."""
+
+
+def header(payload: bytes | memoryview, flags: int = 0) -> bytes:
+    return (len(payload) | flags).to_bytes(4, "little") + crc32(payload).to_bytes(4, "little")
+
+
+def shard_of(message: Message) -> int | None:
+    return message[1] if len(message) > 1 else None
+
+
+def is_large(message: Message) -> bool:
+    """Returns whether a message is sent in fragments, so that other messages can overtake it.
+
+    Only the size of its last field is considered.
+    """
+    content = message[-1]
+    if type(content) is Parts:
+        return True
+    if type(content) is bytes:
+        return len(content) >= LARGE_BYTES
+    if type(content) is not list:
+        return False
+    size = 0
+    for item in content:
+        part = item[0] if type(item) is tuple else item
+        if type(part) is bytes:
+            size += len(part)
+    return size >= LARGE_BYTES
+
+
+def fragments(message: Message) -> Iterator[tuple[memoryview, int]]:
+    """Yields the fragments of one message with their flags."""
+    raw = message[-1] if isinstance(message[-1], Parts) else []
+    parts: list[tuple[bytes, int]] = [(encode([message[:-1] if raw else message]), FRAGMENT)]
+    parts += [(part, FRAGMENT | RAW) for part in raw if part]
+    for position, (part, flags) in enumerate(parts):
+        view = memoryview(part)
+        for start in range(0, len(view), FRAGMENT_BYTES):
+            last = position == len(parts) - 1 and start + FRAGMENT_BYTES >= len(view)
+            yield view[start : start + FRAGMENT_BYTES], flags | (LAST if last else 0)
+
+
+class FrameReader:
+    """Reassembles messages from a byte stream. Call `feed`, then `next` until it returns None.
+
+    `trusted` is false until the peer has identified itself, which it must do in a small frame.
+    """
+
+    def __init__(self, message_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
+        self.trusted = False
+        self._message_bytes_max = message_bytes_max
+        self.frame_bytes = 0  # the size of the frame or fragmented message that `next` returned last
+        self._parts: list[bytes] = []
+        self._at = 0  # the read offset in the first part
+        self._have = 0
+        self._need = HEADER_BYTES
+        self._fragments: list[bytes] = []
+        self._raw: list[bytes] = []
+        self._fragments_bytes = 0
+
+    def feed(self, data: bytes) -> None:
+        self._parts.append(data)
+        self._have += len(data)
+
+    def next(self) -> list[Message] | None:
+        """Returns the messages of the next frame or fragment sequence, or None if more bytes are needed. Raises
+        BadFrame."""
+        while self._have >= self._need:
+            data, at = self._joined(), self._at
+            flags = int.from_bytes(data[at : at + 4], "little")
+            length = flags & LENGTH
+            self._check(flags, length)
+            end = at + HEADER_BYTES + length
+            if end - at > self._have:
+                self._need = end - at
+                break
+            payload = memoryview(data)[at + HEADER_BYTES : end]
+            if crc32(payload) != int.from_bytes(data[at + 4 : at + 8], "little"):
+                raise BadFrame("a frame has a wrong checksum")
+            self._at, self._have, self._need = end, self._have - (end - at), HEADER_BYTES
+            if not flags & FRAGMENT:
+                self.frame_bytes = length
+                return _messages(payload, [])
+            (self._raw if flags & RAW else self._fragments).append(bytes(payload))
+            self._fragments_bytes += length
+            if flags & LAST:
+                return self._reassemble()
+        if self._at:
+            self._parts, self._at = [self._parts[0][self._at :]] if self._have else [], 0
+        return None
+
+    def _joined(self) -> bytes:
+        if len(self._parts) > 1:
+            self._parts[0] = self._parts[0][self._at :]
+            self._parts, self._at = [b"".join(self._parts)], 0
+        return self._parts[0]
+
+    def _check(self, flags: int, length: int) -> None:
+        fragment = flags & FRAGMENT
+        if not self.trusted and (length > FIRST_FRAME_BYTES_MAX or fragment):
+            raise BadFrame("the first message is too long")
+        if length > FRAME_BYTES_MAX or (fragment and self._fragments_bytes + length > self._message_bytes_max):
+            raise BadFrame("a message is too long")
+        if flags & (LAST | RAW) and not fragment:
+            raise BadFrame("a frame has an invalid combination of flags")
+
+    def _reassemble(self) -> list[Message]:
+        payload = memoryview(b"".join(self._fragments))
+        raw, self.frame_bytes = self._raw, self._fragments_bytes
+        self._fragments, self._raw, self._fragments_bytes = [], [], 0
+        return _messages(payload, raw)
+
+
+def _messages(payload: memoryview, raw: list[bytes]) -> list[Message]:
+    try:
+        messages = decode(payload)
+        if raw:
+            messages[0].append(raw)
+    except (msgspec.DecodeError, ValueError, LookupError, AttributeError, TypeError, RecursionError) as error:
+        raise BadFrame(f"a frame is not valid MessagePack: {error}") from None
+    if type(messages) is not list:
+        raise BadFrame("a frame is not a list of messages")
+    return messages
