@@ -132,7 +132,7 @@ class CollectionOps(WriteTxn):
         if self.observer is not None:
             self.observer.writing(self, key, puts=True)
         changes = self._begin_write(key)
-        changes.batch.changes[key] = Record(root.type, expire_ms, b"")  # `Pages.finish` adds the value
+        changes.batch.changes[key] = Record(root.type, expire_ms, b"")  # `PageCache.finish` adds the value
         if changes.retained:
             changes.retained.pop(key, None)
         self.pages.open(key, root)

@@ -25,7 +25,7 @@ from respkv import errors
 from respkv.keyspace.collection_ops import CollectionOps
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
-from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.values import C, Collection
 from respkv.keyspace.events import Observer
 from respkv.keyspace.keys import Keys
@@ -202,7 +202,7 @@ class Database:
         return self._db.observer
 
     @property
-    def pages(self) -> Pages:
+    def pages(self) -> PageCache:
         return self._db.pages
 
     @property

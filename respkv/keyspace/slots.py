@@ -33,7 +33,7 @@ from respkv.storage.errors import Damaged
 _DUE_KEYS_EXAMINED_MAX: Final = 20_000
 
 
-class Attempt(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
+class CopyAttempt(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
     """Identifies one copy of a migration's slots, by the source's leader in `term`. Later attempts compare greater."""
 
     migration: int = 0
@@ -60,7 +60,7 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
     epoch: int = 0
     handed_over: int = 0
     clock_ms: int = 0
-    attempt: Attempt = Attempt()
+    attempt: CopyAttempt = CopyAttempt()
     importing: frozenset[int] = frozenset()
     parts: int = 0
     dropping: frozenset[int] = frozenset()
@@ -83,7 +83,7 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
         """Returns the record in which the keys of `slots` must be deleted too."""
         return replace(self, dropping=self.dropping | slots, drop_id=self.drop_id + 1) if slots else self
 
-    def with_import_aborted(self, lowest: Attempt) -> SlotRecord:
+    def with_import_aborted(self, lowest: CopyAttempt) -> SlotRecord:
         """Returns the record that drops the staged keys, if any, and refuses the attempts below `lowest`."""
         record = replace(self.with_dropping(self.importing), attempt=lowest, importing=frozenset())
         return record.with_progress(0, frozenset())

@@ -13,7 +13,7 @@ from functools import partial
 
 from respkv.keyspace.chains import ChainBatch
 from respkv.keyspace.changes import Changes
-from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.events import Observer
 from respkv.keyspace.slots import SlotRecord, encode_slot_record
 from respkv.keyspace.strings import RawStrings
@@ -45,7 +45,7 @@ class WriteTxn(ReadView):
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
         self.observer: Observer | None = None
-        self.pages = Pages(engine, check=self.suspender.check)
+        self.pages = PageCache(engine, check=self.suspender.check)
         self.awaited: Mapping[bytes, object] = {}
         """The keys on which clients are blocked. When one of them is written, it is added to `ready`."""
         self.ready: dict[bytes, None] = {}

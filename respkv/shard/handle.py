@@ -36,8 +36,9 @@ from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
-from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch
+from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.forward_server import ForwardServer, Responder

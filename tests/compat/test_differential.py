@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 
 from respkv.commands.core.describe import info
 from respkv.commands.core.table import COMMANDS
-from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.collections.page_cache import PageCache
 from tests.compat.histories import History, ReplicasTarget, small_pages
 from tests.compat.strategies import (
     call,
@@ -110,15 +110,15 @@ def test_replicas_end_in_the_same_state_as_redis(redis: Target, tmp_path: Path, 
             break
 
 
-def _keep_pages(self: Pages) -> None:
+def _keep_pages(self: PageCache) -> None:
     self._open, self.changed, self._expiry_changed = {}, {}, {}
 
 
-def _show_open_pages(self: Pages, key: bytes) -> Any:
+def _show_open_pages(self: PageCache, key: bytes) -> Any:
     return self._open[key] if key in self._open else _applied(self, key)
 
 
-_applied = Pages.applied
+_applied = PageCache.applied
 
 
 @pytest.mark.parametrize(("name", "mistake"), [("forget", _keep_pages), ("applied", _show_open_pages)])
@@ -126,7 +126,7 @@ def test_histories_detect_pages_that_are_ahead_of_the_applied_state(
     redis: Target, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, mistake: Any
 ) -> None:
     """Covers pages changed by a discarded execution, and pages whose entry is not applied yet."""
-    monkeypatch.setattr(Pages, name, mistake)
+    monkeypatch.setattr(PageCache, name, mistake)
     with pytest.raises(AssertionError):
         deque((compare(redis, tmp_path / str(seed), seed, 60) for seed in range(20)), maxlen=0)
 

@@ -34,7 +34,7 @@ from respkv.cluster.map import ClusterMap, Migration
 from respkv.control.migration.coordinator import HandoverCoordinator
 from respkv.keyspace.slots import SlotRecord
 from respkv.server.server import Server
-from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.migration import copy, dropper, handover, mover
 from respkv.storage.engine import Engine
 
@@ -116,7 +116,7 @@ class _Hooks:
         self._is_handing_over = False
 
     def install(self) -> None:
-        follow, acknowledge, decide = Server.follow, copy.SlotCopy.acknowledge, Coordinator.decide
+        follow, acknowledge, decide = Server.follow, copy.SlotCopy.acknowledge, TransactionCoordinator.decide
         execute, requests, send = handover._execute, dropper._requests, mover.Mover._send
         plan, tick = HandoverCoordinator._plan, dropper.Dropper.tick
 
@@ -162,7 +162,7 @@ class _Hooks:
                 tick(shard)
 
         HandoverCoordinator._plan, dropper.Dropper.tick = on_plan, on_tick
-        Server.follow, copy.SlotCopy.acknowledge, Coordinator.decide = on_follow, on_acknowledge, on_decide
+        Server.follow, copy.SlotCopy.acknowledge, TransactionCoordinator.decide = on_follow, on_acknowledge, on_decide
         handover._execute, dropper._requests, mover.Mover._send = on_execute, on_requests, on_send
 
     def _on_map(self, cluster_map: ClusterMap) -> None:

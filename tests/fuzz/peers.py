@@ -44,7 +44,7 @@ from respkv.server.limits.eviction import SHARD_FULL, Evictor
 from respkv.server.limits.pause import Pause
 from respkv.server.session.session import Session
 from respkv.server.session.subscriptions import CHANNEL, PATTERN
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol import messages
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
 from respkv.shard.protocol.legacy import Guarded

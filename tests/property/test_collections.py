@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from respkv.fileio.checksum import crc32
-from respkv.keyspace.collections import memory
+from respkv.keyspace.collections import page_cache as memory
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
@@ -217,7 +217,7 @@ def test_part_numbers_are_never_reused(tmp_path: Path) -> None:
                 assert value.pop(gone) == fields.pop(gone)
                 fields[new] = b"v"
                 assert value.put(new, b"v")
-        world.db.pages = memory.Pages(world.engine)
+        world.db.pages = memory.PageCache(world.engine)
         root = world.db.changing(HashValue, b"h").root
         assert isinstance(root, Root)
         last = max(last, *(part_of(key)[1] for key in world.engine.buckets[PARTS_BUCKET]))

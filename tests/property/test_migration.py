@@ -14,8 +14,8 @@ from typing import Any
 import hiredis
 import pytest
 
-from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.orphans import Orphans
+from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.digest import digest
 from respkv.keyspace.hash_slot import slot_of
@@ -236,7 +236,7 @@ def _reachable_pages(machine: Machine) -> Iterator[bytes]:
             if node.height:
                 yield from below(root, order, cache.child(root, order, node, at))
 
-    cache = Pages(machine.engine)
+    cache = PageCache(machine.engine)
     for root in map(cache.applied, machine.engine):
         if isinstance(root, Root):
             yield part_key(root.family, 0)

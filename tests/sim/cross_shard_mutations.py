@@ -13,13 +13,13 @@ from respkv.reply import NULL_ARRAY
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.execution import Execution
 from respkv.server.dispatch.general import GeneralRoute
-from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.messages import Executed, Outcome
 from respkv.shard.cross_shard.pacer import RoundPacer
 from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
-from respkv.shard.pipeline.batcher import finish
+from respkv.shard.pipeline.callers import finish
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.protocol import operations
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
@@ -202,22 +202,22 @@ def read_only_not_prepared(replace: Replace) -> None:
 
 @found_in(scripts.slow_decision, "a commit is announced when the decision is proposed")
 def commit_announced_early(replace: Replace) -> None:
-    def decide(original: Any, self: Coordinator, db: Any) -> None:
+    def decide(original: Any, self: TransactionCoordinator, db: Any) -> None:
         if self._round is not None:
             self._round.announce(is_committed=True)
         original(self, db)
 
-    _wrap(replace, Coordinator, "decide", decide)
+    _wrap(replace, TransactionCoordinator, "decide", decide)
 
 
 @found_in(scripts.slow_decision, "a broken link aborts a round whose decision has been proposed")
 def abort_after_decision(replace: Replace) -> None:
-    def link_down(original: Any, self: Coordinator, peer: str) -> None:
+    def link_down(original: Any, self: TransactionCoordinator, peer: str) -> None:
         if self._decided is not None:
             self._decided.abort()
         original(self, peer)
 
-    _wrap(replace, Coordinator, "link_down", link_down)
+    _wrap(replace, TransactionCoordinator, "link_down", link_down)
 
 
 # --- outcomes ---
@@ -259,7 +259,7 @@ def any_decision_commits(replace: Replace) -> None:
 
 @found_in(scripts.response_to_an_aborted_round, "the coordinator accepts a response to an earlier round")
 def responses_of_any_round(replace: Replace) -> None:
-    def receive(original: Any, self: Coordinator, peer: str, message: Any) -> None:
+    def receive(original: Any, self: TransactionCoordinator, peer: str, message: Any) -> None:
         if isinstance(message, Executed) and self._round is not None:
             branch = self._round.branches.get(message.shard)
             if branch is None or branch.awaited is None:
@@ -267,7 +267,7 @@ def responses_of_any_round(replace: Replace) -> None:
             message = changed(message, round=self._round.id)
         original(self, peer, message)
 
-    _wrap(replace, Coordinator, "receive", receive)
+    _wrap(replace, TransactionCoordinator, "receive", receive)
 
 
 @found_in(scripts.two_outcomes_at_once, "a participant accepts the outcome of another round")

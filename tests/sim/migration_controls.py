@@ -20,7 +20,7 @@ from respkv.control.planning import planner
 from respkv.control.planning.planner import Decision, Plan, Request
 from respkv.keyspace import hash_slot as slots
 from respkv.peers.messages import MAP
-from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.operations import SWEEP_OP
 from tests.sim import directed, directed_cross_shard

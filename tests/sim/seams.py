@@ -24,7 +24,7 @@ from respkv.cluster import ring as ring_module
 from respkv.cluster import topology as topology_module
 from respkv.cluster.topology import Topology
 from respkv.control.planning import slot_plans
-from respkv.keyspace.collections import memory as memory_module
+from respkv.keyspace.collections import page_cache as memory_module
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
 from respkv.keyspace.write_txn import WriteTxn
@@ -37,7 +37,7 @@ from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.inflight import InFlightBatches
-from respkv.shard.pipeline.reads import Attempt, Read, Reads
+from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
 from respkv.shard.replica import store as store_module
 from respkv.shard.state import machine as machine_module
@@ -179,7 +179,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             super().__init__(*args)
             self.seen = dict(world.invariants.applied_max)
 
-    def answer(self: Reads, read: SimRead, machine: Any) -> Attempt:
+    def answer(self: Reads, read: SimRead, machine: Any) -> ReadResult:
         applied = max(self._leadership._group.applied, machine.applied)  # an entry's reply may trigger another read
         world.invariants.read_served(self._leadership.shard, applied, read.seen)
         return answer_read(self, read, machine)

@@ -7,7 +7,7 @@ from typing import Any
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
 

@@ -30,7 +30,7 @@ from respkv.keyspace.system import CLUSTER_MAP, NONE, SystemRecord
 from respkv.raft.journal import Journal
 from respkv.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.operations import system_op
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from respkv.control.planning import steps
 from respkv.control.planning.migration import after_handover, source_report
 from respkv.keyspace.system import SystemRecord
 from respkv.reply import RespError
-from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.handover import Handover, hand_over
 from respkv.shard.migration.mover import Move
@@ -50,7 +50,7 @@ def move_of(migration: Migration) -> Move:
 
 
 @dataclass(slots=True, eq=False)
-class _Attempt:
+class _GateClosure:
     """One closure of the gates for `handover`, which writes the map `successor` and moves about `keys` keys.
 
     Attributes:
@@ -86,7 +86,7 @@ class HandoverCoordinator:
         maps: MapStore,
         handles: Sequence[ShardHandle],
         changes: Changes,
-        transactions: Coordinator,
+        transactions: TransactionCoordinator,
         stats: MigrationStats,
         *,
         nodes: Callable[[], Collection[str]],
@@ -105,7 +105,7 @@ class HandoverCoordinator:
         self._send = send
         self._wake = wake
         self._now = clock.now
-        self._attempt: _Attempt | None = None
+        self._attempt: _GateClosure | None = None
         self._attempts = 0
         self._limit_s = self._first_limit_s = tunables.handover_first_limit_s
         self._retry_at = float("-inf")
@@ -143,10 +143,10 @@ class HandoverCoordinator:
                 self._sent[node] = message
                 self._send(node, message)
 
-    def _is_current(self, attempt: _Attempt, term: int) -> bool:
+    def _is_current(self, attempt: _GateClosure, term: int) -> bool:
         return attempt.request.term == term and attempt.handover.known_revision == self._maps.current.revision
 
-    def _plan(self, migration: Migration, term: int) -> _Attempt | None:
+    def _plan(self, migration: Migration, term: int) -> _GateClosure | None:
         """Returns a new attempt if the handover is likely to succeed at once. The gates are still open meanwhile."""
         current, view = self._maps.current, self._changes.view()
         report = source_report(migration, view)
@@ -161,9 +161,9 @@ class HandoverCoordinator:
         self._attempts += 1
         request = CloseGate(0, term, self._attempts, migration.id, self._limit_s + self._home.timeout_s)
         log.info("gates_closing", migration=migration.id, limit_ms=round(self._limit_s * 1000))
-        return _Attempt(request, handover, successor, report.keys, self._now() + self._limit_s)
+        return _GateClosure(request, handover, successor, report.keys, self._now() + self._limit_s)
 
-    def _continue(self, attempt: _Attempt) -> None:
+    def _continue(self, attempt: _GateClosure) -> None:
         """Executes the handover if all gates are drained, or gives up at the deadline.
 
         A confirmation also shows that the node has the migration in its map, and so syncs every write to disk.
@@ -176,7 +176,7 @@ class HandoverCoordinator:
         elif missing and now >= attempt.deadline:
             self._postpone(attempt, f"commands are still in flight on {', '.join(missing)}")
 
-    def _on_outcome(self, attempt: _Attempt, error: RespError | None) -> None:
+    def _on_outcome(self, attempt: _GateClosure, error: RespError | None) -> None:
         """Handles the handover's outcome. It is unknown only if this node has lost the leadership of shard 0."""
         attempt.is_in_flight = False
         if error is None:
@@ -187,7 +187,7 @@ class HandoverCoordinator:
             self._postpone(attempt, error.text.partition(" ")[2])
         self._wake()
 
-    def _publish(self, attempt: _Attempt) -> None:
+    def _publish(self, attempt: _GateClosure) -> None:
         self._attempt, stats = None, self._stats
         stats.handovers += 1
         stats.slots_moved += len(attempt.handover.move.slots)
@@ -195,7 +195,7 @@ class HandoverCoordinator:
         log.info("handover_committed", migration=attempt.request.migration, keys=attempt.keys)
         self._changes.publish(attempt.successor)
 
-    def _postpone(self, attempt: _Attempt, reason: str) -> None:
+    def _postpone(self, attempt: _GateClosure, reason: str) -> None:
         self._attempt, self.problem = None, reason
         self._stats.handover_retries += 1
         self._retry_at = self._now() + BACKOFF_FACTOR * self._limit_s

@@ -22,7 +22,7 @@ from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning import steps
 from respkv.keyspace.slots import slot_set
 from respkv.net.schema import Message, parse_message
-from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.mover import Mover, Phase
 from respkv.system.clock import Clock
@@ -78,7 +78,7 @@ class Migrations:
         *,
         changes: Changes,
         gate: LocalGate,
-        transactions: Coordinator,
+        transactions: TransactionCoordinator,
         stats: MigrationStats,
         wake: Callable[[], None],
         clock: Clock,

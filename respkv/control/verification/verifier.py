@@ -17,7 +17,7 @@ import structlog
 from respkv.cluster.comparison import ComparisonReport, ComparisonStatus, Mismatch
 from respkv.cluster.map import MEMBERSHIP_VERSION
 from respkv.config.live import Live
-from respkv.control.verification.coordinator import Coordinator, Services
+from respkv.control.verification.leader import ComparisonLeader, Services
 from respkv.control.verification.messages import RESEND_S, SHAPES, ChecksumRequest, ChecksumResponse, Report, Start
 from respkv.control.verification.responder import Responder
 from respkv.net.schema import Message, decode_field, parse_message
@@ -77,7 +77,7 @@ class Verifier:
             send=self._send, unreachable=self._unreachable, publish=self._publish, now=clock.now, unix_ms=unix_ms
         )
         self._responder = Responder(replicas, worker, self._send, clock.now)
-        self._coordinators: dict[int, Coordinator] = {}
+        self._coordinators: dict[int, ComparisonLeader] = {}
         self._pending: dict[int, _Pending] = {}
         self._problems: dict[int, str] = {}
 
@@ -118,7 +118,7 @@ class Verifier:
             if not replica.group.leader or shard not in self.reports:
                 self._coordinators.pop(shard, None)
             elif shard not in self._coordinators and replica.group.term >= self.reports[shard].term:
-                self._coordinators[shard] = Coordinator(replica, self.reports[shard], self._services)
+                self._coordinators[shard] = ComparisonLeader(replica, self.reports[shard], self._services)
 
     def _request(self, shard: int, pending: _Pending) -> None:
         now, handle = self._now(), self._handles[shard]

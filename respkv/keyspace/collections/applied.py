@@ -12,7 +12,7 @@ from typing import Any, Final
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.lists import ListValue
-from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.values import TREE_FLAG
@@ -25,7 +25,7 @@ class Applied:
     """A reader of the collections in one storage engine, including expired ones."""
 
     def __init__(self, engine: Engine) -> None:
-        self.pages = Pages(engine, MEMORY_BYTES)
+        self.pages = PageCache(engine, MEMORY_BYTES)
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 
     def find(self, key: bytes) -> Collection | None:

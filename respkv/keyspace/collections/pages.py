@@ -9,7 +9,7 @@ in the parent node. The *page cache* is respkv's own cache of these objects, not
 | page     | contents                                       | image                      | operation              |
 | -------- | ---------------------------------------------- | -------------------------- | ---------------------- |
 | `Fields` | a hash, a set, or the scores of a sorted set   | map, or array of members   | field, value or nil    |
-| `Items`  | a list, or (`Part`) one page of a large list   | array                      | start, removed, items  |
+| `Items`  | a list, or (`ListPage`) one page of a large list   | array                      | start, removed, items  |
 | `Ranks`  | sorted set members, ordered by score and name  | scores (f64 each), members | score, member, present |
 
 If a hash has field expiries, its image is an array of two maps: values and expiries. In an operation, an integer in
@@ -446,12 +446,12 @@ class Items(Page):
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Any]]:
         found: list[tuple[Bound, Any]] = []
         for start, end in cuts(len(self.data), count):
-            found.append((0, Part(self.type, b"", self.data[start:end])))
+            found.append((0, ListPage(self.type, b"", self.data[start:end])))
             check()
         return found
 
 
-class Part(Items):
+class ListPage(Items):
     """One page of a large list. Most such pages are idle and packed, which needs a third of the memory.
 
     Attributes:
@@ -472,7 +472,7 @@ class Part(Items):
         return self.packed_image or encode(self.data)
 
     def absorb(self, other: Page) -> None:
-        assert isinstance(other, Part)
+        assert isinstance(other, ListPage)
         self.unpack()
         other.unpack()
         super().absorb(other)

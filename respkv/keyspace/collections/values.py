@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.encodings import Encodings
-from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.pages import Bound, Fields, Page
 from respkv.keyspace.collections.tree import Node, Path, Root, count_items
 from respkv.keyspace.suspension import in_chunks
@@ -39,7 +39,7 @@ class CollectionOwner(Protocol):
     """The part of `Db`, a shard's keyspace, that collections and hash field expiry use."""
 
     now_ms: int
-    pages: Pages
+    pages: PageCache
     tunables: Tunables
     encodings: Encodings
 

@@ -17,7 +17,7 @@ from operator import itemgetter
 import msgspec
 
 from respkv.fileio.checksum import crc32
-from respkv.node.identity.manifest import Run
+from respkv.node.identity.manifest import NodeStart
 from respkv.raft.log import ShardLog
 
 
@@ -92,14 +92,14 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     last_indexes: dict[int, int] = {}
     is_empty: bool
     is_replacement: bool
-    your_run: Run | None
+    your_run: NodeStart | None
     your_incarnation: str | None
 
     @property
     def participates(self) -> bool:
         return self.state in {State.MEMBER, State.JOINING}
 
-    def includes(self, run: Run) -> bool:
+    def includes(self, run: NodeStart) -> bool:
         """Whether `run` (one start of a node) is among the runs of the directory that this claim describes.
 
         A run is discarded once every peer has recorded a later one, so a run that is older than all of `runs` counts

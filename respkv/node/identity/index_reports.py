@@ -11,7 +11,7 @@ from collections.abc import Container, Mapping
 
 from msgspec.structs import replace
 
-from respkv.node.identity.manifest import Run
+from respkv.node.identity.manifest import NodeStart
 from respkv.node.identity.manifest_store import ManifestStore
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
@@ -49,7 +49,7 @@ class PeerIndexes:
 
     def __init__(self, store: ManifestStore) -> None:
         self._store = store
-        self._unstored: dict[str, Run] = {}  # by peer: its manifest record, with the latest indexes
+        self._unstored: dict[str, NodeStart] = {}  # by peer: its manifest record, with the latest indexes
 
     def remember(self, name: str, directory: str, indexes: dict[int, int]) -> None:
         """Keeps the log indexes of node `name` in memory, if the manifest records `directory` as its directory id."""

@@ -53,7 +53,7 @@ class WrongDirectory(StartError):
     """The data directory does not belong to this node or cluster. The text gives the cause and the remedy."""
 
 
-class Run(msgspec.Struct, frozen=True):
+class NodeStart(msgspec.Struct, frozen=True):
     """One start of a node: the id of its directory, the number of the start, and the random token drawn for it.
 
     A graceful stop counts as a run too. A directory is a stale copy if its manifest lacks a run that a peer has
@@ -69,7 +69,7 @@ class Run(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of the manifest file. A *run* is one start of a node (`Run`).
+    """The content of the manifest file. A *run* is one start of a node (`NodeStart`).
 
     Attributes:
         cluster, directory: the random ids of the cluster (empty until the nodes agree on one) and of this directory.
@@ -94,7 +94,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     directory: str
     location: str = ""
     runs: dict[int, str] = {}
-    seen: dict[str, Run] = {}
+    seen: dict[str, NodeStart] = {}
     confirmed: dict[str, int] = {}
     replaces: bool = False
     joined: bool = True

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.node.identity import manifest, stamps
 from respkv.node.identity.claims import Claim
-from respkv.node.identity.manifest import Manifest, Run
+from respkv.node.identity.manifest import Manifest, NodeStart
 from respkv.raft.identity import Identity
 
 log = structlog.get_logger()
@@ -96,7 +96,7 @@ class ManifestStore:
             known = stored.seen.get(name)
             if theirs.runs and not (theirs.is_empty and known and known.directory != theirs.directory):
                 indexes = known.acknowledged if known and known.directory == theirs.directory else {}
-                run = Run(theirs.directory, *max(theirs.runs.items()), indexes)
+                run = NodeStart(theirs.directory, *max(theirs.runs.items()), indexes)
                 stored = replace(stored, seen=stored.seen | {name: run})
             if theirs.your_run is not None and theirs.your_run.directory == stored.directory:
                 stored = replace(stored, confirmed=stored.confirmed | {name: theirs.your_run.number})

@@ -19,7 +19,7 @@ from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.session.session import REPLY_ON
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 
 
 class PipelineBatch(QueuedReplies):

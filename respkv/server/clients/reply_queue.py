@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 
 ENTRIES_MAX: Final = 64
 COMMAND_BYTES_MAX: Final = 1 << 20

@@ -14,7 +14,7 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session, command_name
-from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.pipeline.callers import Caller, finish
 
 log = structlog.get_logger()
 

@@ -20,7 +20,7 @@ from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import SingleCaller, finish
+from respkv.shard.pipeline.callers import SingleCaller, finish
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
 from respkv.shard.protocol.runs import TENTATIVE
 from respkv.shard.state.scripts import runs_scripts

@@ -37,7 +37,7 @@ from respkv.shard.cross_shard.messages import BYTES_PER_TICK, TICK_S
 from respkv.shard.cross_shard.ownership import changes_data
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import SingleCaller, TrackedCaller, finish
+from respkv.shard.pipeline.callers import SingleCaller, TrackedCaller, finish
 from respkv.shard.protocol.cross_shard import (
     COORDINATOR_SHARD,
     CROSS_OP,

@@ -24,7 +24,7 @@ from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.commands import join_stream_reads, split_stream_read
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.cross_shard import (
     STAMPED_OP,
     STEP_OP,

@@ -25,7 +25,7 @@ from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.transaction import exec_args
 

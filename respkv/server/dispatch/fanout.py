@@ -10,7 +10,7 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import Call
 from respkv.server.events.flushes import FLUSHES, flush_logger
-from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.pipeline.callers import Caller, finish
 from respkv.tunables import Tunables
 
 

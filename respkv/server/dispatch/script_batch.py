@@ -12,7 +12,7 @@ from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.cross_shard import CrossShardRoute
-from respkv.shard.pipeline.batcher import finish
+from respkv.shard.pipeline.callers import finish
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
 from respkv.shard.protocol.runs import BY_OP, TENTATIVE
 

@@ -24,7 +24,7 @@ from respkv.server.events.pubsub import Messaging
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
-from respkv.shard.pipeline.batcher import DiscardingCaller
+from respkv.shard.pipeline.callers import DiscardingCaller
 
 _INFORMATIONAL: Final = frozenset((
     "info", "lastsave", "lolwut", "memory|doctor", "memory|malloc-stats", "memory|stats",

@@ -17,7 +17,7 @@ from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 from respkv.storage.engine import LargeValueReader
 from respkv.storage.errors import Damaged
 

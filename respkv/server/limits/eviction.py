@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config
-from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.usage import NEVER, Frequency, Recency
 from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, enough, keys_bytes, victims
 from respkv.net.schema import Message, parse_message
@@ -60,7 +60,7 @@ class ShardFull(Message, tag=SHARD_FULL):
 SHAPES: Final[dict[int, type[ShardFull]]] = {SHARD_FULL: ShardFull}
 
 
-def divide_memory(available_bytes: int, shards: Sequence[Pages]) -> None:
+def divide_memory(available_bytes: int, shards: Sequence[PageCache]) -> None:
     """Divides a memory budget of `available_bytes` between the shards' caches of in-memory collections, `shards`."""
     used = [pages.used_bytes for pages in shards]
     total, available_bytes = sum(used), max(0, available_bytes)

@@ -35,7 +35,7 @@ from respkv.raft.timing import NEVER
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import DiscardingCaller
+from respkv.shard.pipeline.callers import DiscardingCaller
 from respkv.system.clock import Clock
 
 GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout

@@ -60,7 +60,7 @@ _DECLINED: Final = (
 )
 
 
-class Coordinator:
+class TransactionCoordinator:
     """The coordinator's state on one node, which is idle unless that node leads shard 0.
 
     `handles` has this node's interface to each shard, by shard number. `send` sends a message to a node. `is_reachable`

@@ -53,7 +53,7 @@ from respkv.shard.cross_shard.messages import (
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.cross_shard.steps import metered, names_many_keys, note_use
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.pipeline.leader import LeaderRole, served_origins
 from respkv.shard.protocol.cross_shard import OUTCOME_OP, PARTICIPATE_OP, Intent, encode_intent, shard_unavailable
 from respkv.shard.protocol.entry import Written, columns_of, written

@@ -17,7 +17,7 @@ from respkv.keyspace.db import Db
 from respkv.net.schema import BadMessage, Message, parse_message
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
-from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.messages import SHAPES, SLOW_BYTES, ToCoordinator, ToParticipant
 from respkv.shard.cross_shard.ownership import Ownership
@@ -53,7 +53,7 @@ class CrossShard:
     ) -> None:
         self.stats = CrossShardStats()
         self.cuts = Cuts(node)
-        self.coordinator = Coordinator(handles, self._send, is_reachable, self.stats)
+        self.coordinator = TransactionCoordinator(handles, self._send, is_reachable, self.stats)
         self.participants: dict[int, Participant] = {}
         self._node = node
         self._handles = handles

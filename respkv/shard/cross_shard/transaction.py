@@ -21,7 +21,7 @@ from respkv.keyspace.system import client_key
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.shard.cross_shard import commands
-from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.cross_shard.ownership import Ownership, changes_data
 from respkv.shard.cross_shard.round import Deferred, TransactionState
@@ -45,7 +45,9 @@ class CrossShardTransaction:
         used: the shards that have been given a command. A script counts only through the commands that it calls.
     """
 
-    def __init__(self, local: LocalShard, ownership: Ownership, coordinator: Coordinator, position: int) -> None:
+    def __init__(
+        self, local: LocalShard, ownership: Ownership, coordinator: TransactionCoordinator, position: int
+    ) -> None:
         self.ownership = ownership
         self.suspender = local.db.suspender
         self.tunables = local.db.tunables

@@ -14,7 +14,7 @@ from copy import copy
 from itertools import compress
 from typing import Final
 
-from respkv.keyspace.slots import Attempt, slot_set
+from respkv.keyspace.slots import CopyAttempt, slot_set
 from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, client_key, is_name, part_key, part_of
 from respkv.shard.migration.rows import RowReader, StringStream
 from respkv.shard.protocol.migration import PURGED, Purge, Row, Stage
@@ -42,7 +42,7 @@ class SlotCopy:
     """
 
     def __init__(
-        self, engine: Engine, attempt: Attempt, slots: frozenset[int], announce_stall: Callable[[], None]
+        self, engine: Engine, attempt: CopyAttempt, slots: frozenset[int], announce_stall: Callable[[], None]
     ) -> None:
         self.attempt = attempt
         self.slots = slots

@@ -16,7 +16,7 @@ from respkv.keyspace.slots import SlotRecord, slot_set
 from respkv.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.throttle import Throttle
-from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args
 from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.storage.engine import Engine

@@ -13,7 +13,7 @@ import structlog
 from respkv import errors
 from respkv.keyspace.system import CLUSTER_MAP, SystemRecord
 from respkv.scripting import Ended
-from respkv.shard.cross_shard.coordinator import Coordinator
+from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.exclusive import Done
 from respkv.shard.cross_shard.round import Deferred
 from respkv.shard.migration.mover import Move
@@ -37,7 +37,7 @@ class Handover(NamedTuple):
     cluster_map: SystemRecord
 
 
-def hand_over(coordinator: Coordinator, handover: Handover, done: Done) -> None:
+def hand_over(coordinator: TransactionCoordinator, handover: Handover, done: Done) -> None:
     """Executes `handover` on shard 0's leader, and calls `done` with None or an error, possibly before it returns.
 
     A handover may be repeated after any error: the compare-and-set of the map lets at most one of them commit.
@@ -45,7 +45,7 @@ def hand_over(coordinator: Coordinator, handover: Handover, done: Done) -> None:
     coordinator.exclusive.start(partial(_execute, coordinator, handover), done)
 
 
-def _execute(coordinator: Coordinator, handover: Handover, local: LocalShard) -> None:
+def _execute(coordinator: TransactionCoordinator, handover: Handover, local: LocalShard) -> None:
     """Executes the transaction. A failed check on any shard raises `Ended`."""
     move, submit = handover.move, partial(_submit, coordinator, local)
     _update_map(local, handover)
@@ -65,7 +65,7 @@ def _update_map(local: LocalShard, handover: Handover) -> None:
         raise Ended(errors.generic("the cluster map has changed since the handover was planned"))
 
 
-def _submit(coordinator: Coordinator, local: LocalShard, shard: int, args: list[bytes]) -> Deferred:
+def _submit(coordinator: TransactionCoordinator, local: LocalShard, shard: int, args: list[bytes]) -> Deferred:
     if shard != COORDINATOR_SHARD:
         return coordinator.submit(local.db, shard, args, 0)
     reply = local.run(args)

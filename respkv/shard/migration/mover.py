@@ -7,13 +7,13 @@ from enum import Enum
 from functools import partial
 from typing import NamedTuple
 
-from respkv.keyspace.slots import Attempt
+from respkv.keyspace.slots import CopyAttempt
 from respkv.reply import Reply
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.dropper import Dropper
 from respkv.shard.migration.sender import Sender
 from respkv.shard.migration.throttle import Throttle
-from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import AdoptEpoch, Cancel, request_args
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.migration import is_recreated
@@ -143,9 +143,9 @@ class Mover:
             self._sender_for = move, machine
         self._sender.tick()
 
-    def _new_attempt(self, migration: int) -> Attempt:
+    def _new_attempt(self, migration: int) -> CopyAttempt:
         self._attempts += 1
-        return Attempt(migration, self._handle.leadership.term, self._attempts)
+        return CopyAttempt(migration, self._handle.leadership.term, self._attempts)
 
     def _cancel_ended(self) -> None:
         """Cancels the attempts of ended migrations, including those whose `Import` may still arrive."""

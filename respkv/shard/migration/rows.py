@@ -10,7 +10,7 @@ from copy import copy
 from hashlib import blake2b
 
 from respkv.keyspace.collections.tree import family_and_last, with_family
-from respkv.keyspace.slots import Attempt
+from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import FAMILY_BYTES, PARTS_BUCKET, TYPE, client_key, part_key, part_of
 from respkv.keyspace.values import STRING, TREE_FLAG
 from respkv.shard.protocol.migration import Chunk, Row
@@ -48,7 +48,7 @@ class RowReader:
         new_families: the id and highest page number of those whose pages the caller has yet to look up.
     """
 
-    def __init__(self, engine: Engine, attempt: Attempt) -> None:
+    def __init__(self, engine: Engine, attempt: CopyAttempt) -> None:
         self.families: dict[bytes, bytes] = {}
         self.new_families: list[tuple[bytes, int]] = []
         self._engine = engine

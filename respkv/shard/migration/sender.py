@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any, Final
 
 from respkv import errors
-from respkv.keyspace.slots import Attempt
+from respkv.keyspace.slots import CopyAttempt
 from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.copy import SlotCopy
 from respkv.shard.migration.throttle import Throttle
-from respkv.shard.pipeline.batcher import SingleCaller
+from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import ACCEPTED, NOT_YET, STAGE_OP, Import, request_args
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
@@ -47,7 +47,7 @@ class Sender:
         machine: Machine,
         slots: frozenset[int],
         target: Callable[[], ShardHandle | None],
-        new_attempt: Callable[[], Attempt],
+        new_attempt: Callable[[], CopyAttempt],
         announce_stall: Callable[[], None],
         throttle: Throttle,
     ) -> None:

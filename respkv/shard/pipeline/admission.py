@@ -15,7 +15,8 @@ from typing import Literal, get_args
 
 from respkv.commands.core.table import Growth
 from respkv.reply import RespError
-from respkv.shard.pipeline.batcher import ClientBatch, Sink
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.callers import Sink
 from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import Ops, Run
 from respkv.shard.state.restriction import Restriction

@@ -33,7 +33,8 @@ from typing import Any, Final
 from respkv import errors
 from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
-from respkv.shard.pipeline.batcher import Batcher, SingleCaller, TrackedCaller
+from respkv.shard.pipeline.batcher import Batcher
+from respkv.shard.pipeline.callers import SingleCaller, TrackedCaller
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.undelivered import Release, Undelivered, log_undelivered
 from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw

@@ -14,7 +14,8 @@ from respkv.peers.frames import Parts
 from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest
-from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, Caller, Sink, finish
+from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher
+from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint

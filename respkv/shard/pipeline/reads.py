@@ -33,7 +33,8 @@ from respkv import errors
 from respkv.keyspace.values import ChangeInFlight, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.reply import LargeBulk, Reply, RespError
-from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish
+from respkv.shard.pipeline.batcher import Batcher, ClientBatch
+from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
@@ -81,7 +82,7 @@ class Read:
         finish(self.caller)
 
 
-class Attempt(Enum):
+class ReadResult(Enum):
     """The result of trying to answer a read from the applied state."""
 
     HANDLED = auto()
@@ -200,9 +201,9 @@ class Reads:
         caller.pending += 1
         read = self._read(caller, token, args)
         attempt = self._answer(read, machine)
-        if attempt is Attempt.DEFERRED:
+        if attempt is ReadResult.DEFERRED:
             self.waiting.append(read)
-        elif attempt is Attempt.NEEDS_LOG:
+        elif attempt is ReadResult.NEEDS_LOG:
             self._batcher.write(caller, token, args)
             finish(caller)
 
@@ -224,7 +225,7 @@ class Reads:
         caller.pending += 1
         self._start(self._read(caller, token, args), value)
 
-    def _answer(self, read: Read, machine: Machine) -> Attempt:
+    def _answer(self, read: Read, machine: Machine) -> ReadResult:
         """Tries to answer a read from the applied state. A large value is read in pieces."""
         try:
             large = machine.large_value(read.args)
@@ -234,9 +235,9 @@ class Reads:
                 self._start(read, large)
         except ChangeInFlight:
             read.deferred_at = machine.applied
-            return Attempt.DEFERRED
+            return ReadResult.DEFERRED
         except ReadNeedsLog:
-            return Attempt.NEEDS_LOG
+            return ReadResult.NEEDS_LOG
         except Damaged as corruption:
             self._on_corruption(read, corruption)
         except OSError as error:  # no file descriptor is available for a large value
@@ -244,7 +245,7 @@ class Reads:
         except Exception:
             log.exception("command_failed", command=read.args[0].decode(errors="replace"))
             read.answer(errors.internal())
-        return Attempt.HANDLED
+        return ReadResult.HANDLED
 
     def _start(self, read: Read, value: LargeValueReader) -> None:
         read.caller.expect(value.value_bytes)
@@ -301,9 +302,9 @@ class Reads:
             if read.slot_epoch in mismatched:
                 attempt = self._refuse_or_hold(read)
             else:
-                attempt = Attempt.DEFERRED if must_wait else self._answer(read, machine)
-            if attempt is not Attempt.HANDLED:
-                held_in[client] = kept if attempt is Attempt.DEFERRED else need_log
+                attempt = ReadResult.DEFERRED if must_wait else self._answer(read, machine)
+            if attempt is not ReadResult.HANDLED:
+                held_in[client] = kept if attempt is ReadResult.DEFERRED else need_log
                 held_in[client].append(read)
         self.waiting[:0] = kept
         if need_log:
@@ -313,11 +314,11 @@ class Reads:
         """Returns the slot epochs of the waiting reads that must not be served now."""
         return {epoch for epoch in set(map(_SLOT_EPOCH, self.waiting)) if not self._epochs.is_current(epoch)}
 
-    def _refuse_or_hold(self, read: Read) -> Attempt:
+    def _refuse_or_hold(self, read: Read) -> ReadResult:
         if not self._epochs.is_outdated(read.slot_epoch):
-            return Attempt.DEFERRED
+            return ReadResult.DEFERRED
         read.answer(outdated_routing())
-        return Attempt.HANDLED
+        return ReadResult.HANDLED
 
     def as_batches(self) -> list[ClientBatch]:
         """Removes all waiting reads and returns them as batches, to be executed before the next entry's writes."""

@@ -16,7 +16,7 @@ import structlog
 
 from respkv import errors
 from respkv.reply import RespError
-from respkv.shard.pipeline.batcher import TrackedCaller
+from respkv.shard.pipeline.callers import TrackedCaller
 from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of
 

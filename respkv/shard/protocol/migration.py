@@ -13,7 +13,7 @@ import msgspec
 
 from respkv import errors
 from respkv.keyspace.hash_slot import SLOTS
-from respkv.keyspace.slots import Attempt
+from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.reply import RespError
 
@@ -61,7 +61,7 @@ class Stage(_Struct):
     target, and takes a list for `REFUSED` as a source.
     """
 
-    attempt: Attempt
+    attempt: CopyAttempt
     number: int
     rows: list[Row]
     chunk: Chunk | None = None
@@ -71,7 +71,7 @@ class Stage(_Struct):
 class Import(_Struct):
     """To the target: supersedes older attempts, and opens this one once the keys that they staged are dropped."""
 
-    attempt: Attempt
+    attempt: CopyAttempt
     slots: Slots
 
 
@@ -111,7 +111,7 @@ class Acquire(_Struct):
         clock_ms, ahead_ms: the source's clock, and how far it is ahead of the time of day.
     """
 
-    attempt: Attempt
+    attempt: CopyAttempt
     epoch: int
     parts: int
     rows: list[Row]

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from respkv.keyspace.collections.memory import SLICE_BYTES
+from respkv.keyspace.collections.page_cache import SLICE_BYTES
 from respkv.reply import Reply, RespError
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker

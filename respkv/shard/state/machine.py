@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Literal
 
 from respkv.commands.core.table import COMMANDS, Spec
-from respkv.keyspace.collections.memory import SLICE_BYTES
 from respkv.keyspace.collections.orphans import Orphans
+from respkv.keyspace.collections.page_cache import SLICE_BYTES
 from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.keyspace.db import Db
-from respkv.keyspace.slots import Attempt, SlotRecord, slot_of_stored, slot_set
+from respkv.keyspace.slots import CopyAttempt, SlotRecord, slot_of_stored, slot_set
 from respkv.keyspace.system import DATABASES_MAX, TYPE, client_key, library_key, script_key
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
@@ -52,7 +52,7 @@ CLOCK_SKEW_MS_MAX: Final = 1000
 class OutgoingCopy(Protocol):
     """The attempt that this node runs as the source's leader. `parts` counts the parts that were acknowledged."""
 
-    attempt: Attempt
+    attempt: CopyAttempt
     slots: frozenset[int]
     parts: int
 
@@ -63,7 +63,7 @@ class OutgoingCopy(Protocol):
         """Returns all records that the acknowledged parts lack, or None if they are too many for a handover."""
 
 
-def _is_superseded(record: SlotRecord, attempt: Attempt) -> bool:
+def _is_superseded(record: SlotRecord, attempt: CopyAttempt) -> bool:
     """Rule 1: an attempt that was superseded, cancelled or handed over is never opened again."""
     return attempt < record.attempt
 
@@ -73,7 +73,7 @@ def _may_open(record: SlotRecord) -> bool:
     return not record.dropping
 
 
-def _is_open(record: SlotRecord, attempt: Attempt) -> bool:
+def _is_open(record: SlotRecord, attempt: CopyAttempt) -> bool:
     """Rule 3: only the open attempt stages keys and is handed over."""
     return bool(record.importing) and record.attempt == attempt
 
@@ -139,7 +139,7 @@ class MigrationOps:
         self._scripts = scripts
         self._settings = settings
         self._chunks: list[bytes] = []
-        self._chunks_of: tuple[Attempt, int] | None = None  # the attempt, and the part with the first chunk
+        self._chunks_of: tuple[CopyAttempt, int] | None = None  # the attempt, and the part with the first chunk
 
     def discard_chunks(self) -> None:
         """Frees the chunks of a large string that was being received."""
@@ -160,7 +160,7 @@ class MigrationOps:
                 self._acquire(record, request)
                 log.debug("acquire_proposed", shard=shard)
             case Cancel() if _cancels(record, request.migration):
-                self._db.set_slot_record(record.with_import_aborted(Attempt(request.migration + 1)))
+                self._db.set_slot_record(record.with_import_aborted(CopyAttempt(request.migration + 1)))
                 log.debug("cancel_proposed", shard=shard)
             case DropKeys():
                 self._drop(record, request.keys)
@@ -238,7 +238,7 @@ class MigrationOps:
             else:
                 batch.put_record(key, make_record((record_type, field, value)))
 
-    def _add_chunk(self, chunk: Chunk, string: tuple[Attempt, int]) -> bool:
+    def _add_chunk(self, chunk: Chunk, string: tuple[CopyAttempt, int]) -> bool:
         """Collects a chunk, and writes the string after its last one. False if another leader got earlier chunks."""
         if string != self._chunks_of:
             self._chunks, self._chunks_of = [], string
@@ -260,7 +260,7 @@ class MigrationOps:
         self._write_rows(request.rows)
         self._install_code(request.code)
         migration = request.attempt.migration
-        record = replace(record, attempt=Attempt(migration + 1), importing=frozenset(), parts=0)
+        record = replace(record, attempt=CopyAttempt(migration + 1), importing=frozenset(), parts=0)
         clock_ms = max(record.clock_ms, request.clock_ms)
         self._db.set_slot_record(replace(record, epoch=request.epoch, handed_over=migration, clock_ms=clock_ms))
 

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from respkv.keyspace.hash_slot import SLOTS, slot_of
-from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import progress, waiters

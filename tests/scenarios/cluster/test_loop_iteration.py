@@ -12,7 +12,7 @@ import pytest
 from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
 from respkv.raft.messages import ACK
 from respkv.shard.pipeline import applier
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import decode_entry
 from respkv.tunables import Tunables

@@ -12,7 +12,7 @@ from respkv.peers.codec import encode
 from respkv.raft import chunking
 from respkv.raft.messages import ACK, APPEND
 from respkv.reply import Simple
-from respkv.shard.pipeline.batcher import TrackedCaller
+from respkv.shard.pipeline.callers import TrackedCaller
 from respkv.shard.pipeline.forward_client import SCRIPTS_MAX
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol.blocking import Block

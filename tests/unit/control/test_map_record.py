@@ -17,7 +17,7 @@ from respkv.cluster.topology import Node, Topology
 from respkv.control.membership.record import Conflict, MapRecord, WriteOutcome
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import NONE, SystemRecord
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 
 TOPOLOGY = Topology.build([Node(f"n{i}", "host", i, 1000 + i, 2000 + i) for i in (1, 2, 3)], 1, 3)
 MAP = replace(ClusterMap.initial(TOPOLOGY), version=NEWEST_VERSION, revision=5, cluster="ours")

@@ -13,8 +13,8 @@ import pytest
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
-from respkv.keyspace.collections.memory import Pages
-from respkv.keyspace.collections.pages import Part
+from respkv.keyspace.collections.page_cache import PageCache
+from respkv.keyspace.collections.pages import ListPage
 from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.values import ChangeInFlight
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, divide_memory
@@ -113,7 +113,7 @@ def test_a_large_list_stays_correct_while_its_parts_are_packed_and_unpacked(shar
     assert shard(b"LRANGE l 0 -1") == items
     root = pages.applied(b"l")
     assert isinstance(root, Root)
-    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, Part)]
+    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, ListPage)]
     assert sum(map(len, parts)) == len(items)
 
 
@@ -123,7 +123,7 @@ def test_most_parts_of_a_large_list_are_kept_packed(shard: OneShard) -> None:
     shard(b"LRANGE l 0 -1")
     root = shard.db.pages.applied(b"l")
     assert isinstance(root, Root)
-    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, Part)]
+    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, ListPage)]
     assert len(parts) > 100
     assert sum(bool(part.data) for part in parts) <= 64
     assert shard.db.pages.used_bytes < 22 * len(root)
@@ -218,7 +218,7 @@ def test_unapplied_writes_stay_invisible_even_with_no_cache_memory(shard: OneSha
     assert [shard(b"HGET h%d 1" % number) for number in range(3)] == [b"new"] * 3
 
 
-class OneOfSeveral(Pages):
+class OneOfSeveral(PageCache):
     def __init__(self, used_bytes: int) -> None:
         self._newer_bytes, self._older_bytes = used_bytes, 0
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.transfer.dumping import live_keys
-from respkv.control.verification.coordinator import next_range
+from respkv.control.verification.leader import next_range
 from respkv.keyspace.collections import orphans
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue

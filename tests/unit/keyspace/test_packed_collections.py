@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.keyspace.collections import memory
+from respkv.keyspace.collections import page_cache as memory
 from respkv.keyspace.collections.sets import SetValue
 from tests.support.one_shard import OneShard
 

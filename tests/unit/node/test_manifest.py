@@ -16,7 +16,7 @@ from respkv.config.example import EXAMPLE_SECRET, may_bootstrap
 from respkv.fileio.disk import Disk
 from respkv.node.identity import claims, manifest, stamps
 from respkv.node.identity.claims import Applied, Claim, State
-from respkv.node.identity.manifest import Run, WrongDirectory
+from respkv.node.identity.manifest import NodeStart, WrongDirectory
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import NO_OP, ShardLog, VoterStatus
@@ -161,26 +161,26 @@ def claim(**fields: Any) -> Claim:
 @pytest.mark.parametrize(
     ("run", "is_current"),
     [
-        (Run("d", 5, "five"), True),
-        (Run("d", 4, "four"), True),
-        (Run("d", 3, "forgotten"), True),
-        (Run("d", 5, "other"), False),
-        (Run("d", 6, "later"), False),
-        (Run("replacement", 1, "one"), False),
+        (NodeStart("d", 5, "five"), True),
+        (NodeStart("d", 4, "four"), True),
+        (NodeStart("d", 3, "forgotten"), True),
+        (NodeStart("d", 5, "other"), False),
+        (NodeStart("d", 6, "later"), False),
+        (NodeStart("replacement", 1, "one"), False),
     ],
 )
-def test_a_directory_is_current_if_it_has_had_the_run_that_a_peer_remembers(run: Run, is_current: bool) -> None:
+def test_a_directory_is_current_if_it_has_had_the_run_that_a_peer_remembers(run: NodeStart, is_current: bool) -> None:
     assert (claims.outdated(claim(), claim(your_run=run)) is None) is is_current
 
 
 @pytest.mark.parametrize(("last_indexes", "is_current"), [({0: 7}, True), ({0: 6}, False), ({}, True)])
 def test_a_directory_must_hold_what_its_node_reported_as_synced(last_indexes: dict[int, int], is_current: bool) -> None:
-    witness = claim(your_run=Run("d", 5, "five", {0: 7}))
+    witness = claim(your_run=NodeStart("d", 5, "five", {0: 7}))
     assert (claims.outdated(claim(last_indexes=last_indexes), witness) is None) is is_current
 
 
 def test_a_replacement_and_a_journal_that_a_released_version_rebuilt_are_accepted() -> None:
-    earlier = Run("earlier", 9, "nine")
+    earlier = NodeStart("earlier", 9, "nine")
     assert claims.outdated(claim(is_replacement=True), claim(your_run=earlier)) is None
     assert claims.outdated(claim(), claim(your_run=earlier, your_incarnation="d")) is None
 

@@ -16,7 +16,7 @@ from respkv.config import Config
 from respkv.raft.configuration import Configuration
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import GRACE_TIMEOUTS, Readiness
-from respkv.shard.pipeline.batcher import finish
+from respkv.shard.pipeline.callers import finish
 from tests.support.clock import ManualTime
 
 GRACE_S = GRACE_TIMEOUTS * Config.election_timeout_ms / 1000

@@ -29,7 +29,8 @@ from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
-from respkv.shard.pipeline.batcher import Batcher, DiscardingCaller
+from respkv.shard.pipeline.batcher import Batcher
+from respkv.shard.pipeline.callers import DiscardingCaller
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock

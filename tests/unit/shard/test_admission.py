@@ -11,7 +11,8 @@ from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Restriction, growth_of_runs, reduce, strictest
-from respkv.shard.pipeline.batcher import Caller, ClientBatch
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP, growth_of
 from respkv.shard.protocol.runs import BY_OP, LargePut, Ops, Puts
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args

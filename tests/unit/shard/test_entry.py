@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.reply import OK, RespError
-from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish, replace_command
+from respkv.shard.pipeline.batcher import Batcher, ClientBatch, replace_command
+from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.reads import Read
 from respkv.shard.protocol.entry import (
     Origin,

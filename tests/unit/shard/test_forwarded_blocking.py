@@ -14,8 +14,9 @@ from respkv.cluster.topology import Shard
 from respkv.commands.core.table import Growth
 from respkv.reply import NULL_ARRAY, RespError
 from respkv.shard.pipeline.admission import reduce
-from respkv.shard.pipeline.batcher import Batcher, DiscardingCaller
+from respkv.shard.pipeline.batcher import Batcher
 from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.callers import DiscardingCaller
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import BLOCK_OP, WAITING, WITHDRAW_OP
 from respkv.shard.protocol.operations import growth_of

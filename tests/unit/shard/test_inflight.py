@@ -5,7 +5,8 @@ from __future__ import annotations
 from unittest.mock import MagicMock
 
 from respkv import errors
-from respkv.shard.pipeline.batcher import Caller, ClientBatch
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.pipeline.inflight import LEADERS_MAX, InFlightBatches
 from respkv.shard.protocol.runs import Ops
 

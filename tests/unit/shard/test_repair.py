@@ -17,7 +17,7 @@ from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.replica.repair import StartError, open_journal, quarantine_directory
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock

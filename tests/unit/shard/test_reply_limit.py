@@ -13,7 +13,8 @@ from respkv.commands.keys.transfer import payload_of
 from respkv.reply import OK, LargeBulk, OrderedSet, PairMap, Pairs, RespError
 from respkv.reply_limit import CLIENT_BYTES_MAX, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
 from respkv.shard.pipeline.backlog import Backlog, RunBudget
-from respkv.shard.pipeline.batcher import ClientBatch, DiscardingCaller
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.callers import DiscardingCaller
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted
 from respkv.tunables import Tunables

@@ -12,7 +12,8 @@ from respkv.keyspace.system import SystemRecord
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import APPEND
 from respkv.reply import NULL_ARRAY, OK
-from respkv.shard.pipeline.batcher import Caller, ClientBatch, SingleCaller
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.callers import Caller, SingleCaller
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, shard_unavailable
 from respkv.shard.protocol.messages import FORWARD
 from respkv.shard.protocol.migration import outdated_routing

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.slots import Attempt, decode_slot_record, encode_slot_record
+from respkv.keyspace.slots import CopyAttempt, decode_slot_record, encode_slot_record
 from respkv.shard.protocol.migration import REFUSED, Chunk, Row, Stage, not_caught_up, request_args
 from respkv.shard.state import migration as ops
 from respkv.tunables import DEFAULT_TUNABLES
@@ -20,7 +20,7 @@ NEIGHBOR = next(str(n) for n in range(99_999) if slot_of(b"%d" % n) == slot_of(b
 class EarlierStage(msgspec.Struct, array_like=True, tag="Stage"):
     """`Stage` as release 0.2 decodes it."""
 
-    attempt: Attempt
+    attempt: CopyAttempt
     number: int
     rows: list[Row]
     chunk: Chunk | None = None

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.slots import Attempt
+from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import SLOT_RECORD_KEY
 from respkv.shard.protocol.migration import (
     ACCEPTED,
@@ -29,7 +29,7 @@ from respkv.shard.state.executor import CommandAborted
 from tests.support.one_leader import Leader, T, corrupt_on_disk, leading
 
 A = frozenset((slot_of(b"a"),))
-FIRST, SECOND = Attempt(5, 1, 1), Attempt(5, 2, 1)
+FIRST, SECOND = CopyAttempt(5, 1, 1), CopyAttempt(5, 2, 1)
 
 
 @pytest.fixture
@@ -44,11 +44,11 @@ def send(target: Leader, request: Any) -> Any:
     return target.apply(Ops([request_args(request)]))[0]
 
 
-def part(attempt: Attempt, number: int, value: bytes) -> Stage:
+def part(attempt: CopyAttempt, number: int, value: bytes) -> Stage:
     return Stage(attempt, number, [(b"a", 1, 0, value)])
 
 
-def acquire(attempt: Attempt, parts: int, epoch: int = 7, ahead_ms: int = 0) -> Acquire:
+def acquire(attempt: CopyAttempt, parts: int, epoch: int = 7, ahead_ms: int = 0) -> Acquire:
     return Acquire(attempt, epoch, parts, [], {}, T, ahead_ms)
 
 
@@ -95,7 +95,7 @@ def test_a_cancellation_fences_its_migration_and_spares_later_ones(target: Leade
     send(target, Cancel(5))
     drop(target)
     assert send(target, Import(SECOND, A)) == REFUSED
-    assert send(target, Import(Attempt(6, 1, 1), A)) == ACCEPTED
+    assert send(target, Import(CopyAttempt(6, 1, 1), A)) == ACCEPTED
 
 
 def test_nothing_from_the_migration_affects_the_slots_after_the_handover(target: Leader) -> None:

@@ -88,7 +88,7 @@ def find_mismatch(checksums: Mapping[str, bytes], voters: int, buckets: tuple[in
     return Mismatch(tuple(suspects), has_majority, buckets)
 
 
-class Coordinator:
+class ComparisonLeader:
     """Compares a shard's replicas for one Raft term in which the local `replica` leads, continuing from `report`.
 
     While a mismatch is known, it rechecks only the range that differed, every `RECHECK_S`. When that range matches, a

@@ -29,7 +29,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final
 
-from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, Page, Part, Ranks, earliest
+from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
 from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Node, Root, count_items, items_in
 from respkv.keyspace.suspension import Check
@@ -58,7 +58,7 @@ def _page_class(record_type: int, order: int) -> type[Fields | Items | Ranks | R
         return Rows
     if order:
         return Ranks
-    return Part if record_type == LIST else Fields
+    return ListPage if record_type == LIST else Fields
 
 
 def _root_class(record_type: int) -> type[Page]:
@@ -67,7 +67,7 @@ def _root_class(record_type: int) -> type[Page]:
     return Items if record_type == LIST else Fields
 
 
-class Pages:
+class PageCache:
     """The page cache of one shard. `check` is called for each page visited, and may yield to the event loop."""
 
     def __init__(self, engine: Engine, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
@@ -80,7 +80,7 @@ class Pages:
         self._newer_bytes = self._older_bytes = 0  # including the pages below the roots
         self._aged: list[Root] = []  # roots of the newer generation that have pages in the older one
         self._gone: list[dict[Any, Page]] = []
-        self._in_use: deque[Part] = deque()
+        self._in_use: deque[ListPage] = deque()
         self._created: deque[bytes] = deque()  # the keys of the newest small hashes, sets and sorted sets
         self._in_transaction = False
         self._new_bytes = 0
@@ -296,11 +296,11 @@ class Pages:
             root.parts[number] = child
             self._account(root, child)
             self._evict_for(child.counted_bytes)
-        if type(child) is Part and not child.in_use:
+        if type(child) is ListPage and not child.in_use:
             self._unpack(child)
         return child
 
-    def _unpack(self, part: Part) -> None:
+    def _unpack(self, part: ListPage) -> None:
         """Unpacks a page of a large list before it is read or changed. If more than `_IN_USE_MAX` such pages are then
         unpacked, packs the one that was unpacked first."""
         part.in_use = True
@@ -325,7 +325,7 @@ class Pages:
         """Replaces the list page that is child `at` of `node` with an empty one, without loading it. Returns the new
         page."""
         number = node.numbers[at]
-        page, before = Part(LIST, part_key(root.family, number), []), root.parts.get(number)
+        page, before = ListPage(LIST, part_key(root.family, number), []), root.parts.get(number)
         page.counted_bytes = 0 if before is None else before.counted_bytes
         root.parts[number] = page
         return page
@@ -473,7 +473,7 @@ class Pages:
             piece.key = part_key(root.family, numbers[-1])
             root.parts[numbers[-1]] = piece
             batch.put_record(piece.key, piece.record())
-            if isinstance(piece, Part):
+            if isinstance(piece, ListPage):
                 piece.pack()
             self._account(root, piece)
             found.append(piece)

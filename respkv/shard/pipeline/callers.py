@@ -1,0 +1,137 @@
+"""The receivers of a shard's replies. A *token* is the number by which a caller matches a reply to its command."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from respkv.reply import Reply, RespError
+
+
+class Caller:
+    """A receiver of replies: a connection's pipeline, a command that spans shards, or another node.
+
+    Attributes:
+        pending: the number of unfinished batches and reads. `done` is called when it reaches zero.
+        handles: the shards to which this caller has submitted writes, each as the `owner` of its `Batcher`.
+        size: the size of its commands in bytes, for back-pressure.
+    """
+
+    __slots__ = ("handles", "pending", "size")
+
+    def __init__(self, size: int = 0) -> None:
+        self.pending = 0
+        self.handles: list[Any] = []
+        self.size = size
+
+    @property
+    def client(self) -> Any:
+        """The sender of the commands: a connection, or the name of a node."""
+        return ""
+
+    def client_of(self, token: int) -> Any:
+        """Returns the sender of the command that was submitted with `token`."""
+        return self.client
+
+    def put(self, token: int, value: Reply) -> None:
+        """Receives the reply to the command that was submitted with `token`."""
+        raise NotImplementedError
+
+    def fail_command(self, token: int, error: RespError) -> None:
+        """Receives the error for a command that the shard refused, or that timed out."""
+        self.put(token, error)
+
+    def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
+        """Does slow work on a possibly large reply, such as encoding it, in advance. Returns the value for `put`.
+
+        An implementation calls `check` regularly, which lets the event loop run.
+        """
+        return value
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Replaces the provisional replies of plain SETs, which are the object `ok`, with `error`."""
+        raise NotImplementedError
+
+    def done(self) -> None:
+        raise NotImplementedError
+
+    def expect(self, value_bytes: int) -> None:
+        """Tells the caller that a reply will hold a value of `value_bytes`, which takes time to read and transfer."""
+
+    def postpone(self) -> None:
+        """Tells the caller that its replies will take at least another second, so that it can extend its timeout."""
+
+
+class DiscardingCaller(Caller):
+    """A caller that discards its replies."""
+
+    __slots__ = ()
+
+    def put(self, token: int, value: Reply) -> None: ...
+
+    def fail(self, ok: bytes, error: RespError) -> None: ...
+
+    def done(self) -> None: ...
+
+
+class SingleCaller(Caller):
+    """Receives the outcome of one command of `client`: `on_reply` gets its reply, or `on_failure` the shard's error."""
+
+    __slots__ = ("_client", "_error", "_on_failure", "_on_reply", "_reply")
+
+    def __init__(self, client: Any, on_reply: Callable[[Any], None], on_failure: Callable[[RespError], None]) -> None:
+        super().__init__()
+        self._client = client
+        self._on_reply = on_reply
+        self._on_failure = on_failure
+        self._reply: Any = None
+        self._error: RespError | None = None
+
+    @property
+    def client(self) -> Any:
+        return self._client
+
+    def put(self, token: int, value: Any) -> None:
+        self._reply = value
+
+    def fail_command(self, token: int, error: RespError) -> None:
+        self._error = error
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Does nothing: this caller has no plain SETs, and its command's errors arrive through `fail_command`."""
+
+    def done(self) -> None:
+        if self._error is None:
+            self._on_reply(self._reply)
+        else:
+            self._on_failure(self._error)
+
+
+class TrackedCaller(SingleCaller):
+    """A `SingleCaller` that keeps waiting for the outcome of a command that is in flight at its deadline.
+
+    `on_overdue` gets the `-TIMEOUT` that would end another caller. `on_reply` or `on_failure` still follows.
+    The latter gets `-TIMEOUT` only if the outcome cannot be found out any more.
+    """
+
+    __slots__ = ("on_overdue",)
+
+    def __init__(
+        self,
+        client: Any,
+        on_reply: Callable[[Any], None],
+        on_failure: Callable[[RespError], None],
+        on_overdue: Callable[[RespError], None],
+    ) -> None:
+        super().__init__(client, on_reply, on_failure)
+        self.on_overdue = on_overdue
+
+
+Sink = tuple[Caller, int]
+"""The destination of a reply: the caller and its token for the command."""
+
+
+def finish(caller: Caller) -> None:
+    caller.pending -= 1
+    if caller.pending == 0:
+        caller.done()
