@@ -172,7 +172,7 @@ class Scenario:
             sim.run(rng.uniform(0, 0.04))
             self.fault()
         sim.run_until(lambda: not any(n.server.cross_shard.coordinator.exclusive.is_active for n in sim.world.up()))
-        sim.settle()
+        sim.wait_caught_up()
         sim.run_until(lambda: not any(node.server.changes.is_map_pending for node in sim.world.up()))
         is_committed = sim.world.cluster_map.copying is None
         if outcome and not (outcome[0] is not None and outcome[0].text.startswith("TIMEOUT")):
@@ -184,7 +184,7 @@ class Scenario:
         self.wait_for_next_second()  # so that nothing expires during the check
         for tag, database in product(self.tags, set(DATABASES)):
             self.compare(f"HLEN {{{tag}}}hash", database)  # removes expired fields, which the digest would include
-        sim.settle()
+        sim.wait_caught_up()
         machines = [sim.machine(shard) for shard in range(SHARDS)]
         assert reduce(xor, map(_digest, machines)) == _digest(self.reference.machine)
         sim.world.slot_ownership.check_converged()
@@ -195,7 +195,7 @@ class Scenario:
             sim.on(
                 shard, [SWEEP_OP, *(key for keys in Orphans(sim.machine(shard).engine, set()).find() for key in keys)]
             )
-        sim.settle()
+        sim.wait_caught_up()
         for shard in range(SHARDS):
             machine, engines = sim.machine(shard), [replica.engine for replica in sim.world.replicas_of(shard)]
             engines[0].reclaim(wholly=True)
@@ -261,7 +261,7 @@ def test_slots_move_and_return_under_random_commands_and_faults(
         migration_probed_pages_max=8,
         migration_delete_keys=2,
     )
-    with sim, leading(tmp_path, tunables=sim.world.scenario.tunables) as reference:
+    with sim, leading(tmp_path, tunables=sim.world.parameters.tunables) as reference:
         scenario = Scenario(sim, reference, rng, TAGS[source])
         scenario.activity(100, faults=False)
         sim.begin(*scenario.moving, target=target)

@@ -43,7 +43,7 @@ def test_tasks_run_on_the_simulated_loop():
         client = sim.connect("b")
         assert [client("SET key value"), client("WAIT 2 0"), client("ACL SETUSER reader on")] == [b"OK", 2, b"OK"]
         sim.restart("abc", power=True)
-        sim.settle()
+        sim.wait_caught_up()
         assert b"reader" in sim.call("c", "ACL USERS")
 
 

@@ -107,11 +107,11 @@ class AimedFaults:
         world.network.redial()
 
     def on_step(self, node: SimNode, kind: str) -> None:
-        """Follows a step of a membership change with a fault, with the probability `Scenario.aimed`."""
+        """Follows a step of a membership change with a fault, with the probability `Parameters.aimed`."""
         world, rng = self._world, self._rng
         if kind != "map_proposed":  # the node logs that itself
             world.event_log.record(node.name, kind)
-        if rng.random() < world.scenario.aimed * WEIGHTS.get(kind, 1.0):
+        if rng.random() < world.parameters.aimed * WEIGHTS.get(kind, 1.0):
             world.at(world.now + rng.choice(DELAYS_S) * rng.random(), None, partial(self._strike, node, kind))
 
     def _strike(self, node: SimNode, kind: str) -> None:
@@ -119,12 +119,12 @@ class AimedFaults:
         if world.faults_ended or not node.up:
             return
         world.event_log.record(node.name, f"fault after {kind}")
-        if "disk loss" in world.scenario.faults and rng.random() < 0.5:
+        if "disk loss" in world.parameters.faults and rng.random() < 0.5:
             lose_disk(world, rng)
             if not node.up:
                 return
         fault = rng.choice((self._crash, self._crash, self._lose_all_power, self._cut_off, self._cut_off, self._pause))
-        fault(node, rng.random() * LASTS_S * (rng.choice((0.1, 0.4, 1)) if world.scenario.cross_shard else 1))
+        fault(node, rng.random() * LASTS_S * (rng.choice((0.1, 0.4, 1)) if world.parameters.cross_shard else 1))
 
     def _crash(self, node: SimNode, seconds: float) -> None:
         node.kill(power=self._rng.random() < 0.7)

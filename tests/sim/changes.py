@@ -20,7 +20,7 @@ from respkv.control.planning.planner import Decision, Request
 from respkv.reply import RespError
 from tests.sim import data_loss
 from tests.sim.invariants import Broken
-from tests.sim.scenario import MIGRATION_SLOTS
+from tests.sim.parameters import MIGRATION_SLOTS
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -32,14 +32,14 @@ FINISH_S = 60.0
 
 
 class Operator:
-    """Makes the requests of one run. It uses no randomness and schedules nothing unless it is asked to."""
+    """Makes the requests of one simulation. It uses no randomness and schedules nothing unless it is asked to."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = random.Random(f"operator {world.seed}")
-        self._counts = itertools.cycle(world.scenario.replica_counts)
+        self._counts = itertools.cycle(world.parameters.replica_counts)
         self._count = next(self._counts)
-        self._in_flight: list[tuple[SimNode, int]] = []  # the node and its incarnation for each unanswered request
+        self._in_flight: list[tuple[SimNode, int]] = []  # the node and its process number for each unanswered request
         self._choices: dict[str, Callable[[ClusterMap], Request | None]] = {
             "join": self._join,
             "replace": self._replace,
@@ -55,7 +55,7 @@ class Operator:
 
     def submit(self, node: SimNode, request: Request) -> None:
         """Sends a request to a running node, without waiting for the outcome."""
-        world, request_key = self._world, (node, node.incarnation)
+        world, request_key = self._world, (node, node.process_number)
 
         def done(outcome: Decision | RespError) -> None:
             self._in_flight.remove(request_key)
@@ -70,16 +70,16 @@ class Operator:
     @property
     def is_waiting(self) -> bool:
         """Whether a request is unanswered on a process that still runs."""
-        return any(node.incarnation == incarnation for node, incarnation in self._in_flight)
+        return any(node.process_number == process_number for node, process_number in self._in_flight)
 
     # -- while faults are injected
 
     def make_random_requests(self) -> None:
         """Makes a request now and then until the faults end."""
         world, rng = self._world, self._rng
-        if world.faults_ended or world.event_log.counts["request accepted"] >= world.scenario.requests_max:
+        if world.faults_ended or world.event_log.counts["request accepted"] >= world.parameters.requests_max:
             return
-        world.at(world.now + rng.random() * world.scenario.request_s, None, self.make_random_requests)
+        world.at(world.now + rng.random() * world.parameters.request_s, None, self.make_random_requests)
         if nodes := [node for node in world.up() if node.own_directory is None]:
             node = rng.choice(nodes)
             if request := self._choose(node.core.maps.current):
@@ -87,7 +87,7 @@ class Operator:
 
     def _choose(self, seen: ClusterMap) -> Request | None:
         """Returns a request that suits the map `seen`, which may be outdated."""
-        rng, weights = self._rng, self._world.scenario.requests
+        rng, weights = self._rng, self._world.parameters.requests
         if seen.version < NEWEST_VERSION:
             return planner.upgrade
         if self._lost(seen) and rng.random() < 0.5:
@@ -129,7 +129,7 @@ class Operator:
         return partial(planner.move, shard=shard.id, source=source, target=target)
 
     def _add_shard(self, seen: ClusterMap) -> Request:
-        if len(seen.topology.live_shards) >= max(SHARDS_MAX, self._world.scenario.shards + 1):
+        if len(seen.topology.live_shards) >= max(SHARDS_MAX, self._world.parameters.shards + 1):
             return self._remove_shard(seen)
         return partial(shard_planner.add, shard=len(seen.topology.shards), slots_max=MIGRATION_SLOTS)
 
@@ -168,7 +168,7 @@ class Operator:
     def finish(self) -> None:
         """Removes a lost member, and waits until no change is running and all nodes have the same map."""
         world = self._world
-        if not (world.scenario.requests or world.scenario.script):
+        if not (world.parameters.requests or world.parameters.script):
             return
         end = world.now + FINISH_S
         while reason := self._unfinished():

@@ -42,7 +42,7 @@ class Client:
         self._unsent: list[bytes] = []
         self._database = 0
         self._selects: dict[Operation, int] = {}  # the operations that follow a SELECT whose reply is outstanding
-        self._incarnation = 0
+        self._process_number = 0
         self._receives_at = 0.0
         self._watch_times = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
         self._epoch = 0
@@ -60,9 +60,9 @@ class Client:
 
     # -- connecting
 
-    def lost(self, incarnation: int) -> None:
+    def lost(self, process_number: int) -> None:
         """Handles the end of the node's process. The outcome of outstanding commands stays unknown."""
-        if self.node is not None and self._incarnation < incarnation:
+        if self.node is not None and self._process_number < process_number:
             self._leave()
 
     def _leave(self) -> None:
@@ -73,7 +73,7 @@ class Client:
         if (
             self.node is not None
             and self.node.up
-            and self.node.incarnation == self._incarnation
+            and self.node.process_number == self._process_number
             and self._connection is not None
         ):
             self.world.at(self.world.now, self.node, partial(self._connection.connection_lost, None))
@@ -89,9 +89,9 @@ class Client:
         up = [node for node in nodes or self.world.nodes.values() if node.accepts_clients]
         if not up:
             return False
-        crowded = self.world.scenario.skewed_clients and self._rng.random() < 0.9
+        crowded = self.world.parameters.skewed_clients and self._rng.random() < 0.9
         self.node = up[0] if crowded else self._rng.choice(up)
-        self._incarnation = self.node.incarnation
+        self._process_number = self.node.process_number
         self._reader = hiredis.Reader()
         self._database, self._selects = 0, {}
         return True
@@ -107,7 +107,7 @@ class Client:
         if self.node is None and not self.connect():
             self._later(0.1, self._begin_operation)
             return
-        count = self._rng.randint(1, self.world.scenario.pipeline_max)
+        count = self._rng.randint(1, self.world.parameters.pipeline_max)
         may_wait = self.number > 0  # client 0 never blocks, so that it can push what the others wait for
         self.send([self.world.workload.command(self._rng, may_wait=may_wait) for _ in range(count)])
 
@@ -120,7 +120,7 @@ class Client:
         for operation in self.waiting:
             if (database := world.workload.database_of(operation.args)) != self._database:
                 self._database = self._selects[operation] = database
-        self._unsent = _chunks(self.waiting, self._selects, RUN_ALL_OR_NONE if world.scenario.degrades else RUN_ALL)
+        self._unsent = _chunks(self.waiting, self._selects, RUN_ALL_OR_NONE if world.parameters.degrades else RUN_ALL)
         self._send_next()
         timeout_s = world.timeout_ms / 1000 + TIMEOUT_MARGIN_S + sum(map(_wait_s, commands))
         if timeout_s < FOREVER:
@@ -132,7 +132,7 @@ class Client:
 
     def _send_after_watch(self) -> None:
         """Sends the transaction, now or after a delay, once WATCH and the GET of its key have been answered."""
-        now, watch_delay_s = self.world.now, self.world.scenario.watch_delay_s
+        now, watch_delay_s = self.world.now, self.world.parameters.watch_delay_s
         sends_at = now + self._rng.random() * watch_delay_s if watch_delay_s else now
         self._watch_times = now, sends_at
         if sends_at > now:
@@ -177,14 +177,14 @@ class Client:
             else:
                 self._complete(operation, reply)
             if not self.waiting:
-                self._later(self._rng.expovariate(1 / self.world.scenario.think_s), self._begin_operation)
+                self._later(self._rng.expovariate(1 / self.world.parameters.think_s), self._begin_operation)
 
     def _complete(self, operation: Operation, reply: Any) -> None:
         error = isinstance(reply, Exception)
-        scenario = self.world.scenario
+        parameters = self.world.parameters
         if error and str(reply) == outdated_routing().text:
             self.world.event_log.counts["refused as outdated"] += 1
-        if error and operation.args[0] in CLEARS and scenario.shards > 1 and not scenario.cross_shard:
+        if error and operation.args[0] in CLEARS and parameters.shards > 1 and not parameters.cross_shard:
             return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
         operation.complete(self.world.now, reply_of(operation.args, str(reply) if error else reply, error=error))
         if operation.outcome == "unknown":

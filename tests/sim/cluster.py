@@ -38,7 +38,7 @@ from tests.sim import disk, seams
 from tests.sim.invariants import Broken
 from tests.sim.network import Hold
 from tests.sim.node import SimNode, SimReplica
-from tests.sim.scenario import scripted
+from tests.sim.parameters import scripted
 from tests.sim.sockets import RedisConnection, SimWire, Socket
 from tests.sim.world import World
 from tests.support.engines import ENGINE
@@ -73,8 +73,8 @@ class Sim:
         **options: Any,
     ) -> None:
         options = {"enable_debug_command": "yes"} | ({"engine": ENGINE} if ENGINE else {}) | options
-        scenario = scripted(nodes, shards, replicas or min(nodes, 3), tunables, options)
-        self.world = World(seed, scenario, disk.directory())
+        parameters = scripted(nodes, shards, replicas or min(nodes, 3), tunables, options)
+        self.world = World(seed, parameters, disk.directory())
         self.expects_internal_errors = False
         self._starts = start
         self._ports = itertools.count(50_000)
@@ -155,7 +155,7 @@ class Sim:
     ) -> Any:
         """Runs until a node logs the event `goal` with these field values, or until the function `goal` is truthy.
 
-        Returns that event or value. The run stops right after the callback in which the goal was reached, so messages
+        Returns that event or value. Time stops right after the callback in which the goal was reached, so messages
         from that callback have not arrived yet. A function that sends commands is called every `POLL_S` instead.
         """
         world = self.world
@@ -193,16 +193,16 @@ class Sim:
         )
         for shard in self.world.topology.shards:
             self.transfer(shard.id, shard.replicas[0])
-        self.settle()
+        self.wait_caught_up()
 
     def wait_for_leaders(self, names: str) -> None:
         self.run_until(lambda: self.leaders == names, f"the leaders are {names}")
 
-    def settle(self) -> None:
+    def wait_caught_up(self) -> None:
         """Waits until all running replicas have applied the whole log, and know their leaders."""
         world = self.world
 
-        def is_settled(shard: int) -> bool:
+        def is_caught_up(shard: int) -> bool:
             leader = world.leader_of(shard)
             return (
                 leader is not None
@@ -211,10 +211,10 @@ class Sim:
                 and all(each.group.leader_id == leader.node for each in world.replicas_of(shard))
             )
 
-        self.run_until(lambda: all(map(is_settled, world.shards)), "all replicas have applied the whole log")
+        self.run_until(lambda: all(map(is_caught_up, world.shards)), "all replicas have applied the whole log")
 
     def assert_replicas_equal(self) -> None:
-        self.settle()
+        self.wait_caught_up()
         for shard in self.world.shards:
             digests = {replica.node: replica.digest() for replica in self.world.replicas_of(shard)}
             assert len(set(digests.values())) == 1, f"the replicas of shard {shard} differ: {digests}"
@@ -343,7 +343,7 @@ class Sim:
         """Starts nodes, and waits until they accept clients and have caught up."""
         self.start(names)
         self.run_until(lambda: all(self[name].accepts_clients for name in names), f"{names} accept clients")
-        self.settle()
+        self.wait_caught_up()
 
     def partition(self, *groups: str, notice: bool = False) -> None:
         """Cuts the links between nodes that share no group, so a node that is in none is isolated.

@@ -17,7 +17,7 @@ from tests.sim.cluster import Sim
 class _SimChangeClient(ChangeClient):
     def __init__(self, sim: Sim, name: str) -> None:
         world = sim.world
-        super().__init__(Address(name, 1), world.scenario.tunables, Clock(world.clock, world.wall_s), sim.run)
+        super().__init__(Address(name, 1), world.parameters.tunables, Clock(world.clock, world.wall_s), sim.run)
         self._send = partial(sim.call, name)
 
     def _call(self, kind: Any, timeout_s: float, *words: str) -> Any:

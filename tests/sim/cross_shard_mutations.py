@@ -30,13 +30,13 @@ from respkv.shard.state.machine import Machine
 from respkv.shard.state.recent_writes import RecentWrites
 from tests.sim import directed_cross_shard as scripts
 from tests.sim.membership_mutations import Replace
+from tests.sim.parameters import LARGE_VALUES
 from tests.sim.planting import Plant, mutation
-from tests.sim.scenario import LARGE_VALUES
 
 
 def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
     """Declares a mutation that a directed script finds."""
-    return mutation(about, **scripts.SCENARIO | {"script": script.__name__} | bias)
+    return mutation(about, **scripts.PARAMETERS | {"script": script.__name__} | bias)
 
 
 def _wrap(replace: Replace, place: type, name: str, wrapper: Callable[..., Any]) -> None:

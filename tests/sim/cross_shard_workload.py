@@ -1,4 +1,4 @@
-"""The workload of the cross-shard scenarios: commands on groups of three keys that have no hash tag.
+"""The workload of the cross-shard seeds: commands on groups of three keys that have no hash tag.
 
 The keys of a group are on different shards, as far as there are enough shards. No command mixes groups, so the
 linearizability check of a group is a check of strict serializability for its transactions.
@@ -13,7 +13,7 @@ from functools import cache
 
 from respkv.keyspace.hash_slot import slot_of
 from tests.sim.model import NEXT, READS, SCRIPTS
-from tests.sim.scenario import SLOTS
+from tests.sim.parameters import SLOTS
 
 GROUP_KEYS = 3
 _FIELDS = tuple(b"%c" % letter for letter in b"abcdefghijkl")

@@ -10,11 +10,11 @@ from tests.sim.disk import AMPLE_BYTES
 from tests.sim.invariants import Broken
 from tests.sim.model import Failure
 from tests.sim.node import SimNode
-from tests.sim.scenario import SLOTS
+from tests.sim.parameters import SLOTS
 from tests.sim.seams import few_slots
 from tests.sim.world import World
 
-SETTLE_S = 30.0
+RECOVERY_S = 30.0
 REPLY_S = 10.0
 
 
@@ -54,7 +54,7 @@ def check_availability(world: World) -> None:
     degrade(victim, 0.1)
     world.run(0.5)
     for shard, name in itertools.product(world.shards, world.names):
-        end = world.now + SETTLE_S
+        end = world.now + RECOVERY_S
         while not _is_served(world, shard, name, victim):
             if world.now >= end:
                 raise Broken(f"only {victim.name} is degraded, but it leads shard {shard} or writes via {name} fail")

@@ -47,8 +47,8 @@ ALL = "bcdef"
 WAIT_S = 6.0
 WRITE_S = 0.3  # the latency limit of `Stage.write`, which is below the minimum election timeout
 
-# The scenario that the scripts expect.
-SCENARIO: dict[str, Any] = {
+# The parameters that the scripts expect.
+PARAMETERS: dict[str, Any] = {
     "nodes": 6, "shards": 2, "replicas": 1, "read_mode": "lease", "leader_stays": False, "return_after_s": 1e9,
     "drop": 0.0, "duplicate": 0.0, "reorder": 0.0, "again": 0.0, "drift": 0.0, "wall_skew_s": 0.0,
     "sync_s": (0.0005, 0.004), "latency_s": (0.0005, 0.003), "timeout_ms": 1000, "segment_bytes": 1 << 16,
@@ -187,9 +187,9 @@ def script(function: Callable[[Stage], None]) -> Callable[[Stage], None]:
 
 
 def run(world: World, operator: Operator) -> None:
-    """Runs the script that the scenario names."""
+    """Runs the script that the parameters name."""
     stage = Stage(world, operator)
-    SCRIPTS[world.scenario.script](stage)
+    SCRIPTS[world.parameters.script](stage)
     stage.heal()
 
 
@@ -225,7 +225,7 @@ def power_loss_after_growing(stage: Stage) -> None:
 
     def slow_down() -> None:
         stage.drop(ALL, "b", ACK)  # b would store a committed configuration outside its log
-        if world.scenario.appendfsync == "always":
+        if world.parameters.appendfsync == "always":
             node.sync_s = (1.0, 1.0)
 
     stage.change_until("bcd", "promotion_appended", slow_down)
@@ -491,7 +491,7 @@ def new_replica_needs_a_snapshot(stage: Stage) -> None:
     started, sender = world.now, leader.snapshots.senders["c"]
     stage.wait(lambda: sender.delivered, "c has the snapshot")
     seconds = world.now - started
-    if sender.total_bytes > world.scenario.snapshot_bytes_per_second * seconds + 2 * CHUNK_BYTES:
+    if sender.total_bytes > world.parameters.snapshot_bytes_per_second * seconds + 2 * CHUNK_BYTES:
         raise Broken(f"a snapshot of {sender.total_bytes} bytes is sent in {seconds:.2f} s, which exceeds the limit")
 
 

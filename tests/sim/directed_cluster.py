@@ -24,7 +24,7 @@ from tests.sim.data_loss import wipe
 from tests.sim.directed import ALL, SHARD, Stage, script
 from tests.sim.invariants import Broken
 from tests.sim.node import address_of
-from tests.sim.scenario import SLOTS
+from tests.sim.parameters import SLOTS
 from tests.sim.seams import few_buckets
 
 
@@ -170,7 +170,7 @@ def change_during_a_refill(stage: Stage) -> None:
 @script
 def zone_fails_after_growing(stage: Stage) -> None:
     """The shards grow to three replicas in three zones. Shard 1 must then survive the failure of its founder's zone."""
-    world, zones = stage.world, stage.world.scenario.zones
+    world, zones = stage.world, stage.world.parameters.zones
     stage.wait(lambda: world.cluster_map.zones == zones, "the map has the zones")
     _request(stage, partial(planner.set_replicas, count=3))
     _wait_for_completion(stage)

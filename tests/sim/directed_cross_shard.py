@@ -19,11 +19,11 @@ from tests.sim.cross_shard_workload import key_on
 from tests.sim.invariants import Broken
 from tests.sim.linearizable import Operation
 from tests.sim.network import Hold
-from tests.sim.scenario import Scenario
+from tests.sim.parameters import Parameters
 from tests.sim.sockets import Socket
 from tests.sim.world import World
 
-SCENARIO: dict[str, Any] = directed.SCENARIO | {
+PARAMETERS: dict[str, Any] = directed.PARAMETERS | {
     "nodes": 4, "shards": 3, "clients": 0, "cross_shard": True, "timeout_ms": 3000, "watch_delay_s": 0.3,
 }  # fmt: skip
 STEP_S = 0.05  # enough for a round that nothing delays
@@ -112,7 +112,7 @@ class Controls:
         self.world.nodes[name].sync_s = (seconds, seconds)
 
     def repair_disk(self, name: str) -> None:
-        self.world.nodes[name].sync_s = Scenario.sync_s
+        self.world.nodes[name].sync_s = Parameters.sync_s
 
     def commit_without_telling_b(self, command: str) -> None:
         """Executes a cross-shard write. Shard 1 stays prepared, because it does not hear the outcome."""
@@ -188,7 +188,7 @@ def continuous_rounds(controls: Controls) -> None:
 
 @script
 def reads_of_a_prepared_shard(controls: Controls) -> None:
-    controls.call("b", f"SET {X1} {'v' * controls.world.scenario.value_bytes[0]}")
+    controls.call("b", f"SET {X1} {'v' * controls.world.parameters.value_bytes[0]}")
     for _ in range(3):  # fills the read cache
         controls.call("b", f"GET {X1}")
     controls.commit_without_telling_b(f"DEL {X0} {X1}")

@@ -1,6 +1,6 @@
 """The event log of a simulation: the most recent events with their time and node, and a hash of all events.
 
-Two runs with the same hash did the same things in the same order, byte for byte.
+Two simulations with the same hash did the same things in the same order, byte for byte.
 """
 
 from __future__ import annotations

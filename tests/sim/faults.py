@@ -1,4 +1,4 @@
-"""The faults that the simulation injects, chosen one at a time by the weights of the scenario."""
+"""The faults that the simulation injects, chosen one at a time by the weights in the seed's parameters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Fault = Callable[[World, random.Random], None]
 
 def inject_fault(world: World, rng: random.Random, name: str = "") -> None:
     """Injects the named fault, or a randomly chosen one."""
-    weights = world.scenario.faults
+    weights = world.parameters.faults
     name = name or rng.choices(list(weights), list(weights.values()))[0]
     if name in _FAULTS and (len(world.names) > 1 or name not in _NETWORK_FAULTS):
         world.event_log.record("", "fault", name)
@@ -203,7 +203,7 @@ def _transfer(world: World, rng: random.Random) -> None:
 
 
 def _wall_clock(world: World, rng: random.Random) -> None:
-    node = world.wrong_clock if world.scenario.one_wrong_clock else rng.choice(list(world.nodes.values()))
+    node = world.wrong_clock if world.parameters.one_wrong_clock else rng.choice(list(world.nodes.values()))
     node.wall_offset_s += rng.choice((-1, 1)) * rng.choice((0.1, 2, 1000, 1e6)) * rng.random()
 
 

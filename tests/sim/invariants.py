@@ -1,4 +1,4 @@
-"""The invariants that are checked during a run: Raft's (Ongaro's thesis, figure 3.2) and respkv's own.
+"""The invariants that are checked during a simulation: Raft's (Ongaro's thesis, figure 3.2) and respkv's own.
 
 - Election safety: there is at most one leader per term.
 - Commitment: when an entry is first applied anywhere, it is on the disks of a majority of the voters, which may
@@ -14,7 +14,7 @@
 - A log never ends before the applied index.
 - A follower has its match index on disk, unless it knows of a later term.
 - A shard's time advances at the rate of real clocks whatever they read, and one wrong wall clock cannot move it.
-- In scenarios where only one follower's links fail, the leader never changes.
+- In seeds where only one follower's links fail, the leader never changes.
 - A request that was certainly not applied is not failed before its deadline.
 - At the end, all replicas hold the same data and no key that expired long ago.
 - A process never fails unless a disk fault or an operator mistake was injected.
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 
-SETTLED_S = 1.0
+ESTABLISHED_S = 1.0
 UNIX_S = 1e9  # the reading of a correct wall clock when `World.now` is 0
 SLOWEST = 0.97  # the lowest acceptable rate of a shard's time, relative to a clock
 STEP_MS = 50
@@ -147,7 +147,10 @@ class InvariantChecker:
     def role_changed(self, replica: SimReplica) -> None:
         group = replica.group
         if not group.leader:
-            if self._world.scenario.leader_stays and self._world.now - self._led_since[replica.shard.id] > SETTLED_S:
+            if (
+                self._world.parameters.leader_stays
+                and self._world.now - self._led_since[replica.shard.id] > ESTABLISHED_S
+            ):
                 raise Broken(f"shard {replica.shard.id}: {replica.node} loses leadership for no reason")
             return
         self._led_since[replica.shard.id] = self._world.now
@@ -171,7 +174,7 @@ class InvariantChecker:
                 raise Broken(f"shard {shard}: the log of {node.name} ends before what it has applied")
             if not own.group.is_configuration_committed:
                 self._check_configuration(own)
-            if own.group.leader and self._world.scenario.appendfsync == "always":
+            if own.group.leader and self._world.parameters.appendfsync == "always":
                 self._check_matches(own)
             holders = self._lease_holders(shard)
             if len(holders) > 1:
@@ -204,8 +207,8 @@ class InvariantChecker:
 
     def read_served(self, shard: int, applied: int, seen: dict[int, int]) -> None:
         """Checks a read served at index `applied`; `seen` holds the highest applied indexes when it arrived."""
-        scenario = self._world.scenario
-        if scenario.clocks_freeze and scenario.read_mode == "lease":
+        parameters = self._world.parameters
+        if parameters.clocks_freeze and parameters.read_mode == "lease":
             return  # it may have been sent long before it arrived, so only the linearizability check can judge it
         if applied < seen.get(shard, 0):
             raise Broken(
@@ -222,12 +225,12 @@ class InvariantChecker:
             # The time of day has stepped back. The shard's time continues from when its last entry was applied, so it
             # loses the time that this entry took to commit, once.
             then_s = max(then_s, self._applied_at.get(machine, then_s))
-        # The previous run may have been discarded, as an aborted round is. Its timestamp then binds nothing.
+        # The previous execution may have been discarded, as an aborted round is. Its timestamp then binds nothing.
         was_discarded = now_ms < then_ms and machine.engine.clock_ms < then_ms and self._is_applied(machine)
         if not was_discarded and now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS:
             raise Broken(f"the time of a shard advanced by {now_ms - then_ms} ms in {clock_s - then_s:.3f} s")
         right_ms = (self._world.now + UNIX_S) * 1000
-        if self._world.scenario.one_wrong_clock and now_ms > right_ms + AHEAD_MS:
+        if self._world.parameters.one_wrong_clock and now_ms > right_ms + AHEAD_MS:
             raise Broken(f"the time of a shard is {now_ms - right_ms:.0f} ms ahead of all clocks but one")
 
     def _is_applied(self, machine: Machine) -> bool:
@@ -238,7 +241,7 @@ class InvariantChecker:
     def check_failed_batch(self, shard: int, batch: ClientBatch, error: RespError) -> None:
         """Checks a batch that is failed to its client. One that was not applied must be retried until its deadline."""
         left_s = batch.deadline - self._world.clock()
-        is_early = left_s > EARLY * self._world.timeout_ms / 1000 and not self._world.scenario.clocks_freeze
+        is_early = left_s > EARLY * self._world.timeout_ms / 1000 and not self._world.parameters.clocks_freeze
         if error == errors.cluster_down() and is_early and not batch.is_delayed:  # a delay notice extends the deadline
             raise Broken(f"shard {shard}: a request that was not applied fails {left_s:.3f} s before its deadline")
 

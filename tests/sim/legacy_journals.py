@@ -119,7 +119,7 @@ class _LegacyWorkload:
         runs: list[Any] = []
         for args in commands:
             is_put = args[0] == b"SET" and len(args) == 3
-            if is_put and len(args[2]) >= self._world.scenario.mib:
+            if is_put and len(args[2]) >= self._world.parameters.mib:
                 self._run(args)
                 return _Entry(self._now_ms, [*runs, LargePut(few_slots(args[1]), args[1], len(args[2]))], args[2])
             self._run(args)

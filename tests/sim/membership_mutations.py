@@ -25,15 +25,15 @@ from respkv.shard.replica import store
 from respkv.shard.replica.membership import Membership
 from respkv.shard.replica.snapshots import RateLimit
 from tests.sim import directed
+from tests.sim.parameters import COLLECTIONS, LARGE_VALUES
 from tests.sim.planting import Plant, mutation
-from tests.sim.scenario import COLLECTIONS, LARGE_VALUES
 
 Replace = Callable[[Any, str, Any], None]
 
 
 def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
     """Declares a mutation that a directed script finds."""
-    return mutation(about, **directed.SCENARIO | {"script": script.__name__} | bias)
+    return mutation(about, **directed.PARAMETERS | {"script": script.__name__} | bias)
 
 
 # --- overlapping majorities ---

@@ -33,7 +33,7 @@ from tests.sim.sockets import LATENCY_S, Socket
 from tests.sim.world import World
 from tests.support.wire import Wire
 
-SCENARIO: dict[str, Any] = directed_cross_shard.SCENARIO | {"migrates": True, "page_items": 4, "timeout_ms": 1000}
+PARAMETERS: dict[str, Any] = directed_cross_shard.PARAMETERS | {"migrates": True, "page_items": 4, "timeout_ms": 1000}
 REPLICATED: dict[str, Any] = {"nodes": 3, "replicas": 3}  # every shard has a replica on `a`, `b` and `c`
 GATE_TIMEOUT_S = 1.4  # by then, a gate has opened by itself
 _SHARD_OF_TAG = {"z": 0, "m": 1, "s": 1, "t": 2}

@@ -33,13 +33,13 @@ from respkv.shard.state.machine import Machine
 from tests.sim import directed_gate
 from tests.sim import directed_migration as scripts
 from tests.sim.membership_mutations import Replace
-from tests.sim.migration_controls import REPLICATED, SCENARIO
+from tests.sim.migration_controls import PARAMETERS, REPLICATED
 from tests.sim.planting import Plant, mutation
 
 
 def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
     """Declares a mutation that a directed script finds."""
-    return mutation(about, **SCENARIO | {"script": script.__name__} | bias)
+    return mutation(about, **PARAMETERS | {"script": script.__name__} | bias)
 
 
 # --- copying ---

@@ -680,7 +680,7 @@ def _check_fits(name: str, failure: str) -> None:
         raise AssertionError(f"{name} does not fit the code: {failure}")
 
 
-_passed: list[tuple[int, dict[str, Any]]] = []  # many mutations share a scenario and a seed
+_passed: list[tuple[int, dict[str, Any]]] = []  # many mutations share their parameters and seed
 
 
 def _check_passes(seed: int, bias: dict[str, Any]) -> None:

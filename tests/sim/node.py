@@ -264,7 +264,7 @@ class SimSyncer:
 
 
 class SimNode:
-    """One node. `incarnation` is its incarnation number, which changes whenever its process starts or ends.
+    """One node. `process_number` changes whenever its process starts or ends.
 
     Attributes:
         expects_refusal: set by a scenario, so that the node may stop once because of a wrong directory.
@@ -275,7 +275,7 @@ class SimNode:
         self.world = world
         self.name = name
         self.disk = SimDisk(world.root / name, world.rng, world.rng.choice((512, 4096)))
-        self.incarnation = 0
+        self.process_number = 0
         self.up = False
         self.dies_by_power = False
         self.is_paused = False
@@ -283,16 +283,16 @@ class SimNode:
         self.deferred: list[Callable[[], None]] = []
         self.clock_rate, self.clock_offset = 1.0, 0.0
         self.wall_offset_s = 0.0
-        self.clocks_freeze = world.scenario.clocks_freeze
+        self.clocks_freeze = world.parameters.clocks_freeze
         self.sync_s = world.sync_s
         self.replicas: dict[int, SimReplica] = {}
         self.casks: list[Bitcask] = []
         self.journal: Journal | None = None
         self.core: NodeCore
         self.loop = Loop(self)
-        self.options = dict(world.scenario.options)  # fields of `Config`; a change takes effect at the next start
+        self.options = dict(world.parameters.options)  # fields of `Config`; a change takes effect at the next start
         self.own_directory: Image | None = None  # the node's real directory while it runs with a wrong one
-        self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last run and its files
+        self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last node start and its files
         self.was_wiped = False  # the node has lost its disk at some time
         self.expects_refusal = False
         self.refusal = ""
@@ -324,14 +324,14 @@ class SimNode:
             dir=self.disk.root,
             node=self.name,
             join="" if self._is_listed else "member:1",
-            appendfsync=world.scenario.appendfsync,
+            appendfsync=world.parameters.appendfsync,
             read_mode=world.read_mode,
             segment_bytes=world.segment_bytes,
             journal_segment_bytes=world.journal_segment_bytes,
             journal_keep_bytes=world.journal_keep_bytes,
-            snapshot_bytes_per_second=world.scenario.snapshot_bytes_per_second,
-            zone=world.scenario.zones.get(self.name, ""),
-            read_cache_bytes=world.scenario.cache_bytes,
+            snapshot_bytes_per_second=world.parameters.snapshot_bytes_per_second,
+            zone=world.parameters.zones.get(self.name, ""),
+            read_cache_bytes=world.parameters.cache_bytes,
             cluster_timeout_ms=world.timeout_ms,
             cluster=Cluster(shards=len(world.topology.shards), replicas=len(world.topology.shards[0].replicas)),
         )
@@ -358,7 +358,7 @@ class SimNode:
                 self._ask_to_join()
             return
         self._is_joining = False
-        self.incarnation += 1
+        self.process_number += 1
         self.up = True
         self.is_paused = False
         self.paused_until = 0.0
@@ -435,9 +435,9 @@ class SimNode:
 
     def _after_shutdown(self, action: Callable[[], None]) -> None:
         """Lets the process run for the duration of a graceful shutdown."""
-        world, incarnation = self.world, self.incarnation
+        world, process_number = self.world, self.process_number
         end = world.now + world.rng.random() * SHUTDOWN_S
-        world.at(end, None, lambda: action() if self.incarnation == incarnation else None)
+        world.at(end, None, lambda: action() if self.process_number == process_number else None)
 
     def _exit(self) -> None:
         if self.name not in self.world.cluster_map.removed:
@@ -467,9 +467,9 @@ class SimNode:
 
     def kill(self, *, power: bool = False, keeps_some: bool = True) -> None:
         """Ends the process immediately. With `power`, the disk also loses unsynced data; see `lose_power`."""
-        power = power and self.world.scenario.power_fails
+        power = power and self.world.parameters.power_fails
         self.up = False
-        self.incarnation += 1
+        self.process_number += 1
         self.deferred = []
         self.world.event_log.record(self.name, "loses power" if power else "is killed")
         for other in self.world.names:
@@ -501,15 +501,15 @@ class SimNode:
         if not self.is_paused:
             self.is_paused, self.paused_since = True, self.world.now
         self.paused_until = max(self.paused_until, self.world.now + seconds)
-        self.world.at(self.paused_until, None, partial(self._resume_if_due, self.incarnation))
+        self.world.at(self.paused_until, None, partial(self._resume_if_due, self.process_number))
 
     def resume(self) -> None:
         """Ends the pause now."""
         self.paused_until = self.world.now
-        self._resume_if_due(self.incarnation)
+        self._resume_if_due(self.process_number)
 
-    def _resume_if_due(self, incarnation: int) -> None:
-        if incarnation == self.incarnation and self.is_paused and self.paused_until <= self.world.now:
+    def _resume_if_due(self, process_number: int) -> None:
+        if process_number == self.process_number and self.is_paused and self.paused_until <= self.world.now:
             frozen_s, self.is_paused = self._frozen_s(), False
             if frozen_s:
                 self.clock_offset -= frozen_s * self.clock_rate

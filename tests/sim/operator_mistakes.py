@@ -58,15 +58,15 @@ def backup(world: World, rng: random.Random) -> None:
 
 
 def stale_restore(world: World, rng: random.Random) -> None:
-    """Restores one node from its backup, after all its peers have seen a later run."""
+    """Restores one node from its backup, after all its peers have seen a later node start."""
     for node in _candidates(world, rng):
         if node.backup is None:
             continue
         directory, number, image = node.backup
         peers = [peer for peer in world.up() if peer is not node and peer.own_directory is None]
-        runs = [peer.core.vetting.manifest.seen.get(node.name) for peer in peers]
+        starts = [peer.core.vetting.manifest.seen.get(node.name) for peer in peers]
         if (
-            sum(bool(run and run.directory == directory and run.number > number) for run in runs)
+            sum(bool(each and each.directory == directory and each.number > number) for each in starts)
             == len(world.names) - 1
         ):
             misplace(node, _stopped_image(node), image)

@@ -45,7 +45,7 @@ from respkv.shard.state.script_calls import Script
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
-from tests.sim.scenario import SLOTS
+from tests.sim.parameters import SLOTS
 
 if TYPE_CHECKING:
     from respkv.reply import RespError
@@ -133,7 +133,7 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
 
         def _seed(self) -> None:
             self._context.rng = rng = random.Random(world.rng.getrandbits(32))
-            if not world.scenario.is_scripted:
+            if not world.parameters.is_scripted:
                 self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
                 if world.seed % 3 == 2:
                     self.db.pages.limit(PAGES_BYTES)
@@ -145,12 +145,12 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
 
         def apply(self, index: int, term: int, now_ms: int, columns: Any, result: Any = None) -> None:
             super().apply(index, term, now_ms, columns, result)
-            if world.scenario.migrates:  # an entry that holds only an intent bypasses `_applied`
+            if world.parameters.migrates:  # an entry that holds only an intent bypasses `_applied`
                 world.slot_ownership.applied(self, columns)
 
         def _applied(self, term: int, columns: Any, result: Any) -> None:
             super()._applied(term, columns, result)
-            if world.scenario.migrates:
+            if world.parameters.migrates:
                 world.slot_ownership.applied(self, columns)
 
     return SimMachine
@@ -224,9 +224,9 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (WriteTxn, "masking", masking),
         *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),
         *((module, "os", SimOs()) for module in (memory_module, bitcask_module, identity_module, manifest_module)),
-        (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ from run to run
+        (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ between simulations
     ]
-    if not world.scenario.is_scripted:
+    if not world.parameters.is_scripted:
         seams += [(Script, "check", lambda self: None), (Script, "call", call), *_few_slots_seams(world)]
     return seams
 
@@ -241,7 +241,7 @@ def _few_slots_seams(world: World) -> list[tuple[Any, str, Any]]:
             if module_name.startswith("respkv.") and module.__dict__.get(name) is real
         ),
         (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
-        *slot_table_seams(migrates=world.scenario.migrates),
+        *slot_table_seams(migrates=world.parameters.migrates),
     ]
 
 

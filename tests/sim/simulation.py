@@ -16,10 +16,10 @@ from tests.sim.faults import inject_fault
 from tests.sim.invariants import Broken
 from tests.sim.legacy_journals import write_legacy_journals
 from tests.sim.linearizable import Operation, check
-from tests.sim.scenario import Scenario, choose
+from tests.sim.parameters import Parameters, choose
 from tests.sim.world import World
 
-SETTLE_S = 30.0
+RECOVERY_S = 30.0
 CHECK_STEPS_MAX = 50_000  # per group of keys
 
 
@@ -45,8 +45,8 @@ class Result:
 
 def run(seed: int, bias: dict[str, Any] | None = None, *, events: int = 150, nodes: str = "") -> Result:
     """Runs one seed and reports any violation in the result. `events` and `nodes` limit its event log."""
-    scenario = choose(seed, bias)
-    world = World(seed, scenario, disk.directory())
+    parameters = choose(seed, bias)
+    world = World(seed, parameters, disk.directory())
     failure = state = ""
     with seams.installed(world):
         try:
@@ -61,7 +61,7 @@ def run(seed: int, bias: dict[str, Any] | None = None, *, events: int = 150, nod
         finally:
             world.close()
     history = world.history.operations
-    event_log = f"{scenario}\n{world.event_log.last(events, nodes)}\n{state}" if failure else ""
+    event_log = f"{parameters}\n{world.event_log.last(events, nodes)}\n{state}" if failure else ""
     return Result(
         seed,
         failure,
@@ -88,28 +88,28 @@ def _describe(world: World) -> str:
                 f"  shard {shard}: {group.log.voter_status.name}, term {group.term}, leader {group.leader_id},"
                 f" applied {group.applied} of {group.log.last_index}, configuration {group.configuration_index}:"
                 f" {list(configuration.voters)} + {list(configuration.non_voters)} {replica.progress().waiting_for}"
-                + (f" {replica.machine.db.slot_record}" if world.scenario.migrates else "")
+                + (f" {replica.machine.db.slot_record}" if world.parameters.migrates else "")
             )
     return "\n".join(lines)
 
 
 def _run(world: World) -> None:
-    scenario = world.scenario
-    if scenario.inherits:
+    parameters = world.parameters
+    if parameters.inherits:
         write_legacy_journals(world)
     world.start()
-    if scenario.cross_shard:
+    if parameters.cross_shard:
         _await_newest_version(world)
-    world.clients = [Client(world, number) for number in range(scenario.clients)]
-    if scenario.preloads:
+    world.clients = [Client(world, number) for number in range(parameters.clients)]
+    if parameters.preloads:
         _preload(world)
     operator = Operator(world)
-    if scenario.script:
+    if parameters.script:
         directed.run(world, operator)
     else:
         _inject_faults(world, operator)
     _end_faults(world)
-    if scenario.degrades:
+    if parameters.degrades:
         degraded.check_availability(world)
     operator.finish()
     _serve_all(world)
@@ -122,7 +122,7 @@ def _run(world: World) -> None:
         raise Broken(violation)
     for violation in list_check.violations(operations, last_reads):
         raise Broken(violation)
-    if scenario.cross_shard:
+    if parameters.cross_shard:
         _note_shards(world)
         list_check.narrow_woken_pops(operations)
     verdict = check(list_check.without_abandoned_pops(operations, world.abandoned_pops), steps_max=CHECK_STEPS_MAX)
@@ -147,29 +147,29 @@ def _preload(world: World) -> None:
     loader = Client(world, len(world.clients))
     loader.stopped = True
     world.clients.append(loader)
-    world.run_until(loader.connect, SETTLE_S, "a node accepts clients")
+    world.run_until(loader.connect, RECOVERY_S, "a node accepts clients")
     loader.send(world.workload.preload())
-    world.run_until(lambda: not loader.waiting, SETTLE_S, "the first keys are written")
+    world.run_until(lambda: not loader.waiting, RECOVERY_S, "the first keys are written")
 
 
 def _await_newest_version(world: World) -> None:
     def is_raised() -> bool:
         return all(node.core.maps.current.version == NEWEST_VERSION for node in world.nodes.values())
 
-    world.run_until(is_raised, SETTLE_S, "the new cluster has raised its version")
+    world.run_until(is_raised, RECOVERY_S, "the new cluster has raised its version")
 
 
 def _inject_faults(world: World, operator: Operator) -> None:
-    scenario, rng = world.scenario, random.Random(world.seed + 1)
-    for name in scenario.first_faults:
+    parameters, rng = world.parameters, random.Random(world.seed + 1)
+    for name in parameters.first_faults:
         inject_fault(world, rng, name)
-    if scenario.requests:
+    if parameters.requests:
         world.change_step = AimedFaults(world).on_step
         operator.make_random_requests()
     world.run(rng.random() * 1.5)
-    for _ in range(scenario.steps):
+    for _ in range(parameters.steps):
         inject_fault(world, rng)
-        world.run(rng.choice((0.01, 0.1, 1, 1)) * rng.random() * scenario.step_s)
+        world.run(rng.choice((0.01, 0.1, 1, 1)) * rng.random() * parameters.step_s)
 
 
 def _end_faults(world: World) -> None:
@@ -181,9 +181,9 @@ def _end_faults(world: World) -> None:
     world.elected = lambda _node: None
     world.round_step = world.migration_step = lambda _node, _kind: None
     network.drop = network.duplicate = network.reorder = network.again = 0.0
-    network.latency_s = Scenario.latency_s
+    network.latency_s = Parameters.latency_s
     for node in list(world.nodes.values()):
-        node.sync_s = Scenario.sync_s
+        node.sync_s = Parameters.sync_s
         node.disk.dies_in = 0
         node.disk.fails.clear()
         node.resume()
@@ -199,7 +199,7 @@ def _end_faults(world: World) -> None:
 
 def _serve_all(world: World) -> None:
     """Waits until every client has its reply, pushing items to the lists on which clients are blocked."""
-    end, feeder = world.now + SETTLE_S, Client(world, len(world.clients))
+    end, feeder = world.now + RECOVERY_S, Client(world, len(world.clients))
     feeder.stopped = True
     world.clients.append(feeder)
     while waiting := [operation for client in world.clients for operation in client.waiting]:
@@ -218,12 +218,12 @@ def _read_all(world: World) -> list[Operation]:
     reader.stopped = True
     world.clients.append(reader)
     found: list[Operation] = []
-    end = world.now + SETTLE_S
+    end = world.now + RECOVERY_S
     while keys and world.now < end:
         if reader.node is None:
             reader.connect()
         reader.send([model.read_of(key) for key in keys])
-        world.run_until(lambda: not reader.waiting, SETTLE_S, "the last reads are answered")
+        world.run_until(lambda: not reader.waiting, RECOVERY_S, "the last reads are answered")
         results = list(zip(keys, world.history.operations[-len(keys) :], strict=True))
         found += [operation for _, operation in results if operation.outcome == "applied"]
         keys = [key for key, operation in results if operation.outcome != "applied"]
@@ -241,13 +241,13 @@ def _check_converged(world: World) -> None:
             for shard in world.shards
         )
 
-    world.run_until(has_converged, SETTLE_S, "all replicas have the same applied index")
+    world.run_until(has_converged, RECOVERY_S, "all replicas have the same applied index")
     world.run(1.0)
     world.run_until(
         lambda: has_converged() and not any(node.leftovers() for node in world.nodes.values()),
-        SETTLE_S,
+        RECOVERY_S,
         f"nothing is left in flight: {[node.leftovers() for node in world.nodes.values()]}",
     )
     world.invariants.check_converged()
-    if world.scenario.migrates:
+    if world.parameters.migrates:
         world.slot_ownership.check_converged()

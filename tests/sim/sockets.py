@@ -141,7 +141,7 @@ class Socket:
         self.node = node
         self.address = address
         self.received = bytearray()
-        self._incarnation = node.incarnation
+        self._process_number = node.process_number
         self._timeout_s: float | None = REPLY_S
         self._transport = transport = _FlowControlledTransport(self, accept())
         self._at_server(partial(transport.protocol.connection_made, transport))
@@ -153,7 +153,7 @@ class Socket:
 
     @property
     def is_closed(self) -> bool:
-        return self._transport.closed or self.node.incarnation != self._incarnation
+        return self._transport.closed or self.node.process_number != self._process_number
 
     @property
     def unread(self) -> bytes:
@@ -162,7 +162,7 @@ class Socket:
 
     def _at_server(self, action: Callable[[], None]) -> None:
         world = self.node.world
-        if self.node.incarnation == self._incarnation:
+        if self.node.process_number == self._process_number:
             world.at(world.now + LATENCY_S, self.node, action)
 
     def sendall(self, data: bytes) -> None:

@@ -18,7 +18,7 @@ import pytest
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim.loop import Worker
 from tests.sim.mutations import scripted
-from tests.sim.scenario import (
+from tests.sim.parameters import (
     CHANGES_FROM,
     CROSS_SHARD_FROM,
     DEGRADED_FROM,
@@ -113,7 +113,7 @@ def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
 def test_a_failing_seed_prints_its_event_log() -> None:
     result = simulate("planted", "old_entries_passed_over")
     assert result.returncode == 0, result.stdout + result.stderr
-    for word in ("Scenario(nodes=3", "APPEND shard 0", "found in"):
+    for word in ("Parameters(nodes=3", "APPEND shard 0", "found in"):
         assert word in result.stdout
 
 

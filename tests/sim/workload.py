@@ -9,7 +9,7 @@ from functools import partial
 
 from tests.sim import cross_shard_workload
 from tests.sim.model import BLOCKING, NEXT, keys_of
-from tests.sim.scenario import Scenario
+from tests.sim.parameters import Parameters
 
 LARGE_BYTES = 1100  # above this size a partial update is stored as a delta
 _NAMES = tuple(b"%c" % letter for letter in b"abcdefghijklmnop")  # hash fields and sorted set members
@@ -256,17 +256,17 @@ _GENERATORS: dict[str, Generator] = {
 class Workload:
     """Generates the commands of one world's clients."""
 
-    def __init__(self, scenario: Scenario) -> None:
-        self._scenario = scenario
+    def __init__(self, parameters: Parameters) -> None:
+        self._parameters = parameters
         self._written = 0
 
     def _value(self, rng: random.Random) -> bytes:
         self._written += 1
-        return (b"v%d." % self._written).ljust(rng.choice(self._scenario.value_bytes), b".")
+        return (b"v%d." % self._written).ljust(rng.choice(self._parameters.value_bytes), b".")
 
     def database_of(self, args: Sequence[bytes]) -> int:
         """Returns the database of a command's keys. It depends on their group, the first number in their names."""
-        databases = self._scenario.databases
+        databases = self._parameters.databases
         group = re.search(rb"\d+", b"".join(keys_of(args)[:1])) if len(databases) > 1 else None
         return databases[int(group[0]) % len(databases) if group else 0]
 
@@ -285,11 +285,11 @@ class Workload:
         return commands
 
     def command(self, rng: random.Random, *, may_wait: bool = True) -> list[bytes]:
-        scenario, value = self._scenario, partial(self._value, rng)
+        parameters, value = self._parameters, partial(self._value, rng)
         while True:
-            kind, number = rng.choice(scenario.kinds), rng.randrange(scenario.keys)
+            kind, number = rng.choice(parameters.kinds), rng.randrange(parameters.keys)
             if kind in cross_shard_workload.KINDS:
-                args = cross_shard_workload.command(kind, number, scenario.shards, value, rng)
+                args = cross_shard_workload.command(kind, number, parameters.shards, value, rng)
             else:
                 args = _GENERATORS[kind](number, value, rng)
             if may_wait or args[0] not in BLOCKING:

@@ -26,7 +26,7 @@ from tests.sim.invariants import UNIX_S, Broken, InvariantChecker
 from tests.sim.linearizable import History, Operation
 from tests.sim.network import Network
 from tests.sim.node import SimNode, SimReplica, address_of
-from tests.sim.scenario import Scenario, small_tunables
+from tests.sim.parameters import Parameters, small_tunables
 from tests.sim.seams import patched, slot_table_seams
 from tests.sim.slot_ownership import SlotOwnership
 from tests.sim.watch_check import WatchedExec
@@ -48,7 +48,7 @@ def _topology(names: str, shards: int, replicas: int, *, migrates: bool, is_scri
 
 
 class World:
-    """The state of one run of one scenario. It must be used within `seams.installed`.
+    """The state of one simulation. It must be used within `seams.installed`.
 
     Attributes:
         nodes, names: the machines that exist, which are named by one letter each. Not all of them are members.
@@ -61,24 +61,28 @@ class World:
         slot_tables: by pipeline, the slot tables that its node may have used to route it.
     """
 
-    def __init__(self, seed: int, scenario: Scenario, root: Path) -> None:
+    def __init__(self, seed: int, parameters: Parameters, root: Path) -> None:
         self.seed = seed
-        self.scenario = scenario
+        self.parameters = parameters
         self.root = root
         self.rng = random.Random(seed)
         self.now = 1000.0
         self.current: SimNode | None = None
-        self.read_mode = scenario.read_mode
-        self.segment_bytes = scenario.segment_bytes
-        self.journal_segment_bytes = scenario.journal_segment_bytes
-        self.journal_keep_bytes = scenario.journal_keep_bytes
-        self.timeout_ms = scenario.timeout_ms
-        self.tunables = scenario.tunables or small_tunables(scenario)
-        self.sync_s = scenario.sync_s
-        self.inline_sync = scenario.inline_sync
-        self.names = string.ascii_letters[: scenario.nodes]
+        self.read_mode = parameters.read_mode
+        self.segment_bytes = parameters.segment_bytes
+        self.journal_segment_bytes = parameters.journal_segment_bytes
+        self.journal_keep_bytes = parameters.journal_keep_bytes
+        self.timeout_ms = parameters.timeout_ms
+        self.tunables = parameters.tunables or small_tunables(parameters)
+        self.sync_s = parameters.sync_s
+        self.inline_sync = parameters.inline_sync
+        self.names = string.ascii_letters[: parameters.nodes]
         self.topology = _topology(
-            self.names, scenario.shards, scenario.replicas, migrates=scenario.migrates, is_scripted=scenario.is_scripted
+            self.names,
+            parameters.shards,
+            parameters.replicas,
+            migrates=parameters.migrates,
+            is_scripted=parameters.is_scripted,
         )
         self.cluster_map = ClusterMap.initial(self.topology)
         self.change_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
@@ -100,7 +104,7 @@ class World:
         ] = []  # blocking pops whose client left, so that their items are pushed back
         self.network = Network(self)
         self.clients: list[Client] = []
-        self.workload = Workload(scenario)
+        self.workload = Workload(parameters)
         self.elected: Callable[[SimNode], None] = lambda _node: None  # called for each new leader
         self.steps = self._steps_before_now = 0
         self.faults_ended = False  # faults have ended; a node that dies of an earlier one is restarted
@@ -116,19 +120,19 @@ class World:
         self._unused_names = list(string.ascii_letters[len(self.names) :])
 
     def start(self) -> None:
-        scenario, network = self.scenario, self.network
-        network.drop, network.duplicate, network.reorder = scenario.drop, scenario.duplicate, scenario.reorder
-        network.again = scenario.again
-        network.latency_s, network.late_s = scenario.latency_s, scenario.late_s
+        parameters, network = self.parameters, self.network
+        network.drop, network.duplicate, network.reorder = parameters.drop, parameters.duplicate, parameters.reorder
+        network.again = parameters.again
+        network.latency_s, network.late_s = parameters.latency_s, parameters.late_s
         for node in self.nodes.values():
             node.start()
 
     def _set_clocks(self, node: SimNode) -> None:
-        scenario, rng = self.scenario, self.rng
-        node.clock_rate = 1 + self._drift(node) * scenario.drift
+        parameters, rng = self.parameters, self.rng
+        node.clock_rate = 1 + self._drift(node) * parameters.drift
         node.clock_offset = rng.random() * 1e5
-        is_right = scenario.one_wrong_clock and node is not self.wrong_clock
-        node.wall_offset_s = UNIX_S + rng.uniform(-1, 1) * scenario.wall_skew_s * (not is_right)
+        is_right = parameters.one_wrong_clock and node is not self.wrong_clock
+        node.wall_offset_s = UNIX_S + rng.uniform(-1, 1) * parameters.wall_skew_s * (not is_right)
 
     def add_node(self, options: dict[str, Any] | None = None) -> SimNode:
         """Starts a new machine with `--join`, and with these fields of `Config`."""
@@ -150,7 +154,7 @@ class World:
 
     @property
     def wrong_clock(self) -> SimNode:
-        """The node with the wrong wall clock in scenarios that have only one. It is the preferred leader."""
+        """The node with the wrong wall clock in seeds that have only one. It is the preferred leader."""
         return self.founders[self.topology.shards[0].replicas[0]]
 
     @property
@@ -180,12 +184,12 @@ class World:
 
     def at(self, time: float, node: SimNode | None, action: Action) -> None:
         self._count += 1
-        heapq.heappush(self._events, (time, self._count, node, node.incarnation if node is not None else 0, action))
+        heapq.heappush(self._events, (time, self._count, node, node.process_number if node is not None else 0, action))
 
     def first(self, node: SimNode, action: Action) -> None:
         """Schedules an event that waited during a pause, ahead of everything else that is due now."""
         self._count += 1
-        heapq.heappush(self._events, (self.now, self._count - _EARLIER, node, node.incarnation, action))
+        heapq.heappush(self._events, (self.now, self._count - _EARLIER, node, node.process_number, action))
 
     def later(self, seconds: float, action: Action) -> None:
         """Schedules an event for the process that is currently running."""
@@ -208,7 +212,7 @@ class World:
             asyncio._set_running_loop(loop)
 
     def _step(self) -> None:
-        now, _, node, incarnation, action = heapq.heappop(self._events)
+        now, _, node, process_number, action = heapq.heappop(self._events)
         self.steps += 1
         if now > self.now:
             self.now, self._steps_before_now = now, self.steps
@@ -216,7 +220,7 @@ class World:
             raise Broken(f"no time passes, because {node.name if node else 'the world'} always has more to do")
         if node is None:
             action()
-        elif incarnation == node.incarnation and node.up:
+        elif process_number == node.process_number and node.up:
             if node.is_paused:
                 node.deferred.append(action)
             else:
@@ -266,10 +270,10 @@ class World:
     def logged(self, event: str, level: str, values: dict[str, object]) -> None:
         self.logs.append(values | {"event": event, "level": level, "on": self.current and self.current.name})
         was_wiped = self.current is not None and self.current.was_wiped
-        is_random = not self.scenario.is_scripted
+        is_random = not self.parameters.is_scripted
         if event == "replica_damaged" and is_random and not (self.bad_disk.disk.is_corrupt or was_wiped):
             raise Broken(f"{self.current.name if self.current else ''}: corruption that was not injected: {values}")
-        if event == "peer_history_differs" and is_random and not self.scenario.mistakes:
+        if event == "peer_history_differs" and is_random and not self.parameters.mistakes:
             raise Broken(f"{self.current.name if self.current else ''} refuses a peer's own directory: {values}")
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
         self.event_log.record(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
@@ -299,11 +303,11 @@ class World:
     @property
     def allows_handover(self) -> bool:
         """Whether a source that has caught up may report that it is ready."""
-        return not self.delays_handover and self.now >= self._copy_began_at + self.scenario.staging_s
+        return not self.delays_handover and self.now >= self._copy_began_at + self.parameters.staging_s
 
     def forget_lost_entries(self, replica: SimReplica) -> None:
         """Accepts that a shard's only replica has restarted without its unsynced entries, as `appendfsync` allows."""
-        assert self.scenario.appendfsync != "always"
+        assert self.parameters.appendfsync != "always"
         for checker in (self.invariants, self.slot_ownership):
             checker.forget_after(replica.shard.id, replica.group.log.last_index)
 
@@ -313,7 +317,7 @@ class World:
             self.at(self.now, None, node.start)
         for client in self.clients:
             if client.node is node:
-                self.at(self.now, None, partial(client.lost, node.incarnation))
+                self.at(self.now, None, partial(client.lost, node.process_number))
 
     @property
     def shards(self) -> list[int]:

@@ -14,7 +14,7 @@ def write_corrupt_record(sim: Sim) -> None:
     """Corrupts the key `bad` on the disk of `a`."""
     sim.call("a", ["APPEND", "bad", LONG])
     sim.call("a", "SETRANGE bad 0 x")  # caches the length of the value
-    sim.settle()
+    sim.wait_caught_up()
     corrupt_on_disk(sim.replica("a").engine, LONG)
 
 

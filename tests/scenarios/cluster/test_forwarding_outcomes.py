@@ -38,7 +38,7 @@ def test_commands_are_applied_once_and_answered_although_their_responses_are_los
         sim.call("a", f"RPUSH {jobs} job")
         client.send("MULTI", f"INCR {counter}", f"INCR {remote}", "EXEC")
         sim.run_until(lambda: {message[0] for *_, message in lost.messages} >= {SERVED, FORWARDED})
-        sim.settle()
+        sim.wait_caught_up()
         for replica in sim.world.replicas_of(0):  # as after a restart, only the log shows that the client was served
             replica.machine.wait_queues._served.clear()
             replica.machine.wait_queues.known_from = replica.machine.applied

@@ -31,7 +31,7 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
         written[Path(f"/proc/self/fd/{fd}").readlink().parent.name] += len(data)
         write(fd, data, offset)
 
-    sim.settle()
+    sim.wait_caught_up()
     messages = sim.record()
     with ExitStack() as stack:
         for disk in (node.disk for node in nodes):
@@ -39,7 +39,7 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
         for first in range(0, len(offsets), at_once):
             client.send(*(["SETBIT", KEY, offset, 1] for offset in offsets[first : first + at_once]))
             assert client.replies(at_once) == [0] * at_once
-        sim.settle()
+        sim.wait_caught_up()
     assert written.keys() >= {"journal", "shard-0"}
     assert max(written.values()) / len(nodes) / len(offsets) < 500
     assert sum(len(encode(message)) for message in messages) / len(offsets) < 500 * (len(nodes) - 1) + 1

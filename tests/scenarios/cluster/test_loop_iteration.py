@@ -217,7 +217,7 @@ def test_a_follower_decodes_an_entry_once() -> None:
         patch.object(applier, "decode_entry", wraps=decode_entry) as on_apply,
     ):
         sim.call("a", "INCR key")
-        sim.settle()
+        sim.wait_caught_up()
         command = sim.replica("a").group.log[-1][0]
         assert [call.args for call in on_receipt.call_args_list] == [(command,)] * 2
         assert not on_apply.called

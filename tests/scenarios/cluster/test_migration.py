@@ -36,7 +36,7 @@ def test_steps_follow_each_other_without_ticks() -> None:
 def test_a_long_script_postpones_the_gate() -> None:
     with Sim(nodes=1) as sim:
         handovers, server = Handovers(sim), sim["a"].server
-        sim.settle()
+        sim.wait_caught_up()
         slow_scripts(sim)
         client = sim.send("a", ["EVAL", ENDLESS, 0])
         sim.run_until(lambda: server.changes.view().leaders[0][1].is_busy)
@@ -144,7 +144,7 @@ def test_a_copy_starts_again_after_a_restart_of_a_single_node() -> None:
         client.mset({kept: "old", deleted: "old"})
         sim.run_until(lambda: 1 in sim["a"].replicas and len(sim.replica("a", 1).engine) == 2)
         sim.restart("a")
-        sim.settle()
+        sim.wait_caught_up()
         client.set(kept, "new")
         client.delete(deleted)
         handovers.hand_over()

@@ -38,7 +38,7 @@ def test_slots_can_move_again_after_a_recovery_in_the_middle_of_a_migration(
         sim.world.delays_handover = False
         sim.world.slot_ownership.applied = lambda *_: None  # recovery assigns slots without a handover
         sim.start("a")
-        sim.settle()
+        sim.wait_caught_up()
         assert (client.dbsize(), client.mget(KEYS)) == (len(KEYS), [b"value"] * len(KEYS))
         for request in ("REBALANCE", "REMOVE-SHARD 1"):
             sim.operate(request)

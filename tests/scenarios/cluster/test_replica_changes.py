@@ -64,7 +64,7 @@ def test_replicas_and_users_survive_a_restart_after_a_move(sim: Sim) -> None:
     assert b"alice" in disk.image()["users"]
     disk.install(disk.image() | {"shard-0/000002.0.data": b"rest"})  # as after a crash during the deletion
     sim.start("abc")
-    sim.settle()
+    sim.wait_caught_up()
     assert [list(sim[name].replicas) for name in "abc"] == [[], [0], []]
     assert not (disk.root / "shard-0").exists()
     assert sim.client("a", username="alice", password="secret").get("key") == b"value"
@@ -192,7 +192,7 @@ def test_the_configuration_is_no_key_and_survives_flushall_a_snapshot_and_a_rest
     move(sim, "b")
     trim_logs(sim)
     sim.restart("abc")
-    sim.settle()
+    sim.wait_caught_up()
     assert client.keys() == [b"filler0"]
     assert sim.replica("b").group.configuration.members == ("b",)
     assert sim.replica("b").store.is_only_replica

@@ -193,7 +193,7 @@ def test_a_stored_intent_is_resolved_after_a_restart(is_committed: bool) -> None
             assert client.replies(5)[-1] == [b"OK", b"OK", 2000]
         sim.run_until(lambda: node.is_locked(1) and node.is_locked(2))
         sim.restart("a")
-        sim.settle()
+        sim.wait_caught_up()
         node = Node(sim)
         found = node.client.get(node.a), node.client.get(node.b), node.client.llen(node.c)
         assert found == (("1", "1", 2000) if is_committed else (None, None, 0))

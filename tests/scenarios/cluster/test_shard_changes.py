@@ -46,7 +46,7 @@ def test_a_single_node_grows_restarts_and_shrinks(capsys: pytest.CaptureFixture[
         assert sim["a"].core.live.config.cluster.shards == 2
 
         sim.restart("a")
-        sim.settle()
+        sim.wait_caught_up()
         assert client.mget(first, second) == [b"a", b"b"]
         client.delete(second)
         sim.operate("REMOVE-SHARD 1")
@@ -57,7 +57,7 @@ def test_a_single_node_grows_restarts_and_shrinks(capsys: pytest.CaptureFixture[
         sim.kill("a")
         assert check.run(sim["a"].disk.root) == 0
         sim.start("a")
-        sim.settle()
+        sim.wait_caught_up()
         assert (list(sim["a"].replicas), client.dbsize(), client.flushall()) == ([0], 2, True)
 
 
@@ -109,5 +109,5 @@ def test_a_shard_that_was_removed_while_the_node_was_down_is_deleted_at_startup(
         removed = replace(before, revision=before.revision + 1, topology=topology, change=None)
         map_store.write(disk.root, map_store.StoredMap(map=removed), disk)
         sim.start("a")
-        sim.settle()
+        sim.wait_caught_up()
         assert (list(sim["a"].journal.logs), has_no_files(sim, 1)) == ([0], True)

@@ -126,7 +126,7 @@ def test_a_backup_from_before_a_move_is_refused_despite_the_override():
         assert sim.call("a", f"GET {key}") == b"new"
 
 
-def test_a_snapshot_from_the_current_run_and_a_mixed_in_shard_are_refused():
+def test_a_snapshot_since_the_last_node_start_and_a_mixed_in_shard_are_refused():
     with Sim() as sim:
         fill(sim)
         assert all(stamps.read_all(sim[name].disk.root) for name in "abc")

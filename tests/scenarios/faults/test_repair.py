@@ -32,7 +32,7 @@ def write(sim, values):
         if number % 10 == 0:
             pipeline.execute()
     pipeline.execute()
-    sim.settle()
+    sim.wait_caught_up()
 
     def is_done(name, shard):
         return sim.replica(name, shard).group.log.base_index > 1 and sealed_files(sim[name].disk.root, shard)
@@ -123,7 +123,7 @@ def corrupt_value(sim, name):
     """Corrupts a value of shard 1, which b leads, on the disk of a running node. Returns its key."""
     (key,) = sim.keys_of_shard(1)
     assert sim.call(name, ["SET", key, VALUE]) == b"OK"
-    sim.settle()
+    sim.wait_caught_up()
     flip_value(sim, name, key)
     return key
 

@@ -80,7 +80,7 @@ def test_data_whose_sync_failed_is_written_again_after_the_restart():
 def test_a_corrupt_record_is_repaired_instead_of_returned():
     with Sim(read_cache_bytes=0) as sim:
         sim.call("a", [b"SET", b"key", VALUE])
-        sim.settle()
+        sim.wait_caught_up()
         sim.restart("b")  # it no longer has the record in memory
         sim.transfer(0, "b")
         sim["b"].disk.flip_bit(*find(sim["b"].disk.root / "shard-0", VALUE))

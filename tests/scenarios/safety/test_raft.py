@@ -57,7 +57,7 @@ def test_a_repeated_append_keeps_the_later_entries():
         old = appends.messages
         appends.release()
         sim.call("a", "INCR key")
-        sim.settle()
+        sim.wait_caught_up()
         last_index = sim.replica("b").group.log.last_index
         for _, _, message in old:
             sim.deliver("a", "b", message)

@@ -210,7 +210,7 @@ def test_redis_py_cluster_client_sees_all_keys_and_nodes(client: RedisCluster) -
 def test_replicas_have_the_same_digest(sim: Sim, client: RedisCluster) -> None:
     for i in range(50):
         client.set(f"key:{i}", i, ex=1000)
-    sim.settle()
+    sim.wait_caught_up()
     for shard in range(3):
         replies = [sim.call(name, f"DEBUG DIGEST SHARD {shard}") for name in NODES]
         digests = [reply for reply in replies if isinstance(reply, bytes)]

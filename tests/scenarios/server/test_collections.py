@@ -33,7 +33,7 @@ def test_a_node_collects_orphans_in_the_background_and_after_a_restart(sim: Sim,
     sim.run_until(lambda: used(wire, "keys") < 0.6 * full)
     assert wire("DEL b") == 1
     sim.restart("a")
-    sim.settle()
+    sim.wait_caught_up()
     wire = sim.connect("a")
     sim.run_until(lambda: used(wire, "keys") < 0.05 * full)
 

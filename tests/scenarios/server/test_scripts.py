@@ -231,11 +231,11 @@ def test_scripts_and_functions_survive_a_failover() -> None:
         assert client.fcall("set", 1, "a", "2") == b"OK"
         client.function_flush()
         sim.start("a")
-        sim.settle()
+        sim.wait_caught_up()
         with pytest.raises(redis.ResponseError, match="Function not found"):
             sim.client("a").fcall("set", 1, "a", "3")
         assert sim.client("a").evalsha(sha, 1, "a") == b"2"
-        sim.settle()
+        sim.wait_caught_up()
         assert len({sim.call(name, "DEBUG DIGEST SHARD 0") for name in "abc"}) == 1
 
 

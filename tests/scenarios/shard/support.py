@@ -60,6 +60,6 @@ def last_index(sim, name):
 
 def assert_converged(sim, log):
     """Asserts that every running replica ends up with this value of `log`, and that nothing is left in flight."""
-    sim.settle()
+    sim.wait_caught_up()
     assert {stored(sim, replica.node) for replica in sim.world.replicas_of(0)} == {log}
     sim.run_until(lambda: not any(node.leftovers() for node in sim.world.up()), "nothing is in flight", 0.5)

@@ -265,7 +265,7 @@ def test_a_script_survives_a_transfer_that_completes_before_the_old_leader_refus
 
 def test_an_earlier_transfer_does_not_excuse_a_leader_that_hangs(sim):
     sim.transfer(0, "c")
-    sim.settle()
+    sim.wait_caught_up()
     client = forward_unanswered_script(sim, "c")
     sim["c"].pause(60)
     assert str(client.reply()) == errors.script_lost().text

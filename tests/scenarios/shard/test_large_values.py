@@ -139,7 +139,7 @@ def test_a_replica_is_idle_while_another_thread_writes_a_slice(sim):
 
 def test_a_leader_counts_commands_by_the_node_that_they_came_through(sim):
     sim.transfer(0, "b")
-    sim.settle()
+    sim.wait_caught_up()
     leader = sim.handle("b")
     leader.take_command_counts()
     with sim.connect("b", cluster_view=True) as cluster_client:  # it counts for the preferred replica

@@ -183,7 +183,7 @@ def test_a_request_number_from_before_a_restart_does_not_match(sim):
 def test_a_batch_times_out_without_a_retry_if_every_log_has_lost_its_entry(sim):
     client = forward(sim, "APPEND log 1", lose=FORWARDED)
     sim.disconnect("d", "abc")
-    sim.settle()
+    sim.wait_caught_up()
     trim_logs(sim, "abc", force=True)
     sim.kill("a")
     sim.heal()
@@ -378,10 +378,10 @@ def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, e
         sim.act("a", partial(sim.replica("a").group.propose, encode_entry(1, [origin], [])))
     else:
         sim.call("a", "RPUSH jobs job")
-    sim.settle()
+    sim.wait_caught_up()
     index = last_index(sim, "a")
     sim.restart("abc")
-    sim.settle()
+    sim.wait_caught_up()
     if evidence == "trimmed":
         trim_logs(sim, "abc", force=True)
     sim.heal()

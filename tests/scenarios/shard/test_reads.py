@@ -258,7 +258,7 @@ def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(sim):
 def hold_change_in_flight(sim):
     """Proposes the second element of `list`, and returns the hold that keeps it from being committed."""
     sim.call("a", "RPUSH list 1")
-    sim.settle()
+    sim.wait_caught_up()
     acks = sim.hold(ACK, targets="a")
     sim.send("a", "RPUSH list 2")
     sim.run(0.005)

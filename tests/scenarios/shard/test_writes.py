@@ -177,7 +177,7 @@ def test_versions_of_watched_keys_end_with_the_leadership(sim):
 def corrupt_a_record(sim):
     """Stores the key `bad`, and corrupts its record on node a."""
     sim.call("a", "SET bad precious")
-    sim.settle()
+    sim.wait_caught_up()
     corrupt_on_disk(sim.replica("a").engine, b"precious")
 
 

@@ -81,7 +81,7 @@ class MigrationSim(Sim):
     def stage(self, *moved, target=2):
         self.begin(*moved, target=target)
         self.wait_until_staged()
-        self.settle()
+        self.wait_caught_up()
 
     def start_handover(self, known_revision=None):
         """Starts the handover without closing the gates. Returns the list that will receive None or its error."""

@@ -339,7 +339,7 @@ def test_a_key_that_expired_on_the_source_stays_expired(sim, restarts):
     assert b"{g}k" in sim.machine(2).engine
     if restarts:
         sim.restart("a")
-        sim.settle()
+        sim.wait_caught_up()
     assert sim("GET {g}k") is None
 
 

@@ -1,4 +1,4 @@
-"""The scenario that a seed selects: the shape of the cluster, its speed, its workload and its faults."""
+"""The parameters that a seed selects: the shape of the cluster, its speed, its workload and its faults."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ FAULTS = {
     "short terms": 0.3,
 }
 
-# Operator mistakes (`tests.sim.operator_mistakes`), in the scenarios that have them.
+# Operator mistakes (`tests.sim.operator_mistakes`), in the seeds that have them.
 MISTAKES = {"backup": 3.0, "stale restore": 4.0, "swap directories": 1.0, "copy directory": 2.0, "run alone": 2.0}
 
 # The operator's requests (`tests.sim.changes`) and their relative weights.
 REQUESTS = {"join": 1.0, "replace": 3.0, "remove": 1.5, "replicas": 4.0, "move": 3.0, "address": 0.3, "cancel": 0.4}
 
-# The requests that move slots, and those that disturb them, in the scenarios with migrations.
+# The requests that move slots, and those that disturb them, in the seeds with migrations.
 SHARD_REQUESTS = {"add shard": 5.0, "remove shard": 4.0, "rebalance": 2.0, "cancel": 1.2}
 
-# Faults that destroy one node's data (`tests.sim.data_loss`), in the scenarios that change members.
+# Faults that destroy one node's data (`tests.sim.data_loss`), in the seeds that change members.
 DATA_LOSS = {"disk loss": 6.0, "machine loss": 2.0}
 
 # Faults that make a node short of disk space (`tests.sim.degraded`), as shares of the weight of all other faults.
@@ -72,8 +72,8 @@ HIDDEN_KEY_KINDS = ("cross-shard set", "cross-shard set", "cross-shard list") * 
 
 
 @dataclass(frozen=True)
-class Scenario:
-    """The parameters of one simulation run. All times are in simulated seconds."""
+class Parameters:
+    """The parameters of one simulation. All times are in simulated seconds."""
 
     nodes: int = 3
     shards: int = 1
@@ -140,42 +140,42 @@ class Scenario:
     faults: dict[str, float] = field(default_factory=lambda: dict(FAULTS))
 
 
-def small_tunables(scenario: Scenario) -> Tunables:
+def small_tunables(parameters: Parameters) -> Tunables:
     """Returns limits and intervals that a few keys and a few simulated seconds reach."""
-    mib = scenario.mib
+    mib = parameters.mib
     return Tunables(
         append_slice_bytes=8 * mib,
         value_chunk_bytes=mib,
         log_chunk_bytes=mib,
         large_value_bytes=mib,
         entry_replies_bytes_max=min(mib, Tunables().entry_replies_bytes_max),
-        page_items_max=scenario.page_items,
-        replication_message_bytes=scenario.message_bytes,
-        replication_window_bytes=scenario.window_bytes,
+        page_items_max=parameters.page_items,
+        replication_message_bytes=parameters.message_bytes,
+        replication_window_bytes=parameters.window_bytes,
         journal_page_bytes=64,  # segments are as small as 4 KiB
         journal_idle_segment_bytes=2048,
-        journal_idle_after_s=0.4 if scenario.journal_idles else math.inf,
+        journal_idle_after_s=0.4 if parameters.journal_idles else math.inf,
         journal_idle_bytes=2048,
         members_connected_s=0.4,
         clock_jump_accepted_after_s=1.5,
-        placement_busy_per_s=scenario.busy_per_s,
+        placement_busy_per_s=parameters.busy_per_s,
         placement_sample_every_s=0.3,
-        placement_quiet_s=scenario.return_after_s,
-        placement_backoff_s=scenario.return_after_s,
-        placement_tenure_min_s=scenario.return_after_s,
+        placement_quiet_s=parameters.return_after_s,
+        placement_backoff_s=parameters.return_after_s,
+        placement_tenure_min_s=parameters.return_after_s,
         slot_scan_step_keys=8,
         migration_slots_max=MIGRATION_SLOTS,
-        migration_part_rows=scenario.part_rows,
+        migration_part_rows=parameters.part_rows,
         migration_large_key_bytes=1000,
         migration_probed_pages_max=4,
         migration_delete_keys=4,
     )
 
 
-def scripted(nodes: int, shards: int, replicas: int, tunables: Tunables, options: dict[str, Any]) -> Scenario:
-    """Returns the scenario of a `Sim`: no random faults, and the shipped settings except for smaller files."""
+def scripted(nodes: int, shards: int, replicas: int, tunables: Tunables, options: dict[str, Any]) -> Parameters:
+    """Returns the parameters of a `Sim`: no random faults, and the shipped settings except for smaller files."""
     config = Config(**{"segment_bytes": 1 << 20, "journal_segment_bytes": 1 << 20} | options)
-    return Scenario(
+    return Parameters(
         nodes=nodes,
         shards=shards,
         replicas=replicas,
@@ -194,14 +194,14 @@ def scripted(nodes: int, shards: int, replicas: int, tunables: Tunables, options
     )
 
 
-def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:
-    """Returns the scenario of a seed. `bias` overrides the fields that it names; fault weights are merged."""
+def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
+    """Returns the parameters of a seed. `bias` overrides the fields that it names; fault weights are merged."""
     rng = random.Random(~seed)
     nodes = rng.choice((3, 3, 3, 5))
     faults = {name: weight * rng.choice((0, 1, 1, 3)) for name, weight in FAULTS.items()}
     faults |= {"nothing": 3.0, "heal": 3.0, "start": 4.0}
     lossy = rng.random() < 0.4
-    scenario = Scenario(
+    parameters = Parameters(
         nodes=nodes,
         shards=rng.choice((1, 1, 1, 2, 3)),
         replicas=rng.choice((3, nodes)),
@@ -236,51 +236,51 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:
         faults=faults,
     )  # fmt: skip
     if rng.random() < 0.05:
-        scenario = replace(scenario, leader_stays=True)
+        parameters = replace(parameters, leader_stays=True)
     if not bias and rng.random() < 0.3:
-        scenario = replace(scenario, kinds=(*scenario.kinds, "transaction"), watch_delay_s=rng.choice((0.0, 0.3)))
+        parameters = replace(parameters, kinds=(*parameters.kinds, "transaction"), watch_delay_s=rng.choice((0.0, 0.3)))
     if not bias and rng.random() < 0.25:
-        scenario = replace(scenario, **LARGE_VALUES)
+        parameters = replace(parameters, **LARGE_VALUES)
     if not bias and seed % 5 == 0:
-        scenario = replace(scenario, busy_per_s=2.0, skewed_clients=True)
+        parameters = replace(parameters, busy_per_s=2.0, skewed_clients=True)
     if not bias and seed % 3 == 0:
-        scenario = replace(scenario, one_wrong_clock=True, drift=0.0)
-    if not bias and scenario.read_mode == "readindex" and seed % 2:
-        scenario = replace(scenario, clocks_freeze=True)
+        parameters = replace(parameters, one_wrong_clock=True, drift=0.0)
+    if not bias and parameters.read_mode == "readindex" and seed % 2:
+        parameters = replace(parameters, clocks_freeze=True)
     if not bias and seed % 7 == 3:
-        scenario = replace(scenario, kinds=(*scenario.kinds, "long"))
+        parameters = replace(parameters, kinds=(*parameters.kinds, "long"))
     if not bias and seed % 9 == 4:
-        scenario = replace(scenario, inherits=True)
+        parameters = replace(parameters, inherits=True)
     if not bias and seed % 11 == 6:
-        scenario = replace(scenario, cache_bytes=0, faults=scenario.faults | {"corruption": 5.0})
-    if not bias and seed % 8 in {4, 5, 7}:  # excludes the seeds in seeds.txt, so that their scenarios stay the same
-        scenario = replace(scenario, inline_sync=True)
+        parameters = replace(parameters, cache_bytes=0, faults=parameters.faults | {"corruption": 5.0})
+    if not bias and seed % 8 in {4, 5, 7}:  # excludes the seeds in seeds.txt, so that their parameters stay the same
+        parameters = replace(parameters, inline_sync=True)
     if not bias:
-        scenario = replace(scenario, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
-        scenario = _with_changes(_with_mistakes(_with_more_kinds(scenario, seed), seed), seed)
-        scenario = _with_migrations(_with_cross_shard_workload(scenario, seed), seed)
-        scenario = _with_degraded_nodes(scenario, seed)
+        parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
+        parameters = _with_changes(_with_mistakes(_with_more_kinds(parameters, seed), seed), seed)
+        parameters = _with_migrations(_with_cross_shard_workload(parameters, seed), seed)
+        parameters = _with_degraded_nodes(parameters, seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
-            merged["faults"] = scenario.faults | bias["faults"]
-        scenario = replace(scenario, **merged)
-    return _with_stable_leader(scenario) if scenario.leader_stays else scenario
+            merged["faults"] = parameters.faults | bias["faults"]
+        parameters = replace(parameters, **merged)
+    return _with_stable_leader(parameters) if parameters.leader_stays else parameters
 
 
-def _with_more_kinds(scenario: Scenario, seed: int) -> Scenario:
+def _with_more_kinds(parameters: Parameters, seed: int) -> Parameters:
     if seed % 12 in {1, 8}:
-        scenario = replace(scenario, kinds=(*scenario.kinds, "script", "script"))
-    if seed % 4 == 2 and not scenario.inherits:  # version 0.1.0 had no collections
-        page_items = 4 if seed % 8 == 2 else Scenario.page_items
-        scenario = replace(scenario, kinds=scenario.kinds + COLLECTIONS["kinds"], page_items=page_items)
-    return scenario
+        parameters = replace(parameters, kinds=(*parameters.kinds, "script", "script"))
+    if seed % 4 == 2 and not parameters.inherits:  # version 0.1.0 had no collections
+        page_items = 4 if seed % 8 == 2 else Parameters.page_items
+        parameters = replace(parameters, kinds=parameters.kinds + COLLECTIONS["kinds"], page_items=page_items)
+    return parameters
 
 
-def _with_mistakes(scenario: Scenario, seed: int) -> Scenario:
-    if seed % 13 not in {9, 10} or "corruption" in scenario.faults:
-        return scenario
-    return replace(scenario, mistakes=True, faults=scenario.faults | MISTAKES)
+def _with_mistakes(parameters: Parameters, seed: int) -> Parameters:
+    if seed % 13 not in {9, 10} or "corruption" in parameters.faults:
+        return parameters
+    return replace(parameters, mistakes=True, faults=parameters.faults | MISTAKES)
 
 
 def changes_members(seed: int) -> bool:
@@ -288,29 +288,29 @@ def changes_members(seed: int) -> bool:
     return seed >= CHANGES_FROM and (seed < 2 * CHANGES_FROM or seed % 17 < 8)
 
 
-def _with_changes(scenario: Scenario, seed: int) -> Scenario:
-    """Adds membership changes. The run is longer and its workload lighter, so that several changes fit into it."""
+def _with_changes(parameters: Parameters, seed: int) -> Parameters:
+    """Adds membership changes. The simulation is longer and its workload lighter, so that several changes fit."""
     if not changes_members(seed):
-        return scenario
+        return parameters
     rng = random.Random(f"changes {seed}")
-    if "corruption" in scenario.faults:  # a corrupt replica needs two others
-        scenario = replace(scenario, replica_counts=(3, 5, 4))
+    if "corruption" in parameters.faults:  # a corrupt replica needs two others
+        parameters = replace(parameters, replica_counts=(3, 5, 4))
     else:
         counts = rng.choice(((1, 3, 5, 3), (1, 3, 5, 3), (1, 3), (3, 5), (3, 4), (3,), (1, 2, 3, 4, 2)))
-        scenario = replace(scenario, replica_counts=counts)
-        if not scenario.mistakes and rng.random() < 0.6:
-            scenario = replace(scenario, faults=scenario.faults | DATA_LOSS)
-        if not (scenario.mistakes or scenario.inherits) and rng.random() < 0.3:
-            scenario = replace(scenario, nodes=rng.choice((1, 1, 3)), replicas=1)
+        parameters = replace(parameters, replica_counts=counts)
+        if not parameters.mistakes and rng.random() < 0.6:
+            parameters = replace(parameters, faults=parameters.faults | DATA_LOSS)
+        if not (parameters.mistakes or parameters.inherits) and rng.random() < 0.3:
+            parameters = replace(parameters, nodes=rng.choice((1, 1, 3)), replicas=1)
     return replace(
-        scenario,
+        parameters,
         requests={name: weight * rng.choice((0.2, 1, 1, 3)) for name, weight in REQUESTS.items()},
         request_s=rng.choice((0.3, 1.0)),
         aimed=rng.choice((0.02, 0.05, 0.15)),
-        faults=scenario.faults | {"nothing": rng.choice((6.0, 80.0)), "heal": 14.0, "start": 18.0},
+        faults=parameters.faults | {"nothing": rng.choice((6.0, 80.0)), "heal": 14.0, "start": 18.0},
         leader_stays=False,
         one_wrong_clock=False,  # it takes three nodes to outvote a clock
-        clients=min(scenario.clients, 4),
+        clients=min(parameters.clients, 4),
         think_s=rng.choice((0.05, 0.2, 0.5)),
         steps=rng.choice((20, 40)),
         step_s=2.0,
@@ -323,30 +323,30 @@ def crosses_shards(seed: int) -> bool:
     return seed >= CROSS_SHARD_FROM and (seed < MIGRATIONS_FROM + CHANGES_FROM or seed % 19 < 7)
 
 
-def _with_cross_shard_workload(scenario: Scenario, seed: int) -> Scenario:
+def _with_cross_shard_workload(parameters: Parameters, seed: int) -> Parameters:
     """Replaces the workload with `tests.sim.cross_shard_workload`, and adds faults aimed at the steps of a round."""
     if not crosses_shards(seed):
-        return scenario
+        return parameters
     rng = random.Random(f"cross-shard {seed}")
     kinds = rng.sample(("string", "string", "counter", "expiring", "hash", "list", "list"), rng.choice((1, 2, 4)))
-    faults = scenario.faults | {"round step": rng.choice((0.5, 1, 3)) * sum(scenario.faults.values())}
-    if not scenario.requests:  # clients are busy, and the cluster is available for most of the time
-        scenario = replace(scenario, think_s=min(scenario.think_s, 0.02), steps=rng.choice((6, 12)), step_s=1.0)
+    faults = parameters.faults | {"round step": rng.choice((0.5, 1, 3)) * sum(parameters.faults.values())}
+    if not parameters.requests:  # clients are busy, and the cluster is available for most of the time
+        parameters = replace(parameters, think_s=min(parameters.think_s, 0.02), steps=rng.choice((6, 12)), step_s=1.0)
         faults |= {"heal": 3 * faults["heal"], "start": 3 * faults["start"]}
-    if scenario.nodes > 3 and rng.random() < 0.7:
-        scenario = replace(scenario, nodes=3, replicas=min(scenario.replicas, 3))
+    if parameters.nodes > 3 and rng.random() < 0.7:
+        parameters = replace(parameters, nodes=3, replicas=min(parameters.replicas, 3))
     return replace(
-        scenario,
+        parameters,
         cross_shard=True,
         shards=rng.choice((2, 3, 3, 4)),
         kinds=(*(f"cross-shard {kind}" for kind in kinds * 3), *rng.choice(((), (), (), ("flush",)))),
         keys=rng.choice((1, 2, 4)),
-        clients=min(scenario.clients, 5),
-        pipeline_max=min(scenario.pipeline_max, 4),
-        page_items=rng.choice((4, 4, Scenario.page_items)),
+        clients=min(parameters.clients, 5),
+        pipeline_max=min(parameters.pipeline_max, 4),
+        page_items=rng.choice((4, 4, Parameters.page_items)),
         watch_delay_s=rng.choice((0.0, 0.05)),
         faults=faults,
-        steps=min(scenario.steps, 20),
+        steps=min(parameters.steps, 20),
         inherits=False,
         leader_stays=False,
     )
@@ -357,64 +357,64 @@ def moves_slots(seed: int) -> bool:
     return seed >= MIGRATIONS_FROM and (seed < MIGRATIONS_FROM + CHANGES_FROM or seed % 19 < 4)
 
 
-def _with_migrations(scenario: Scenario, seed: int) -> Scenario:
-    """Adds shard changes to a cross-shard scenario, and faults that are aimed at the steps of a migration."""
+def _with_migrations(parameters: Parameters, seed: int) -> Parameters:
+    """Adds shard changes to the cross-shard workload, and faults that are aimed at the steps of a migration."""
     if not moves_slots(seed):
-        return scenario
+        return parameters
     rng = random.Random(f"migrations {seed}")
     requests = {name: weight * rng.choice((0.5, 1, 2)) for name, weight in SHARD_REQUESTS.items()}
-    faults = scenario.faults | {"round step": 2.0, "missed gate": 10.0, "nothing": 6.0, "heal": 14.0, "start": 18.0}
+    faults = parameters.faults | {"round step": 2.0, "missed gate": 10.0, "nothing": 6.0, "heal": 14.0, "start": 18.0}
     faults["migration step"] = rng.choice((0.5, 1, 3)) * sum(faults.values())
-    if scenario.mib != Scenario.mib:  # a string is copied in chunks only if it exceeds 4 KiB
-        scenario = replace(
-            scenario, mib=2000, message_bytes=2000, window_bytes=16000, value_bytes=(1, 1, 1, 99, 1500, 5000)
+    if parameters.mib != Parameters.mib:  # a string is copied in chunks only if it exceeds 4 KiB
+        parameters = replace(
+            parameters, mib=2000, message_bytes=2000, window_bytes=16000, value_bytes=(1, 1, 1, 99, 1500, 5000)
         )
-    scenario = replace(
-        scenario,
+    parameters = replace(
+        parameters,
         migrates=True,
         preloads=True,
         shards=rng.choice((1, 1, 2, 3)),
         part_rows=rng.choice((2, 8, 512)),
         databases=rng.choice(((0,), (0, 1), (15, 0, 1))),
-        kinds=(*scenario.kinds, *rng.sample(("string", "long", "sorted set", "hash", "list", "expiring"), 2)),
+        kinds=(*parameters.kinds, *rng.sample(("string", "long", "sorted set", "hash", "list", "expiring"), 2)),
         keys=rng.choice((2, 4)),
         clients=3,
         think_s=rng.choice((0.05, 0.15)),
-        requests={name: weight / 8 for name, weight in scenario.requests.items()} | requests,
+        requests={name: weight / 8 for name, weight in parameters.requests.items()} | requests,
         request_s=1.0,
-        aimed=min(scenario.aimed, 0.01),
+        aimed=min(parameters.aimed, 0.01),
         faults=faults,
         steps=rng.choice((16, 24)),
         step_s=2.5,
         one_wrong_clock=False,
     )
     if LARGE_CLUSTER_FROM <= seed < MIGRATIONS_FROM + CHANGES_FROM:
-        return _with_large_cluster(scenario)
+        return _with_large_cluster(parameters)
     if rng.random() < 0.5:
-        return replace(scenario, staging_s=0.5, kinds=(*scenario.kinds, *HIDDEN_KEY_KINDS))
-    return scenario
+        return replace(parameters, staging_s=0.5, kinds=(*parameters.kinds, *HIDDEN_KEY_KINDS))
+    return parameters
 
 
-def _with_degraded_nodes(scenario: Scenario, seed: int) -> Scenario:
+def _with_degraded_nodes(parameters: Parameters, seed: int) -> Parameters:
     """Adds low disk space to the 100 million seeds from `DEGRADED_FROM` on, and to 7 in 23 higher ones."""
     if seed < DEGRADED_FROM or (seed >= DEGRADED_FROM + CHANGES_FROM and seed % 23 >= 7):
-        return scenario
-    faults = {name: share * sum(scenario.faults.values()) for name, share in DEGRADATION.items()}
-    return replace(scenario, degrades=True, faults=scenario.faults | faults, leader_stays=False)
+        return parameters
+    faults = {name: share * sum(parameters.faults.values()) for name, share in DEGRADATION.items()}
+    return replace(parameters, degrades=True, faults=parameters.faults | faults, leader_stays=False)
 
 
-def _with_large_cluster(scenario: Scenario) -> Scenario:
-    """Adds one shard to a large cluster. The run is short, because every new map costs a message per pair of nodes."""
+def _with_large_cluster(parameters: Parameters) -> Parameters:
+    """Adds one shard to a large cluster. It is short, because every new map costs a message per pair of nodes."""
     return replace(
-        scenario, nodes=LARGE_CLUSTER_NODES, shards=3, replicas=5, requests={"add shard": 1.0}, requests_max=1,
+        parameters, nodes=LARGE_CLUSTER_NODES, shards=3, replicas=5, requests={"add shard": 1.0}, requests_max=1,
         request_s=0.2, steps=10, step_s=1.3, first_faults=("missed gate", "migration step", "migration step"),
     )  # fmt: skip
 
 
-def _with_stable_leader(scenario: Scenario) -> Scenario:
+def _with_stable_leader(parameters: Parameters) -> Parameters:
     """Restricts the faults to one follower's links, so that the leader has no reason to change."""
     return replace(
-        scenario, nodes=3, shards=1, replicas=3, drop=0.0, duplicate=0.0, reorder=0.0, again=0.0,
-        latency_s=Scenario.latency_s, sync_s=Scenario.sync_s, return_after_s=1e9, step_s=1.0,
+        parameters, nodes=3, shards=1, replicas=3, drop=0.0, duplicate=0.0, reorder=0.0, again=0.0,
+        latency_s=Parameters.latency_s, sync_s=Parameters.sync_s, return_after_s=1e9, step_s=1.0,
         faults={"isolated follower": 2.0, "heal": 1.0},
     )  # fmt: skip
