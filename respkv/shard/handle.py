@@ -33,12 +33,12 @@ from typing import Any
 from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.raft.group import Group
-from respkv.reply import RespError
+from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
-from respkv.shard.pipeline.callers import Caller
+from respkv.shard.pipeline.callers import OnError, OnReply, submit
 from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.forward_server import ForwardServer, Responder
@@ -77,27 +77,6 @@ EXPIRED_MAX = 4096  # the number doubles up to this while a backlog remains
 
 def _raise(error: BaseException) -> None:
     raise error
-
-
-class _Expiry(Caller):
-    """Receives the outcome of one active expiry operation: `on_end` gets the number of keys that it removed."""
-
-    __slots__ = ("_on_end", "_removed")
-
-    def __init__(self, on_end: Callable[[int], None]) -> None:
-        super().__init__()
-        self._on_end = on_end
-        self._removed = 0
-
-    def put(self, token: int, value: Any) -> None:
-        if isinstance(value, int):
-            self._removed = value
-
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Ignores the failure: the keys are still expired, and a later cycle proposes them again."""
-
-    def done(self) -> None:
-        self._on_end(self._removed)
 
 
 class ShardHandle:
@@ -264,6 +243,26 @@ class ShardHandle:
 
     # -- commands
 
+    def submit(
+        self,
+        args: list[bytes],
+        on_reply: OnReply | None = None,
+        *,
+        client: Any = None,
+        on_failure: OnError | None = None,
+        on_overdue: OnError | None = None,
+    ) -> None:
+        """Submits one operation through the Raft log, for `client` or the server itself. `args[0]` must be upper case.
+
+        `on_reply` is called once, with the reply or an error. If the shard refuses the operation or it times out,
+        `on_failure` gets that error instead, if given. For `on_overdue`, see `Caller`.
+        """
+        submit(self.write, args, on_reply, client, on_failure, on_overdue)
+
+    def query(self, args: list[bytes], on_reply: OnReply, *, client: Any = None) -> None:
+        """Submits one linearizable read. `on_reply` gets the reply or an error, possibly before this returns."""
+        submit(self.read, args, on_reply, client)
+
     def route(self, slot_epoch: int) -> None:
         """Declares that later requests are routed by a cluster map in which this shard has the epoch `slot_epoch`.
 
@@ -406,10 +405,11 @@ class ShardHandle:
         self._expired_max = min(2 * self._expired_max, EXPIRED_MAX) if is_cut else EXPIRED_MIN
         if keys:
             self.expiring = True
-            self.write(_Expiry(self._on_expiry_end), 0, [EXPIRE_OP, *keys])
+            self.submit([EXPIRE_OP, *keys], self._on_expiry_end)
 
-    def _on_expiry_end(self, removed: int) -> None:
-        self.expired += removed
+    def _on_expiry_end(self, removed: Reply) -> None:
+        if isinstance(removed, int):  # after an error the keys are still expired, and a later cycle proposes them again
+            self.expired += removed
         self.expiring = False
 
     # -- peer messages and node events

@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from respkv.reply import Reply, RespError
+
+OnReply = Callable[[Any], object]
+OnError = Callable[[RespError], object]
 
 
 class Caller:
     """A receiver of replies: a connection's pipeline, a command that spans shards, or another node.
 
+    This base class discards its replies. Server code needs no caller of its own: it uses `ShardHandle.submit`,
+    `ShardHandle.query` or `gather`.
+
     Attributes:
         pending: the number of unfinished batches and reads. `done` is called when it reaches zero.
         handles: the shards to which this caller has submitted writes, each as the `owner` of its `Batcher`.
         size: the size of its commands in bytes, for back-pressure.
+        on_overdue: if set, it gets the `-TIMEOUT` of a write that is in flight at its deadline, and the caller keeps
+            waiting. The write itself fails with `-TIMEOUT` only if its outcome cannot be found out any more.
     """
 
     __slots__ = ("handles", "pending", "size")
+
+    on_overdue: OnError | None = None
 
     def __init__(self, size: int = 0) -> None:
         self.pending = 0
@@ -35,7 +45,6 @@ class Caller:
 
     def put(self, token: int, value: Reply) -> None:
         """Receives the reply to the command that was submitted with `token`."""
-        raise NotImplementedError
 
     def fail_command(self, token: int, error: RespError) -> None:
         """Receives the error for a command that the shard refused, or that timed out."""
@@ -50,10 +59,9 @@ class Caller:
 
     def fail(self, ok: bytes, error: RespError) -> None:
         """Replaces the provisional replies of plain SETs, which are the object `ok`, with `error`."""
-        raise NotImplementedError
 
     def done(self) -> None:
-        raise NotImplementedError
+        """Called when every command has its reply."""
 
     def expect(self, value_bytes: int) -> None:
         """Tells the caller that a reply will hold a value of `value_bytes`, which takes time to read and transfer."""
@@ -67,19 +75,13 @@ class DiscardingCaller(Caller):
 
     __slots__ = ()
 
-    def put(self, token: int, value: Reply) -> None: ...
-
-    def fail(self, ok: bytes, error: RespError) -> None: ...
-
-    def done(self) -> None: ...
-
 
 class SingleCaller(Caller):
     """Receives the outcome of one command of `client`: `on_reply` gets its reply, or `on_failure` the shard's error."""
 
     __slots__ = ("_client", "_error", "_on_failure", "_on_reply", "_reply")
 
-    def __init__(self, client: Any, on_reply: Callable[[Any], None], on_failure: Callable[[RespError], None]) -> None:
+    def __init__(self, client: Any, on_reply: OnReply, on_failure: OnError) -> None:
         super().__init__()
         self._client = client
         self._on_reply = on_reply
@@ -97,9 +99,6 @@ class SingleCaller(Caller):
     def fail_command(self, token: int, error: RespError) -> None:
         self._error = error
 
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing: this caller has no plain SETs, and its command's errors arrive through `fail_command`."""
-
     def done(self) -> None:
         if self._error is None:
             self._on_reply(self._reply)
@@ -116,12 +115,14 @@ class TrackedCaller(SingleCaller):
 
     __slots__ = ("on_overdue",)
 
+    on_overdue: OnError
+
     def __init__(
         self,
         client: Any,
-        on_reply: Callable[[Any], None],
-        on_failure: Callable[[RespError], None],
-        on_overdue: Callable[[RespError], None],
+        on_reply: OnReply,
+        on_failure: OnError,
+        on_overdue: OnError,
     ) -> None:
         super().__init__(client, on_reply, on_failure)
         self.on_overdue = on_overdue
@@ -135,3 +136,63 @@ def finish(caller: Caller) -> None:
     caller.pending -= 1
     if caller.pending == 0:
         caller.done()
+
+
+Entrance = Callable[[Caller, int, list[bytes]], None]
+"""The `write` or `read` method of a shard."""
+
+
+def submit(
+    write: Entrance,
+    args: list[bytes],
+    on_reply: OnReply | None,
+    client: Any = None,
+    on_failure: OnError | None = None,
+    on_overdue: OnError | None = None,
+) -> None:
+    """Implements `ShardHandle.submit`, for the components that the handle is made of."""
+    on_reply = on_reply or (lambda _reply: None)
+    on_failure = on_failure or on_reply
+    caller = (
+        TrackedCaller(client, on_reply, on_failure, on_overdue)
+        if on_overdue
+        else SingleCaller(client, on_reply, on_failure)
+    )
+    caller.size = sum(map(len, args))
+    write(caller, 0, args)
+
+
+class _Replies(Caller):
+    """Collects the replies for `gather`."""
+
+    __slots__ = ("_client", "_on_replies", "_replies")
+
+    def __init__(self, count: int, on_replies: Callable[[list[Any]], object], client: Any) -> None:
+        super().__init__()
+        self._replies: list[Reply] = [None] * count
+        self._on_replies = on_replies
+        self._client = client
+
+    @property
+    def client(self) -> Any:
+        return self._client
+
+    def put(self, token: int, value: Reply) -> None:
+        self._replies[token] = value
+
+    def done(self) -> None:
+        self._on_replies(self._replies)
+
+
+def gather(
+    operations: Sequence[tuple[Entrance, list[bytes]]], on_replies: Callable[[list[Any]], object], client: Any = None
+) -> None:
+    """Submits several operations, each given as `(handle.write, args)` or `(handle.read, args)`, to any shards.
+
+    `on_replies` is called once, with the reply or error of each in the same order, possibly before this returns.
+    """
+    caller = _Replies(len(operations), on_replies, client)
+    caller.pending = 1  # a read may be answered before the next operation is submitted
+    for token, (enter, args) in enumerate(operations):
+        enter(caller, token, args)
+    finish(caller)
