@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -196,3 +197,10 @@ def gather(
     for token, (enter, args) in enumerate(operations):
         enter(caller, token, args)
     finish(caller)
+
+
+def awaited(start: Callable[[OnReply], object]) -> asyncio.Future[Any]:
+    """Calls `start` with a callback, as `submit` and `gather` take one, and returns a future of what that receives."""
+    future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    start(lambda reply: future.cancelled() or future.set_result(reply))
+    return future
