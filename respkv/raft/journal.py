@@ -48,6 +48,11 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 log = structlog.get_logger()
 
 SyncRequest = Callable[[tuple[int, ...], int], None]
+OnFailure = Callable[[BaseException], None]
+
+
+def _raise(error: BaseException) -> None:
+    raise error
 
 
 class Journal:
@@ -74,7 +79,7 @@ class Journal:
         self.frame_bytes = self.written_bytes = 0
         self.is_idle = False
         self.sync_request: SyncRequest | None = None
-        self.on_failure: Callable[[BaseException], None] = _raise
+        self.on_failure: OnFailure = _raise
         self._files = SegmentFiles(directory, segment_bytes, tunables.journal_page_bytes, disk)
         self._records: list[bytes] = []
         self._dirty: list[ShardLog] = []
@@ -97,13 +102,15 @@ class Journal:
         tunables: Tunables = DEFAULT_TUNABLES,
         status_if_new: VoterStatus = VoterStatus.VOTER,
         locked: Callable[[], None] = lambda: None,
+        on_failure: OnFailure = _raise,
     ) -> Journal:
         """Reads and compacts the journal in `directory`, creating it if necessary, and returns it ready for appending.
 
         `shards` are the shards that the node is configured to hold. Those that the journal does not contain start
         empty, with the voter status `status_if_new`, which says whether the replica may vote. If `shards` is None, the
         node holds whichever shards the journal contains. `locked` is called once the directory is locked, before any
-        segment is read or created.
+        segment is read or created. `on_failure` gets the first disk error after this call has returned; by default it
+        is raised.
 
         Raises:
             ForeignJournal: it contains a shard that is not among `shards`.
@@ -121,19 +128,20 @@ class Journal:
         except BaseException:
             journal.close()
             raise
+        journal.on_failure = on_failure  # only now, because an error during recovery must be raised
         return journal
 
     # -- the hot path
 
-    def flush(self) -> None:
-        """Writes the records buffered since the last call as one frame and requests its sync."""
+    def flush(self) -> bool:
+        """Writes the buffered records as one frame. Returns whether it wrote one, which the caller then syncs."""
         if not self._records or self._failed:
-            return
+            return False
         try:
             self._write_frame(self._records)
         except OSError as error:
             self._fail(error)
-            return
+            return False
         self._records.clear()
         top, sequence = self._files.segments[-1].top, self.sequence
         for shard_log in self._dirty:
@@ -142,6 +150,7 @@ class Journal:
         self._dirty.clear()
         if self.sync_request is not None:
             self.sync_request(self.start_sync(), sequence)
+        return True
 
     def start_sync(self) -> tuple[int, ...]:
         """Returns the descriptors to sync before calling `sync_done(sequence)`. They stay open until that call."""
@@ -337,7 +346,3 @@ class Journal:
             self._failed = True
             log.error("journal_failed", error=str(error), directory=str(self.directory))
             self.on_failure(error)
-
-
-def _raise(error: BaseException) -> None:
-    raise error

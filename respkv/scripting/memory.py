@@ -45,15 +45,13 @@ class Memory:
     """Limits the memory of `lua`, a lupa runtime, to `limit_bytes`.
 
     The runtime must have been created with `max_memory=0`, which makes lupa count allocations without limiting them.
-
-    Attributes:
-        before_large_value: called before Python passes Lua more than `SMALL_BYTES` at once.
+    `before_large_value` is called before Python passes Lua more than `SMALL_BYTES` at once.
     """
 
-    def __init__(self, lua: Any, limit_bytes: int) -> None:
+    def __init__(self, lua: Any, limit_bytes: int, before_large_value: Callable[[], object]) -> None:
         self.used_bytes = lua.get_memory_used
         self.limit_bytes = limit_bytes
-        self.before_large_value: Callable[[], object] = lambda: None
+        self._before_large_value = before_large_value
         self._lua = lua
         self._configured_bytes = limit_bytes
         self._spare_references = 0
@@ -92,7 +90,7 @@ class Memory:
             if not self.fits(more_bytes + self._configured_bytes // 64):  # or it would collect all the time
                 raise OutOfMemory
         if more_bytes > SMALL_BYTES:
-            self.before_large_value()
+            self._before_large_value()
 
     def table_from(self, items: Any) -> Any:
         """A Lua table with the contents of a list or dict. Raises OutOfMemory."""

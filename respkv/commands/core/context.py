@@ -86,7 +86,9 @@ class Context:
     __slots__ = ("may_split_slots", "rng", "scripts", "value_bytes_max")
     scripts: Scripts
 
-    def __init__(self, seed: int = 0, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
+    def __init__(
+        self, seed: int = 0, value_bytes_max: int = VALUE_BYTES_MAX, may_split_slots: Callable[[], bool] = lambda: True
+    ) -> None:
         self.value_bytes_max = value_bytes_max
-        self.may_split_slots: Callable[[], bool] = lambda: True
+        self.may_split_slots = may_split_slots
         self.rng = random.Random(seed)

@@ -16,10 +16,16 @@ State = tuple[int, str | None, list[tuple[bytes, int, int]]]
 
 
 def opened(
-    path: Path, shards: tuple[int, ...] | None = (0,), disk: Disk | None = None, segment_bytes: int = SEGMENT_BYTES
+    path: Path,
+    shards: tuple[int, ...] | None = (0,),
+    disk: Disk | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+    **options,
 ) -> Journal:
     tunables = Tunables(journal_page_bytes=PAGE_BYTES)
-    return Journal.open(path, shards, segment_bytes=segment_bytes, disk=disk or FaultDisk(), tunables=tunables)
+    return Journal.open(
+        path, shards, segment_bytes=segment_bytes, disk=disk or FaultDisk(), tunables=tunables, **options
+    )
 
 
 def sync(journal: Journal) -> None:

@@ -472,9 +472,8 @@ def test_a_segment_rolled_off_before_its_sync_is_named_by_the_next_one_and_stays
 
 
 def test_a_failed_sync_is_reported_once_and_nothing_is_written_or_durable_afterwards(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
     told: list[BaseException] = []
-    journal.on_failure = told.append
+    journal = opened(tmp_path, on_failure=told.append)
     shard_log = journal.logs[0]
     shard_log.add(b"\0x", 2, 1)
     journal.flush()
@@ -490,10 +489,9 @@ def test_a_failed_sync_is_reported_once_and_nothing_is_written_or_durable_afterw
 
 def test_a_failed_write_is_reported(tmp_path: Path) -> None:
     disk = FaultDisk()
-    journal = opened(tmp_path, disk=disk)
-    disk.fail("write", errno.ENOSPC)
     told: list[BaseException] = []
-    journal.on_failure = told.append
+    journal = opened(tmp_path, disk=disk, on_failure=told.append)
+    disk.fail("write", errno.ENOSPC)
     journal.logs[0].add(b"\0x", 2, 1)
     journal.flush()
     assert len(told) == 1
