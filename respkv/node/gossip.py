@@ -47,13 +47,11 @@ from respkv.peers.admission import rejection_reason
 from respkv.peers.frames import Message
 from respkv.peers.messages import ACKNOWLEDGED, DUPLICATE, MAP, STATUS, Status, decode_map, decode_payload
 from respkv.system.clock import Clock
-from respkv.tunables import DEFAULT_TUNABLES
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
 GRACE_S: Final = 10.0  # longer than a graceful shutdown
-DUPLICATE_S: Final = 2 * DEFAULT_TUNABLES.link_dead_after_s
-"""By then, peers have closed their links to a predecessor that lost power."""
 
 
 class Links(Protocol):
@@ -102,6 +100,7 @@ class MapGossip:
         links: Links,
         *,
         clock: Clock,
+        tunables: Tunables = DEFAULT_TUNABLES,
         stop: Callable[[], None],
         restart: Callable[[], None],
         fatal: Callable[[BaseException], None],
@@ -120,6 +119,8 @@ class MapGossip:
         self._is_restarting = False  # the map in effect is outdated, so no peer is vetted against it
         self._has_had_peers = False
         self._duplicate_since: dict[str, float] = {}
+        # By then, peers have closed their links to a predecessor that lost power.
+        self._duplicate_s = 2 * tunables.link_dead_after_s
         maps.watch(self._map_changed)
 
     @property
@@ -340,12 +341,12 @@ class MapGossip:
         """Handles a refusal by node `name`, which is connected to another process with this node's id.
 
         Raises WrongDirectory, which stops this node, if it is a cluster member that has admitted no link since it
-        started and the refusals have lasted for `DUPLICATE_S`. Otherwise only closes the link.
+        started and the refusals have lasted for `_duplicate_s`. Otherwise only closes the link.
         """
         reason = f"node {name} is connected to another running process with the node id {self._node}"
         since = self._duplicate_since.setdefault(name, self._now())
         is_member = not self._maps.current.is_standalone  # a single node may merely share the default id
-        if is_member and not self._has_had_peers and self._now() - since >= DUPLICATE_S:
+        if is_member and not self._has_had_peers and self._now() - since >= self._duplicate_s:
             raise WrongDirectory(
                 f"{reason}. Stop that process first, or add this one under a new --node id with --join and an empty"
                 " directory."

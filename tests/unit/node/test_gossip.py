@@ -16,12 +16,13 @@ from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Topology
 from respkv.net.schema import BadMessage
-from respkv.node.gossip import DUPLICATE_S, GRACE_S, MapGossip
+from respkv.node.gossip import GRACE_S, MapGossip
 from respkv.node.identity import cluster_id, manifest, refounding
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.identity.vetting import Vetting
 from respkv.peers.messages import DUPLICATE, MAP, PING, STATUS
 from respkv.raft.identity import Identity
+from respkv.tunables import Tunables
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.fault_disk import FaultDisk
 
@@ -31,6 +32,7 @@ def topology(names: str, shards: int = 1) -> Topology:
 
 
 NOW_MS = stopped_clock().unix_ms()
+TUNABLES = Tunables(link_dead_after_s=60.0)
 FOUNDED = ClusterMap.initial(topology("abc"))
 
 
@@ -74,6 +76,7 @@ class Member:
             self.vetting,
             self,
             clock=self.time.clock,
+            tunables=TUNABLES,
             stop=lambda: self.events.append("stop"),
             restart=lambda: self.events.append("restart"),
             fatal=lambda error: self.events.append(f"fatal: {error}"),
@@ -342,7 +345,8 @@ def test_only_a_process_that_never_had_a_link_stops_as_a_duplicate(tmp_path: Pat
     member = Member(tmp_path, "a", changed("abc", 2))
     if has_had_a_link:
         connect(member, Member(tmp_path, "c", changed("abc", 2)))
-    for member.time.now in (0.0, DUPLICATE_S - 1, DUPLICATE_S):
+    limit_s = 2 * TUNABLES.link_dead_after_s
+    for member.time.now in (0.0, limit_s - 1, limit_s):
         assert member.events == []
         member.gossip.link_up("b", NEWEST_VERSION)
         member.gossip.receive("b", [DUPLICATE])
