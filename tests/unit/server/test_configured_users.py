@@ -14,7 +14,7 @@ from respkv.commands.core.table import Growth
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.keyspace.system import SystemRecord
-from respkv.node.credentials_log import CredentialsLog
+from respkv.node.alerts import CredentialsLog
 from respkv.node.reset_users import REQUEST_FILE, ResetRequests, Result
 from respkv.reply import RespError
 from respkv.server.auth.access import Access

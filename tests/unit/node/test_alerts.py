@@ -1,4 +1,4 @@
-"""The log event `no_majority`."""
+"""The log events `no_majority`, `shard_awaiting_outcome` and `shard_wait_ended`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from structlog.testing import capture_logs
 
 from respkv.cluster.topology import Node, Topology
 from respkv.net.resolver import LookupFailed
-from respkv.node.majority_log import REPEAT_S, MajorityLog
+from respkv.node.alerts import PREPARED_FIRST_S, REPEAT_S, MajorityLog, PreparedLog
 from respkv.peers.link_failures import Failure, connect_failure, tls_failure
 from respkv.tunables import DEFAULT_TUNABLES
 
 FIRST_S = DEFAULT_TUNABLES.no_majority_log_after_s
 TOPOLOGY = Topology.build([Node(f"n{i}", f"10.0.0.{i}", 1, 2, 3) for i in (1, 2, 3)], shards=1, replicas=3)
+WAITING, ENDED = ("shard_awaiting_outcome", 1), ("shard_wait_ended", 1)
 
 
 def test_only_a_lasting_loss_is_logged_and_it_is_repeated_rarely() -> None:
@@ -55,3 +56,22 @@ def test_the_remedy_follows_the_cause(n2: Failure, n3: Failure, first: str, sugg
     assert event["reason"] == f"n2: {n2.reason}; n3: {n3.reason}"
     assert event["remedy"].startswith(first)
     assert ("respkv recover" in event["remedy"]) == suggests_recovery
+
+
+def prepared_events(watcher: PreparedLog, prepared_s: dict[int, float]) -> list[tuple[str, int]]:
+    with capture_logs() as logs:
+        watcher.poll(prepared_s)
+    return [(each["event"], each["shard"]) for each in logs]
+
+
+def test_only_a_long_wait_is_logged_and_it_is_repeated_rarely() -> None:
+    watcher = PreparedLog()
+    first_s = PREPARED_FIRST_S
+    waits = [0, first_s - 1, 0, first_s, first_s + REPEAT_S - 1, first_s + REPEAT_S, 0.01, 0, first_s]
+    logged = [prepared_events(watcher, {1: waited_s, 2: 0.01}) for waited_s in waits]
+    assert logged == [[], [], [], [WAITING], [], [WAITING], [ENDED], [], [WAITING]]
+
+
+def test_the_wait_ends_when_the_node_stops_leading() -> None:
+    watcher = PreparedLog()
+    assert [prepared_events(watcher, each) for each in ({1: PREPARED_FIRST_S}, {}, {})] == [[WAITING], [ENDED], []]
