@@ -37,8 +37,9 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.sim import disk, seams
 from tests.sim.invariants import Broken
 from tests.sim.network import Hold
-from tests.sim.node import SimNode, SimReplica
+from tests.sim.node import SimNode
 from tests.sim.parameters import scripted
+from tests.sim.replica import SimReplica
 from tests.sim.sockets import RedisConnection, SimWire, Socket
 from tests.sim.world import World
 from tests.support.engines import ENGINE

@@ -39,7 +39,7 @@ from tests.sim.seams import few_slots
 
 if TYPE_CHECKING:
     from tests.sim.changes import Operator
-    from tests.sim.node import SimReplica
+    from tests.sim.replica import SimReplica
     from tests.sim.world import World
 
 SHARD = 1

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 from respkv.shard.pipeline.callers import SingleCaller
 from tests.sim.cluster import Sim
-from tests.sim.node import SimReplica
+from tests.sim.replica import SimReplica
 
 ENDLESS = "while true do end"
 SLICE_S = 0.03  # longer than a real one, so that a second takes few of them

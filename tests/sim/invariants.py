@@ -34,6 +34,7 @@ from respkv.fileio.checksum import crc32
 from respkv.raft.chunking import PIECE
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import VoterStatus
+from tests.sim.leftovers import leftovers
 
 if TYPE_CHECKING:
     from respkv.cluster.map import ClusterMap
@@ -41,7 +42,8 @@ if TYPE_CHECKING:
     from respkv.reply import RespError
     from respkv.shard.pipeline.batcher import ClientBatch
     from respkv.shard.state.machine import Machine
-    from tests.sim.node import SimNode, SimReplica
+    from tests.sim.node import SimNode
+    from tests.sim.replica import SimReplica
     from tests.sim.world import World
 
 
@@ -267,5 +269,5 @@ class InvariantChecker:
                 if replica.group.leader:
                     world.act(replica.host, partial(self._check_expired, replica))
         for node in world.nodes.values():
-            for left in node.leftovers():
+            for left in leftovers(node):
                 raise Broken(f"{node.name}: state is left over: {left}")

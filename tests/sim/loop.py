@@ -1,4 +1,4 @@
-"""The event loop and the worker thread of a simulated process. Their callbacks are events of the world."""
+"""The event loop, worker thread and sync thread of a simulated process. Their callbacks are events of the world."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from respkv.node.journal_sync import SyncDone
 from respkv.system import threads
 
 if TYPE_CHECKING:
@@ -109,3 +110,54 @@ class Worker(threads.Worker):
     submit_slow = submit
 
     def sleep(self, seconds: float) -> None: ...
+
+
+class SimSyncer:
+    """Replaces `respkv.system.threads.Syncer`: one sync runs at a time, and requests made meanwhile are merged."""
+
+    def __init__(self, node: SimNode, done: SyncDone) -> None:
+        self._node = node
+        self._done = done
+        self._is_syncing = False
+        self._queued: tuple[tuple[int, ...], int] | None = None
+        self._inline: tuple[tuple[int, ...], int] | None = None
+
+    def request(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        self._queued = (descriptors, sequence)
+        if not self._is_syncing:
+            self._begin()
+
+    def request_inline(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        world = self._node.world
+        if world.inline_sync and not self._is_syncing and self._node.sync_s[0] < 0.001 and world.rng.random() < 0.9:
+            self._inline = (descriptors, sequence)
+        else:
+            self.request(descriptors, sequence)
+
+    def end_iteration(self) -> None:
+        if self._inline is not None:
+            request, self._inline = self._inline, None
+            self._sync(*request, self._node.disk.begin_sync())
+
+    def stop(self) -> None: ...
+
+    def _begin(self) -> None:
+        assert self._queued is not None
+        node, request, self._queued = self._node, self._queued, None
+        self._is_syncing = True
+        node.world.later(node.world.rng.uniform(*node.sync_s), partial(self._end, *request, node.disk.begin_sync()))
+
+    def _end(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
+        self._sync(descriptors, sequence, begun)
+        self._is_syncing = False
+        if self._queued is not None:
+            self._begin()
+
+    def _sync(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
+        error: BaseException | None = None
+        try:
+            for descriptor in descriptors:
+                self._node.disk.sync(descriptor, begun)
+        except OSError as caught:
+            error = caught
+        self._done(sequence, error)

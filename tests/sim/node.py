@@ -7,8 +7,7 @@ was durable. An error that respkv treats as fatal kills the process. A paused pr
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -17,33 +16,25 @@ from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.config.tree import Cluster
-from respkv.keyspace.collections.orphans import Orphans
-from respkv.keyspace.digest import digest
-from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET
 from respkv.node import startup
 from respkv.node.core import MAINTENANCE_S, TICK_S, DataDirectory, Environment, NodeCore
 from respkv.node.identity import manifest
-from respkv.node.journal_sync import INTERVAL_S, SyncDone
-from respkv.peers.link import Counts
-from respkv.peers.messages import GATE_KINDS, PING, Ping, parse_ping
-from respkv.peers.peers import Gate
+from respkv.node.journal_sync import INTERVAL_S
 from respkv.raft.journal import Journal
 from respkv.reply import RespError
 from respkv.server.server import Server
-from respkv.shard.replica.repair import QUARANTINE_SUFFIX
-from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
-from respkv.storage.errors import Damaged, Failed
+from respkv.storage.errors import Failed
 from respkv.system.clock import Clock
 from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
 from tests.sim.invariants import Broken
-from tests.sim.loop import Loop, Worker
-from tests.sim.seams import SortedNodes
+from tests.sim.loop import Loop, SimSyncer, Worker
+from tests.sim.peers import PING_S, SimPeers
+from tests.sim.replica import SimReplica
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-PING_S = 1.0
 JOIN_RETRY_S = 0.5
 FOREVER_S = 1e6
 SHUTDOWN_S = 0.5  # the maximum duration of a graceful shutdown
@@ -55,212 +46,6 @@ def address_of(name: str) -> Node:
 
 def _raise(_connection: Any, error: Exception) -> None:
     raise error
-
-
-class SimReplica(Replica):
-    """A replica that reports what it applies, and its role changes, to the invariant checker."""
-
-    def __init__(self, host: SimNode, *args: Any, **options: Any) -> None:
-        self.host = host
-        super().__init__(*args, **options)
-        self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
-        host.replicas[self.shard.id] = self
-
-    def _engine_opened(self, engine: Any) -> None:
-        super()._engine_opened(engine)
-        self.host.casks.append(engine)
-
-    def _apply(self, index: int, term: int, command: bytes) -> None:
-        self.host.world.invariants.applied(self, index, term, command, self.engine.applied)
-        super()._apply(index, term, command)
-
-    def _apply_configuration(self, index: int, term: int, command: bytes) -> None:
-        world = self.host.world
-        world.invariants.applied(self, index, term, command, self.engine.applied)
-        super()._apply_configuration(index, term, command)
-        if self.group.leader:
-            world.change_step(self.host, "configuration_committed")
-
-    def close(self) -> None:
-        super().close()
-        del self.host.replicas[self.shard.id]
-
-    def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
-        before, (command, *_) = self.engine.applied, self.group.log[index - self.group.log.base_index]
-        is_over = super()._apply_chunked(index, term, head, body)
-        if is_over:
-            self.host.world.invariants.applied(self, index, term, command, before)
-        return is_over
-
-    def _role_changed(self) -> None:
-        super()._role_changed()
-        world = self.host.world
-        world.invariants.role_changed(self)
-        if self.group.leader:
-            world.at(world.now, None, partial(world.elected, self.host))
-
-    @property
-    def is_healthy(self) -> bool:
-        return self.corruption is None and self.group.votes
-
-    def scan_for_corruption(self) -> None:
-        """Reads all data, so that any undetected corruption is found."""
-        with suppress(Damaged):
-            self.digest()
-            any(Orphans(self.engine, set()).find())  # reads the name records of collections, which the digest does not
-
-    def digest(self) -> tuple[int, int, bytes, int]:
-        """Returns the applied index, the shard's clock, and the digest and number of keys, including expired ones."""
-        self.machine.db.now_ms = 0
-        steps = digest(self.machine.db)
-        while True:
-            try:
-                next(steps)
-            except StopIteration as end:
-                found = end.value
-                return found.last_applied, self.engine.clock_ms, found.value, found.keys
-
-
-@dataclass(frozen=True)
-class SimLink:
-    """What INFO and CLUSTER LINKS show of a link."""
-
-    created_ms: int
-    waiting_bytes: int = 0
-    is_tls: bool = False
-
-
-class SimPeers:
-    """Replaces `respkv.peers.peers.Peers`: the links of one process, on the simulated network."""
-
-    gate: Gate
-
-    def __init__(self, node: SimNode, core: NodeCore) -> None:
-        self.links: dict[str, SimLink] = {}  # the peers that have passed vetting
-        self.counts = Counts()
-        self.out: dict[str, list[Any]] = {}
-        self._node = node
-        self._core = core
-
-    def send(self, peer: str, message: Any) -> bool:
-        if peer not in self.links:
-            return False
-        if peer in self.out:
-            self.out[peer].append(message)
-        else:
-            self.out[peer] = [message]
-            self._core.scheduler.schedule()
-        return True
-
-    def version_of(self, peer: str) -> int:
-        return NEWEST_VERSION if peer in self.links else 0
-
-    def use(self, cluster_map: ClusterMap) -> None:
-        if cluster_map.has_changed:
-            world = self._node.world
-            world.at(world.now + world.rng.random() * 0.05, None, world.network.redial)
-
-    def latest_failures(self) -> dict[str, Any]:
-        return {}
-
-    def waiting_bytes(self, peer: str) -> int:
-        return 0
-
-    def queued(self, peer: str) -> list[Any]:
-        return self.out.get(peer, [])
-
-    def flush(self) -> None:
-        out, self.out = self.out, {}
-        for peer, messages in out.items():
-            self._node.world.network.post(self._node.name, peer, messages)
-
-    def ping(self) -> None:
-        for peer in self.links:
-            self.send(peer, Ping(PING, int(self._node.wall_s() * 1000)))
-
-    def receive(self, peer: str, message: Any) -> None:
-        if message[0] == PING:
-            unix_ms, claim = parse_ping(message)
-            self._core.time_of_day.on_peer_time(peer, unix_ms)
-            self.gate.on_ping(peer, claim)
-        elif message[0] in GATE_KINDS:
-            self.gate.receive(peer, message)
-        elif peer in self.links:
-            self._core.deliver(peer, message)
-
-    # -- called by the gate
-
-    def send_control(self, name: str, message: Any) -> None:
-        self._node.world.network.post(self._node.name, name, [message])
-
-    def close(self, name: str, reason: str) -> None:
-        world = self._node.world
-        world.network.unlink(self._node.name, name)
-        world.at(world.now + PING_S, None, world.network.redial)
-
-    def unblock(self, name: str) -> None:
-        if self._node.own_directory is not None:
-            raise Broken(f"{self._node.name} exchanges messages with {name}, although it has the wrong directory")
-        if name not in self.links:
-            self.links[name] = SimLink(int(self._node.wall_s() * 1000))
-            self._core.link_up(name)
-
-    def block(self, name: str) -> None:
-        if name in self.links:
-            del self.links[name]
-            self.out.pop(name, None)
-            self._core.link_down(name)
-
-
-class SimSyncer:
-    """Replaces `respkv.system.threads.Syncer`: one sync runs at a time, and requests made meanwhile are merged."""
-
-    def __init__(self, node: SimNode, done: SyncDone) -> None:
-        self._node = node
-        self._done = done
-        self._is_syncing = False
-        self._queued: tuple[tuple[int, ...], int] | None = None
-        self._inline: tuple[tuple[int, ...], int] | None = None
-
-    def request(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        self._queued = (descriptors, sequence)
-        if not self._is_syncing:
-            self._begin()
-
-    def request_inline(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        world = self._node.world
-        if world.inline_sync and not self._is_syncing and self._node.sync_s[0] < 0.001 and world.rng.random() < 0.9:
-            self._inline = (descriptors, sequence)
-        else:
-            self.request(descriptors, sequence)
-
-    def end_iteration(self) -> None:
-        if self._inline is not None:
-            request, self._inline = self._inline, None
-            self._sync(*request, self._node.disk.begin_sync())
-
-    def stop(self) -> None: ...
-
-    def _begin(self) -> None:
-        assert self._queued is not None
-        node, request, self._queued = self._node, self._queued, None
-        self._is_syncing = True
-        node.world.later(node.world.rng.uniform(*node.sync_s), partial(self._end, *request, node.disk.begin_sync()))
-
-    def _end(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
-        self._sync(descriptors, sequence, begun)
-        self._is_syncing = False
-        if self._queued is not None:
-            self._begin()
-
-    def _sync(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
-        error: BaseException | None = None
-        try:
-            for descriptor in descriptors:
-                self._node.disk.sync(descriptor, begun)
-        except OSError as caught:
-            error = caught
-        self._done(sequence, error)
 
 
 class SimNode:
@@ -551,61 +336,3 @@ class SimNode:
     def link_down(self, peer: str) -> None:
         self.core.peers.block(peer)
         self.core.peers.gate.link_down(peer)
-
-    # -- final checks
-
-    def leftovers(self) -> list[str]:
-        """Describes the state that should have been released once nothing is in flight."""
-        found = []
-        for handle in self.core.handles:
-            inflight = handle.inflight
-            open_ones = {
-                "batched": handle.batcher.callers,
-                "queued": inflight.queue,
-                "forwarded": inflight.forwards,
-                "proposed": inflight.proposals,
-                "reads": handle.reads,
-            }
-            found += [f"shard {handle.shard}: {name}" for name, left in open_ones.items() if left]
-            if len(handle.blocked):
-                found.append(f"shard {handle.shard}: blocked clients")
-            if handle.machine is not None and handle.machine.wait_queues.of_key:
-                found.append(f"shard {handle.shard}: waiters {handle.machine.wait_queues.of_key}")
-            if handle.reads.asked:
-                found.append(f"shard {handle.shard}: forwarded reads")
-            if handle.pending_bytes:
-                found.append(f"shard {handle.shard}: pending_bytes {handle.pending_bytes}")
-        for replica in self.replicas.values():
-            group = replica.group
-            where = f"shard {replica.shard.id}"
-            if group.follower._held or group.elections._held:
-                found.append(f"{where}: held acknowledgements or votes")
-            if group.leader and any(window.bytes or window.sent for window in group.replicator._windows.values()):
-                found.append(f"{where}: a window that is not empty")
-            if replica.snapshots.senders or replica.receiver.busy or replica.store.incoming_path.exists():
-                found.append(f"{where}: a snapshot transfer")
-            if any(Orphans(replica.engine, set()).find()):
-                found.append(f"{where}: orphaned pages of collections")
-        found += self._round_leftovers()
-        gate = self.server.gate
-        if gate.is_closed or gate._held or gate._deferred:
-            found.append("a closed gate, or clients that it holds")
-        held = {f"shard-{shard}" for shard in self.replicas}
-        stray = [path.name for path in sorted(self.disk.root.glob("shard-*")) if path.name not in held]
-        found += [f"the directory {name}" for name in stray if QUARANTINE_SUFFIX not in name]
-        found += [f"client {number}" for number in self.server.busy_clients()]
-        return found
-
-    def _round_leftovers(self) -> list[str]:
-        service = self.server.cross_shard
-        coordinator = service.coordinator
-        state = {
-            "a coordinator's round": coordinator._round or coordinator._decided,
-            "shards marked as unavailable": coordinator._unavailable,
-        }
-        for shard, participant in service.participants.items():
-            state[f"shard {shard}: a participant's round"] = participant._part or participant._next
-        for shard, replica in self.replicas.items():
-            state[f"shard {shard}: an intent"] = replica.engine.has(INTENT_KEY, RECORDS_BUCKET)
-            state[f"shard {shard}: locks"] = replica.machine.locks.are_held
-        return [name for name, left in state.items() if left]

@@ -16,7 +16,6 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import structlog
-from pysyncobj.node import Node as LibraryNode
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.cluster import map as map_module
@@ -103,13 +102,6 @@ def _stripes(tokens: Sequence[Any]) -> tuple[int, ...]:
 def _stripe_ranges(topology: Topology) -> tuple[Any, ...]:
     count = len(topology.shards)
     return tuple(tuple((slot, slot) for slot in range(shard, SLOTS, count)) for shard in range(count))
-
-
-class SortedNodes(set[LibraryNode]):
-    """Replaces PySyncObj's set of replicas with one whose order does not depend on PYTHONHASHSEED."""
-
-    def __iter__(self) -> Iterator[LibraryNode]:
-        return iter(sorted(super().__iter__(), key=lambda node: str(node.id)))
 
 
 def _kind_of_entry(before: Configuration, after: Configuration) -> str:

@@ -14,6 +14,7 @@ from tests.sim.changes import Operator
 from tests.sim.clients import Client
 from tests.sim.faults import inject_fault
 from tests.sim.invariants import Broken
+from tests.sim.leftovers import leftovers
 from tests.sim.legacy_journals import write_legacy_journals
 from tests.sim.linearizable import Operation, check
 from tests.sim.parameters import Parameters, choose
@@ -244,9 +245,9 @@ def _check_converged(world: World) -> None:
     world.run_until(has_converged, RECOVERY_S, "all replicas have the same applied index")
     world.run(1.0)
     world.run_until(
-        lambda: has_converged() and not any(node.leftovers() for node in world.nodes.values()),
+        lambda: has_converged() and not any(leftovers(node) for node in world.nodes.values()),
         RECOVERY_S,
-        f"nothing is left in flight: {[node.leftovers() for node in world.nodes.values()]}",
+        f"nothing is left in flight: {[leftovers(node) for node in world.nodes.values()]}",
     )
     world.invariants.check_converged()
     if world.parameters.migrates:

@@ -25,8 +25,9 @@ from tests.sim.event_log import EventLog
 from tests.sim.invariants import UNIX_S, Broken, InvariantChecker
 from tests.sim.linearizable import History, Operation
 from tests.sim.network import Network
-from tests.sim.node import SimNode, SimReplica, address_of
+from tests.sim.node import SimNode, address_of
 from tests.sim.parameters import Parameters, small_tunables
+from tests.sim.replica import SimReplica
 from tests.sim.seams import patched, slot_table_seams
 from tests.sim.slot_ownership import SlotOwnership
 from tests.sim.watch_check import WatchedExec

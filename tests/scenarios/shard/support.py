@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from respkv.cluster.map import FIRST_VERSION
 from respkv.shard.protocol.entry import columns_of, decode_entry, is_entry
+from tests.sim.leftovers import leftovers
 from tests.sim.sockets import REPLY_S
 
 # -- commands
@@ -62,4 +63,4 @@ def assert_converged(sim, log):
     """Asserts that every running replica ends up with this value of `log`, and that nothing is left in flight."""
     sim.wait_caught_up()
     assert {stored(sim, replica.node) for replica in sim.world.replicas_of(0)} == {log}
-    sim.run_until(lambda: not any(node.leftovers() for node in sim.world.up()), "nothing is in flight", 0.5)
+    sim.run_until(lambda: not any(leftovers(node) for node in sim.world.up()), "nothing is in flight", 0.5)

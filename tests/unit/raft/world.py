@@ -36,7 +36,7 @@ from respkv.raft.validation import check
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 from tests.sim.invariants import Broken
-from tests.sim.seams import SortedNodes
+from tests.sim.replica import SortedNodes
 from tests.support.volatile_disk import VolatileDisk
 from tests.unit.raft.journals import PAGE_BYTES
 

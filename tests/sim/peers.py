@@ -1,0 +1,109 @@
+"""The links of a simulated node. `tests.sim.network` carries their messages."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap
+from respkv.node.core import NodeCore
+from respkv.peers.link import Counts
+from respkv.peers.messages import GATE_KINDS, PING, Ping, parse_ping
+from respkv.peers.peers import Gate
+from tests.sim.invariants import Broken
+
+if TYPE_CHECKING:
+    from tests.sim.node import SimNode
+
+PING_S = 1.0
+
+
+@dataclass(frozen=True)
+class SimLink:
+    """What INFO and CLUSTER LINKS show of a link."""
+
+    created_ms: int
+    waiting_bytes: int = 0
+    is_tls: bool = False
+
+
+class SimPeers:
+    """Replaces `respkv.peers.peers.Peers`: the links of one process, on the simulated network."""
+
+    gate: Gate
+
+    def __init__(self, node: SimNode, core: NodeCore) -> None:
+        self.links: dict[str, SimLink] = {}  # the peers that have passed vetting
+        self.counts = Counts()
+        self.out: dict[str, list[Any]] = {}
+        self._node = node
+        self._core = core
+
+    def send(self, peer: str, message: Any) -> bool:
+        if peer not in self.links:
+            return False
+        if peer in self.out:
+            self.out[peer].append(message)
+        else:
+            self.out[peer] = [message]
+            self._core.scheduler.schedule()
+        return True
+
+    def version_of(self, peer: str) -> int:
+        return NEWEST_VERSION if peer in self.links else 0
+
+    def use(self, cluster_map: ClusterMap) -> None:
+        if cluster_map.has_changed:
+            world = self._node.world
+            world.at(world.now + world.rng.random() * 0.05, None, world.network.redial)
+
+    def latest_failures(self) -> dict[str, Any]:
+        return {}
+
+    def waiting_bytes(self, peer: str) -> int:
+        return 0
+
+    def queued(self, peer: str) -> list[Any]:
+        return self.out.get(peer, [])
+
+    def flush(self) -> None:
+        out, self.out = self.out, {}
+        for peer, messages in out.items():
+            self._node.world.network.post(self._node.name, peer, messages)
+
+    def ping(self) -> None:
+        for peer in self.links:
+            self.send(peer, Ping(PING, int(self._node.wall_s() * 1000)))
+
+    def receive(self, peer: str, message: Any) -> None:
+        if message[0] == PING:
+            unix_ms, claim = parse_ping(message)
+            self._core.time_of_day.on_peer_time(peer, unix_ms)
+            self.gate.on_ping(peer, claim)
+        elif message[0] in GATE_KINDS:
+            self.gate.receive(peer, message)
+        elif peer in self.links:
+            self._core.deliver(peer, message)
+
+    # -- called by the gate
+
+    def send_control(self, name: str, message: Any) -> None:
+        self._node.world.network.post(self._node.name, name, [message])
+
+    def close(self, name: str, reason: str) -> None:
+        world = self._node.world
+        world.network.unlink(self._node.name, name)
+        world.at(world.now + PING_S, None, world.network.redial)
+
+    def unblock(self, name: str) -> None:
+        if self._node.own_directory is not None:
+            raise Broken(f"{self._node.name} exchanges messages with {name}, although it has the wrong directory")
+        if name not in self.links:
+            self.links[name] = SimLink(int(self._node.wall_s() * 1000))
+            self._core.link_up(name)
+
+    def block(self, name: str) -> None:
+        if name in self.links:
+            del self.links[name]
+            self.out.pop(name, None)
+            self._core.link_down(name)

@@ -1,0 +1,89 @@
+"""The replica of a simulated node, with probes for the invariants."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from pysyncobj.node import Node as LibraryNode
+
+from respkv.keyspace.collections.orphans import Orphans
+from respkv.keyspace.digest import digest
+from respkv.shard.replica.replica import Replica
+from respkv.storage.errors import Damaged
+
+if TYPE_CHECKING:
+    from tests.sim.node import SimNode
+
+
+class SortedNodes(set[LibraryNode]):
+    """Replaces PySyncObj's set of replicas with one whose order does not depend on PYTHONHASHSEED."""
+
+    def __iter__(self) -> Iterator[LibraryNode]:
+        return iter(sorted(super().__iter__(), key=lambda node: str(node.id)))
+
+
+class SimReplica(Replica):
+    """A replica that reports what it applies, and its role changes, to the invariant checker."""
+
+    def __init__(self, host: SimNode, *args: Any, **options: Any) -> None:
+        self.host = host
+        super().__init__(*args, **options)
+        self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
+        host.replicas[self.shard.id] = self
+
+    def _engine_opened(self, engine: Any) -> None:
+        super()._engine_opened(engine)
+        self.host.casks.append(engine)
+
+    def _apply(self, index: int, term: int, command: bytes) -> None:
+        self.host.world.invariants.applied(self, index, term, command, self.engine.applied)
+        super()._apply(index, term, command)
+
+    def _apply_configuration(self, index: int, term: int, command: bytes) -> None:
+        world = self.host.world
+        world.invariants.applied(self, index, term, command, self.engine.applied)
+        super()._apply_configuration(index, term, command)
+        if self.group.leader:
+            world.change_step(self.host, "configuration_committed")
+
+    def close(self) -> None:
+        super().close()
+        del self.host.replicas[self.shard.id]
+
+    def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+        before, (command, *_) = self.engine.applied, self.group.log[index - self.group.log.base_index]
+        is_over = super()._apply_chunked(index, term, head, body)
+        if is_over:
+            self.host.world.invariants.applied(self, index, term, command, before)
+        return is_over
+
+    def _role_changed(self) -> None:
+        super()._role_changed()
+        world = self.host.world
+        world.invariants.role_changed(self)
+        if self.group.leader:
+            world.at(world.now, None, partial(world.elected, self.host))
+
+    @property
+    def is_healthy(self) -> bool:
+        return self.corruption is None and self.group.votes
+
+    def scan_for_corruption(self) -> None:
+        """Reads all data, so that any undetected corruption is found."""
+        with suppress(Damaged):
+            self.digest()
+            any(Orphans(self.engine, set()).find())  # reads the name records of collections, which the digest does not
+
+    def digest(self) -> tuple[int, int, bytes, int]:
+        """Returns the applied index, the shard's clock, and the digest and number of keys, including expired ones."""
+        self.machine.db.now_ms = 0
+        steps = digest(self.machine.db)
+        while True:
+            try:
+                next(steps)
+            except StopIteration as end:
+                found = end.value
+                return found.last_applied, self.engine.clock_ms, found.value, found.keys
