@@ -70,6 +70,10 @@ class JournalSync:
             self._is_changing = not self._is_changing
             self._configure(self._live.config)
 
+    def flush(self) -> None:
+        """Writes the journal's buffered records, and syncs them or counts them as durable, as the policy requires."""
+        self._journal.flush()
+
     def request(self) -> None:
         """Starts a background sync of everything written so far, whatever the policy is.
 
