@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from respkv.storage.batch import Batch, State, Written
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 from respkv.storage.record import Record
 
 
@@ -12,7 +12,7 @@ class ChainBatch(Batch):
 
     __slots__ = ("_chains",)
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Reader) -> None:
         super().__init__(engine)
         self._chains: dict[bytes, tuple[State, list[Record]]] = {}  # the first record, and the deltas after it
 

@@ -1,6 +1,6 @@
 """Estimates how long keys have been idle, for OBJECT IDLETIME and eviction, at no cost to reads and writes.
 
-The storage engine estimates when each key was last written (`Engine.written_ms`). An idle time may be too short, but
+The storage engine estimates when each key was last written (`Reader.written_ms`). An idle time may be too short, but
 never too long.
 
 TOUCH and RESTORE IDLETIME are recorded per key, for up to `_NOTES_MAX` keys. Unlike in Redis, other reads do not reset
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 
 _NOTES_MAX: Final = 10_000
 _MARK_EVERY_MS: Final = 1000
@@ -21,7 +21,7 @@ _MARK_EVERY_MS: Final = 1000
 class IdleTimes:
     """The last-use times of one shard's keys, in milliseconds on the clock that timestamps its Raft entries."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Reader) -> None:
         self._engine = engine
         self._notes: dict[bytes, tuple[int, int]] = {}  # key -> time of use, time of recording
 

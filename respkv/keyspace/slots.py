@@ -27,7 +27,7 @@ from respkv.keyspace.system import (
     client_key,
     timed_key,
 )
-from respkv.storage.engine import Engine, ExpiryIndex
+from respkv.storage.engine import ExpiryIndex, Reader, Statistics
 from respkv.storage.errors import Damaged
 
 _DUE_KEYS_EXAMINED_MAX: Final = 20_000
@@ -100,7 +100,7 @@ def decode_slot_record(value: bytes | None) -> SlotRecord:
     return SlotRecord() if value is None else _decode(value)
 
 
-def load_slot_record(engine: Engine) -> SlotRecord:
+def load_slot_record(engine: Reader) -> SlotRecord:
     """Returns the slot record as of the last applied entry, or `UNREADABLE`."""
     try:
         record = engine.get(SLOT_RECORD_KEY, RECORDS_BUCKET)
@@ -170,12 +170,12 @@ class SlotSet:
         found = (each for database in databases for ranges in self._by_database[database] for each in ranges)
         return sorted(found, key=lambda each: each.start)
 
-    def estimate_keys(self, engine: Engine) -> int:
+    def estimate_keys(self, engine: Statistics) -> int:
         """Counts the stored keys of the slots. Buckets that hold other slots too are assumed to be half theirs."""
         shared = sum(map(engine.bucket_size, self.shared_buckets - {TIMERS_BUCKET}))
         return sum(map(engine.bucket_size, self.whole_buckets)) + shared // 2
 
-    def scan(self, engine: Engine, databases: Iterable[int] | None = None) -> Iterator[list[bytes]]:
+    def scan(self, engine: Reader, databases: Iterable[int] | None = None) -> Iterator[list[bytes]]:
         """Yields the stored keys and timers of the slots, in lists that may be empty and take a bounded time to find.
 
         Writes are allowed between two lists. A key that is stored throughout is yielded exactly once. With

@@ -1,7 +1,7 @@
 """In-memory state that a replica keeps about strings that were modified in place.
 
 The state of a key is valid only for one *version* of its stored value, an identifier that the storage engine assigns
-(`Engine.value_version`). Any later write to the key invalidates that state, except a change of expiry, and so does a
+(`Reader.value_version`). Any later write to the key invalidates that state, except a change of expiry, and so does a
 Bitcask merge that moves the value.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import Final
 
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 
 _RAW_MAX: Final = 10_000
 
@@ -18,7 +18,7 @@ _RAW_MAX: Final = 10_000
 class LargeStringCache:
     """Caches large strings, so that SETBIT need not read a whole string from disk."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Reader) -> None:
         self._engine = engine
         self._strings: dict[bytes, tuple[int | None, bytearray]] = {}  # the oldest first
         self._bytes = 0
@@ -48,7 +48,7 @@ class RawStrings:
     """Tracks the short strings whose OBJECT ENCODING is `raw`, as in Redis after APPEND, SETRANGE, SETBIT, BITFIELD or
     BITOP. The encoding of other strings follows from their value."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Reader) -> None:
         self._engine = engine
         self._entries: dict[bytes, Container[int]] = {}  # key -> the versions of the entry that stored it
 

@@ -25,7 +25,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from respkv.storage import delta, record
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 from respkv.storage.record import (
     CLEAR_FIELD,
     HEADER_BYTES,
@@ -81,7 +81,7 @@ _EXPIRING: Final = (Record, Patch)  # the states that have an expiry
 
 
 class Batch:
-    """Changes to a storage engine that are applied atomically, by `Engine.append` or `Bitcask.commit`.
+    """Changes to a storage engine that are applied atomically, by `Writer.append` or `Bitcask.commit`.
 
     Reads see the batch's own changes first, then the engine's data. Only the last change to each key is kept and
     written. The engine is unchanged until the commit, so a dropped batch has no effect.
@@ -95,7 +95,7 @@ class Batch:
 
     __slots__ = ("_clears", "_engine", "changes", "cleared", "forgot", "put_bytes")
 
-    def __init__(self, cask: Engine) -> None:
+    def __init__(self, cask: Reader) -> None:
         self._engine = cask
         self.changes: dict[bytes, State] = {}
         self.cleared: list[range] = []
@@ -183,7 +183,7 @@ class Batch:
         self.changes[key] = make_record((STRING, delta.flagged(expire_ms, empty=True), b""))
 
     def patch(self, key: bytes) -> Patch:
-        """Starts a partial update of a stored large string (see `Engine.measure`), whose value this batch has not
+        """Starts a partial update of a stored large string (see `Reader.measure`), whose value this batch has not
         written yet."""
         found = self._engine.measure(key, self._engine.bucket_of(key))
         assert found is not None

@@ -1,5 +1,8 @@
 """The interface between a storage engine and the code above it. `respkv.storage.opening` opens an engine.
 
+Only the owner of an engine uses the whole of `Engine`. Other code names the part that it needs: `Statistics`; `Reader`,
+which adds access to keys; `Writer`, which adds applying entries; or `Maintenance`.
+
 An engine stores the keys of one shard replica. A *record* is one stored write: a key with its type, expiry and value,
 or a deletion. The engine applies the records of each Raft log *entry* atomically, together with the entry's index, so
 after a crash `applied` tells exactly which entries have to be replayed. Entries carry their records in the encoding of
@@ -11,7 +14,7 @@ Terms:
   buckets belong to the caller's own bookkeeping and are left out of `len` and iteration. A *group* is a range of
   buckets, and a *clear* is a record that deletes all keys of a group.
 - A value is a *base* record, which is complete, followed by any number of *deltas*, which are partial updates. The
-  engine applies the deltas of strings; for other types `Engine.versions` returns them unchanged.
+  engine applies the deltas of strings; for other types `Reader.versions` returns them unchanged.
 - A *record version* is an opaque integer that identifies a stored record, for validating caches. Equal versions mean
   that the key was not written in between. A version may also change without a write, for example in a *merge* (the
   compaction of data files), and it is meaningless to any other engine object.
@@ -42,13 +45,13 @@ from respkv.storage.record import Columns, LargeRecord, Record
 from respkv.tunables import Tunables
 
 BUSY_RUNS: Final = 240
-"""The write load counts as heavy if it would fill a data file within this many calls of `Engine.maintain`."""
+"""The write load counts as heavy if it would fill a data file within this many calls of `Maintenance.maintain`."""
 
 SCAN_KEYS_MAX: Final = 4096
-"""The maximum number of keys that `Engine.scan` yields at once."""
+"""The maximum number of keys that `Reader.scan` yields at once."""
 
 hash_of: Final[Callable[[bytes], int]] = xxh3_64_intdigest
-"""The 64-bit key hash by which `Engine.scan` splits a large bucket into ordered parts.
+"""The 64-bit key hash by which `Reader.scan` splits a large bucket into ordered parts.
 
 SCAN cursors depend on it, so it must never change.
 """
@@ -177,7 +180,7 @@ class PendingSync(Protocol):
         """Blocks until the data is on disk. May run in any thread. If it raises `OSError`, the engine has failed."""
 
     def finish(self) -> None:
-        """Releases the files that the sync kept open. `Engine.synced_to` calls this."""
+        """Releases the files that the sync kept open. `Maintenance.synced_to` calls this."""
 
 
 class ExpiryIndex(Protocol):
@@ -195,18 +198,15 @@ class ExpiryIndex(Protocol):
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         """The number of due keys in `buckets`. It takes a bounded time, so it may be an estimate if more than 500 keys
-        have an expiry. Corruption is passed to `Engine.on_damage`, but not raised."""
+        have an expiry. Corruption is passed to `Reader.on_damage`, but not raised."""
 
     def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
-        """`sample_size` distinct keys that have an expiry, or all if there are fewer. See `Engine.sample`."""
+        """`sample_size` distinct keys that have an expiry, or all if there are fewer. See `Reader.sample`."""
 
 
-class Engine(Protocol):
-    """An open storage engine. Where a method takes both a key and a `bucket`, that is the key's own bucket."""
+class Statistics(Protocol):
+    """The position, counts and sizes of an engine, as INFO, the metrics and the limits need them."""
 
-    path: Path
-    tunables: Tunables
-    """Those of the node. Batches and the keyspace on this engine use them too."""
     applied: int
     """The index of the last applied entry."""
     applied_term: int
@@ -218,18 +218,90 @@ class Engine(Protocol):
     has_keys_in_memory: bool
     """Whether all keys are indexed in memory. If not, a lookup may read the disk, and callers must not keep memory in
     proportion to the number of keys either."""
+    tunables: Tunables
+    """Those of the node. Batches and the keyspace on this engine use them too."""
+
+    # --- counts
+
+    @property
+    def bucket_count(self) -> int: ...
+
+    def __len__(self) -> int: ...
+
+    def key_count(self, buckets: range | None = None) -> int:
+        """The number of keys in `buckets`, or in all buckets that are not hidden."""
+
+    def bucket_size(self, bucket: int) -> int:
+        """The number of keys in one bucket."""
+
+    @property
+    def expiring_count(self) -> int:
+        """The number of keys that have an expiry, including hidden ones."""
+
+    def expiring_count_in(self, buckets: range) -> int:
+        """The number of keys in `buckets` that have an expiry."""
+
+    @property
+    def deadlines(self) -> ExpiryIndex:
+        """The index of expiries."""
+
+    # --- disk space
+
+    written_bytes: int
+    """The bytes that entries have appended since the engine was opened."""
+
+    @property
+    def file_count(self) -> int:
+        """The number of open data files, and of those that the engine may open without going through its `Disk`."""
+
+    @property
+    def file_bytes(self) -> int:
+        """The bytes in use in all data files."""
+
+    @property
+    def live_bytes(self) -> int:
+        """An estimate of the part of `file_bytes` that compaction cannot free."""
+
+    @property
+    def reclaiming(self) -> bool:
+        """Whether `maintain` has yet to complete a request of `reclaim`."""
+
+    def measure_data(self) -> int:
+        """The sum of `stored_bytes` over all keys, including hidden ones.
+
+        After the first call or a clear, each call counts a few milliseconds' worth of the stored keys, and the result
+        is too low until all are counted. From then on it is exact. Writes are slower until `stop_measuring_data`.
+        """
+
+    def stop_measuring_data(self) -> None:
+        """Stops keeping the total of `measure_data` up to date."""
+
+    def stored_bytes(self, key: bytes) -> int:
+        """The disk space used by the current records of `key`."""
+
+    # --- memory
+
+    def index_bytes(self, buckets: range | None = None) -> int:
+        """The memory used by the key index, or by its part for `buckets`, excluding the keys themselves."""
+
+    @property
+    def expiry_index_bytes(self) -> int:
+        """The memory used by the table of expiries."""
+
+    def key_index_bytes(self, key: bytes) -> int:
+        """The memory used by `key`, including its share of the key index and of the table of expiries."""
+
+
+class Reader(Statistics, Protocol):
+    """Reads the keys of an engine. Where a method takes both a key and a `bucket`, that is the key's own bucket."""
+
+    path: Path
     cache: ReadCache
     """Strings that were read recently. The engine keeps it consistent with writes."""
     on_damage: Callable[[Damaged], None]
     """Called with each corruption that a read detects, before the error is raised."""
-
-    # --- buckets
-
     bucket_of: Callable[[bytes], int]
     hidden: range
-
-    @property
-    def bucket_count(self) -> int: ...
 
     @property
     def group_of(self) -> Callable[[bytes], range]:
@@ -317,18 +389,10 @@ class Engine(Protocol):
     def written_ms(self, keys: Iterable[bytes]) -> list[int]:
         """For each of `keys`, which must be stored, a time at or after its last write (see `mark_time`)."""
 
-    # --- counting, listing and sampling keys
-
-    def __len__(self) -> int: ...
+    # --- listing and sampling keys
 
     def __iter__(self) -> Iterator[bytes]:
         """Yields the keys. Writes are allowed meanwhile; a key that is stored throughout is yielded exactly once."""
-
-    def key_count(self, buckets: range | None = None) -> int:
-        """The number of keys in `buckets`, or in all buckets that are not hidden."""
-
-    def bucket_size(self, bucket: int) -> int:
-        """The number of keys in one bucket."""
 
     def keys_in(self, bucket: int) -> list[bytes]:
         """A copy of the keys in one bucket."""
@@ -352,38 +416,25 @@ class Engine(Protocol):
         """`sample_size` distinct keys of `buckets`, or all if there are fewer. Every key is about equally likely,
         however the keys are distributed over the buckets."""
 
-    def freeze(self, buckets: range) -> FrozenView:
-        """A view of the current keys of `buckets`, including hidden and expired ones. It reads no values yet, and
-        copies the in-memory index entries of at most `SCAN_KEYS_MAX` keys per bucket. Raises `OSError`."""
-
-    def export(self) -> Iterator[StoredRecord]:
-        """Yields the records of all keys, including hidden and expired ones: each base, followed by its deltas.
-        Appending them to an empty engine reproduces the data. The iterator is valid until the next write."""
-
     def in_disk_order(self, buckets: range) -> Iterator[bytes]:
         """Yields the keys of `buckets` in an order in which reading their values reads the disk sequentially. It may
         block to sort them. The iterator is valid until the next write."""
 
-    # --- expiries
-
-    @property
-    def deadlines(self) -> ExpiryIndex:
-        """The index of expiries."""
-
-    @property
-    def expiring_count(self) -> int:
-        """The number of keys that have an expiry, including hidden ones."""
-
-    def expiring_count_in(self, buckets: range) -> int:
-        """The number of keys in `buckets` that have an expiry."""
-
     def expiring(self, buckets: range) -> Iterator[bytes]:
         """Yields the keys of `buckets` that have an expiry. The iterator is valid until the next write."""
 
-    # --- writing
+    # --- point-in-time copies
 
-    is_loading: bool
-    """Set by the caller while it fills a new engine from `export`: an entry may then repeat the index `applied`."""
+    def freeze(self, buckets: range) -> FrozenView:
+        """A view of the current keys of `buckets`, including hidden and expired ones. It reads no values yet, and
+        copies the in-memory index entries of at most `SCAN_KEYS_MAX` keys per bucket. Raises `OSError`."""
+
+    def snapshot(self) -> Snapshot:
+        """The current state as open files, copies of which form a directory that can be opened. Raises `OSError`."""
+
+
+class Writer(Reader, Protocol):
+    """Applies Raft entries to an engine."""
 
     def append(
         self, index: int, term: int, clock_ms: int, columns: Columns, written: Mapping[bytes, object] = ...
@@ -405,14 +456,48 @@ class Engine(Protocol):
         when the iterator ends; no other write is allowed until then. If a job raises, call `fail`.
         """
 
+
+class Maintenance(Statistics, Protocol):
+    """Drives the background work of an engine: syncs, compaction and verification."""
+
+    segment_bytes: int
+    """The target size of a data file."""
+    merge_dead_ratio: float
+    """The fraction of overwritten or deleted bytes above which a data file is compacted."""
+    reserve_bytes: int
+    """The disk space that maintenance must leave free."""
+    is_busy: bool
+    """Set by the caller under heavy write load: compacting the newest data is then postponed."""
+
     def sync_point(self) -> PendingSync:
         """Prepares a sync of everything applied so far. Call its `run`, then pass it to `synced_to`."""
 
     def synced_to(self, point: PendingSync) -> None:
         """Advances `synced` after `point.run` has returned."""
 
-    def snapshot(self) -> Snapshot:
-        """The current state as open files, copies of which form a directory that can be opened. Raises `OSError`."""
+    def maintain(self) -> Iterator[Callable[[], None] | None]:
+        """Does the background work that is due, in slices of about 2 ms. The iterator may be dropped at any yield.
+
+        Yields None between slices, or a blocking job that must be run, in any thread, before the iterator is resumed.
+        """
+
+    def reclaim(self, *, wholly: bool = False) -> None:
+        """Asks `maintain` to compact data files even for a small gain: once or, with `wholly`, until nothing more can
+        be freed."""
+
+    def verify(self) -> Iterator[Callable[[], None] | None]:
+        """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged` if any of it is corrupt."""
+
+
+class Engine(Writer, Maintenance, Protocol):
+    """An open storage engine, for the code that opens, converts, replaces and closes it."""
+
+    is_loading: bool
+    """Set by the caller while it fills a new engine from `export`: an entry may then repeat the index `applied`."""
+
+    def export(self) -> Iterator[StoredRecord]:
+        """Yields the records of all keys, including hidden and expired ones: each base, followed by its deltas.
+        Appending them to an empty engine reproduces the data. The iterator is valid until the next write."""
 
     def move_to(self, path: Path) -> None:
         """Moves the files of this newly opened engine to the directory `path`, and replaces the data there.
@@ -438,71 +523,3 @@ class Engine(Protocol):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None: ...
-
-    # --- maintenance
-
-    segment_bytes: int
-    """The target size of a data file."""
-    merge_dead_ratio: float
-    """The fraction of overwritten or deleted bytes above which a data file is compacted."""
-    reserve_bytes: int
-    """The disk space that maintenance must leave free."""
-    is_busy: bool
-    """Set by the caller under heavy write load: compacting the newest data is then postponed."""
-
-    def maintain(self) -> Iterator[Callable[[], None] | None]:
-        """Does the background work that is due, in slices of about 2 ms. The iterator may be dropped at any yield.
-
-        Yields None between slices, or a blocking job that must be run, in any thread, before the iterator is resumed.
-        """
-
-    def reclaim(self, *, wholly: bool = False) -> None:
-        """Asks `maintain` to compact data files even for a small gain: once or, with `wholly`, until nothing more can
-        be freed."""
-
-    @property
-    def reclaiming(self) -> bool:
-        """Whether `maintain` has yet to complete a request of `reclaim`."""
-
-    def verify(self) -> Iterator[Callable[[], None] | None]:
-        """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged` if any of it is corrupt."""
-
-    # --- statistics
-
-    written_bytes: int
-    """The bytes that entries have appended since the engine was opened."""
-
-    @property
-    def file_count(self) -> int:
-        """The number of open data files, and of those that the engine may open without going through its `Disk`."""
-
-    @property
-    def file_bytes(self) -> int:
-        """The bytes in use in all data files."""
-
-    @property
-    def live_bytes(self) -> int:
-        """An estimate of the part of `file_bytes` that compaction cannot free."""
-
-    def measure_data(self) -> int:
-        """The sum of `stored_bytes` over all keys, including hidden ones.
-
-        After the first call or a clear, each call counts a few milliseconds' worth of the stored keys, and the result
-        is too low until all are counted. From then on it is exact. Writes are slower until `stop_measuring_data`.
-        """
-
-    def stop_measuring_data(self) -> None:
-        """Stops keeping the total of `measure_data` up to date."""
-
-    def stored_bytes(self, key: bytes) -> int:
-        """The disk space used by the current records of `key`."""
-
-    def index_bytes(self, buckets: range | None = None) -> int:
-        """The memory used by the key index, or by its part for `buckets`, excluding the keys themselves."""
-
-    @property
-    def expiry_index_bytes(self) -> int:
-        """The memory used by the table of expiries."""
-
-    def key_index_bytes(self, key: bytes) -> int:
-        """The memory used by `key`, including its share of the key index and of the table of expiries."""

@@ -117,7 +117,7 @@ def last_index(path: Path) -> int:
 
 
 def count_files(path: Path) -> int:
-    """The approximate `Engine.file_count` of the directory `path`, which is not opened."""
+    """The approximate `Statistics.file_count` of the directory `path`, which is not opened."""
     return sum(1 for pattern in ("*.data", f"{ROCKSDB_PREFIX}*/*.sst") for _ in path.glob(pattern))
 
 

@@ -40,6 +40,8 @@ from tests.support.engine_data import (
     run,
 )
 
+MEMBERS = {name for part in Engine.__mro__ for name in (*vars(part), *vars(part).get("__annotations__", ()))}
+
 
 class ProtocolOnly:
     """Forwards the members of `Engine` to an engine, and no others."""
@@ -48,7 +50,7 @@ class ProtocolOnly:
         self.__dict__["_engine"] = engine
 
     def __getattr__(self, name: str) -> Any:
-        assert name in Engine.__annotations__ or name in vars(Engine), f"{name} is not part of the protocol"
+        assert name in MEMBERS, f"{name} is not part of the protocol"
         return getattr(self._engine, name)
 
     def __setattr__(self, name: str, value: object) -> None:

@@ -16,7 +16,7 @@ from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.values import TREE_FLAG
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 
 MEMORY_BYTES: Final = 8 << 20
 
@@ -24,7 +24,7 @@ MEMORY_BYTES: Final = 8 << 20
 class Applied:
     """A reader of the collections in one storage engine, including expired ones."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Reader) -> None:
         self.pages = PageCache(engine, MEMORY_BYTES)
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 

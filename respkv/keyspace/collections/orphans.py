@@ -22,7 +22,7 @@ from respkv.keyspace.collections.values import CollectionOwner
 from respkv.keyspace.slots import load_slot_record, slot_of_stored
 from respkv.keyspace.system import PARTS_BUCKET, is_name, part_of
 from respkv.keyspace.values import TREE_FLAG
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 
 PARTS_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
@@ -40,7 +40,7 @@ class Orphans:
     keys of the name parts of new large collections to `new_names`.
     """
 
-    def __init__(self, engine: Engine, new_names: set[bytes]) -> None:
+    def __init__(self, engine: Reader, new_names: set[bytes]) -> None:
         self._engine = engine
         self._new_names = new_names
         self._seen: dict[bytes, _Seen] = {}  # by name part

@@ -36,7 +36,7 @@ from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import FAMILY_BYTES, TYPE, part_key, timer_key
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
 from respkv.storage.batch import GONE, Batch, is_expiry
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
 
@@ -70,7 +70,7 @@ def _root_class(record_type: int) -> type[Page]:
 class PageCache:
     """The page cache of one shard. `check` is called for each page visited, and may yield to the event loop."""
 
-    def __init__(self, engine: Engine, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
+    def __init__(self, engine: Reader, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
         self._memory_bytes = memory_bytes
         self.check = check
         self._engine = engine

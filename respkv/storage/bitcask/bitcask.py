@@ -49,7 +49,7 @@ from respkv.storage.bitcask.data_meter import DataMeter
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
 from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, Keydir, locate, locate_all
-from respkv.storage.bitcask.maintenance import Maintenance
+from respkv.storage.bitcask.maintenance import BitcaskMaintenance
 from respkv.storage.bitcask.queries import KeydirQueries
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.bitcask.slices import Task, slices
@@ -139,7 +139,7 @@ class Bitcask(KeydirQueries):
         except BaseException:
             os.close(self._lock_fd)
             raise
-        self._maintenance = Maintenance(self)
+        self._maintenance = BitcaskMaintenance(self)
 
     def _start(self, recovery: Recovery) -> None:
         self.files: list[DataFile] = recovery.files

@@ -25,7 +25,7 @@ from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, 
 from respkv.storage.bitcask.formats import refuse_newer
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead, frames
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, offset_of
-from respkv.storage.bitcask.reading import Reader
+from respkv.storage.bitcask.reading import BitcaskReader
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.columns import read_all
 from respkv.storage.directory import BITCASK, require_engine, shared_lock
@@ -139,7 +139,7 @@ def _check_chains(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
     disk = _ReadOnlyDisk()
     recovery = Recovery(path, keydir, 1024, disk)
     with recovery.dry_run():
-        reader = Reader(path, keydir, disk, 0)
+        reader = BitcaskReader(path, keydir, disk, 0)
         reader.numbered = list(recovery.files)
         for location in keydir.orphans.values():
             file = recovery.files[location >> NUMBER_SHIFT].path

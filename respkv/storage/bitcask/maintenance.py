@@ -74,7 +74,7 @@ _ALL_BUT_OFFSET = -1 << NUMBER_SHIFT | SIZE_MASK  # masks the offset out of a lo
 _EMPTY_BYTES = FILE_HEAD_BYTES + FRAME_HEAD_BYTES
 
 
-class Maintenance:
+class BitcaskMaintenance:
     """The background work of one `Bitcask`. Work in progress is kept here, so a caller may drop its iterator."""
 
     def __init__(self, cask: Log) -> None:

@@ -20,7 +20,7 @@ from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.chain import CHAIN_MIN, base_of, links, newest
 from respkv.storage.bitcask.frozen import FrozenView
 from respkv.storage.bitcask.keydir import Keydir
-from respkv.storage.bitcask.reading import Reader
+from respkv.storage.bitcask.reading import BitcaskReader
 from respkv.storage.bitcask.table import Positions, walk
 from respkv.storage.engine import StoredRecord
 from respkv.tunables import Tunables
@@ -28,8 +28,8 @@ from respkv.tunables import Tunables
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
 
 
-class KeydirQueries(Reader):
-    """Adds keydir queries to `Reader`, the read path. Key counts are cached until the next write."""
+class KeydirQueries(BitcaskReader):
+    """Adds keydir queries to `BitcaskReader`, the read path. Key counts are cached until the next write."""
 
     applied: int
 

@@ -37,7 +37,7 @@ _MEASURED_MAX = 1000
 _CRC_RESIDUE = record.CRC_RESIDUE
 
 
-class Reader:
+class BitcaskReader:
     """The read path over a keydir and its data files."""
 
     def __init__(

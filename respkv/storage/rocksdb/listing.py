@@ -38,7 +38,7 @@ class KeyTable:
         self._ends: tuple[int, range, list[int]] = (-1, range(0), [])  # sequence, buckets and their cumulative counts
 
     def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, list[bytes]]]:
-        """Implements `Engine.scan`.
+        """Implements `Reader.scan`.
 
         RocksDB steps over tombstones one by one, with the GIL held. Each read is therefore limited to a few buckets,
         and buckets that are empty, as after a slot migration or a mass deletion, are skipped by their counts.
@@ -72,7 +72,7 @@ class KeyTable:
             yield from keys
 
     def key_at(self, buckets: range, position: int) -> bytes:
-        """Implements `Engine.key_at`. In a large bucket it estimates where the position lies from the uniform
+        """Implements `Reader.key_at`. In a large bucket it estimates where the position lies from the uniform
         distribution of hashes, instead of counting keys."""
         bucket, offset = self._locate(buckets, position)
         size = self._counts.by_bucket[bucket]
@@ -80,7 +80,7 @@ class KeyTable:
         return self._key_after(bucket, (offset - skipped) * _HASHES // size, skipped)
 
     def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
-        """Implements `Engine.sample`.
+        """Implements `Reader.sample`.
 
         The first key after a random hash would favor keys that follow a large gap. Skipping a random number of keys
         averages that bias over `_SAMPLE_WINDOW` gaps.

@@ -23,7 +23,7 @@ from respkv.tunables import Tunables
 _HEADS_MAX: Final = 256
 
 
-class Reader:
+class RocksDBReader:
     """The read path. The most recently read heads are cached until the next write, because one command looks up the
     same key several times."""
 

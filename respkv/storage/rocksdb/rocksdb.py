@@ -27,7 +27,7 @@ from respkv.storage.rocksdb import files, maintenance, rows, snapshot
 from respkv.storage.rocksdb.check import require_synced
 from respkv.storage.rocksdb.database import Database, new_batch
 from respkv.storage.rocksdb.maintenance import Compaction
-from respkv.storage.rocksdb.reading import Reader
+from respkv.storage.rocksdb.reading import RocksDBReader
 from respkv.storage.rocksdb.rows import Layout
 from respkv.storage.rocksdb.throttle import Throttle
 from respkv.storage.rocksdb.update import Update
@@ -45,7 +45,7 @@ _IDLE_CALLS: Final = 10  # calls of `maintain` without a write, after which the 
 _NOTHING: Final[Mapping[bytes, object]] = {}
 
 
-class RocksDB(Reader):
+class RocksDB(RocksDBReader):
     """An open RocksDB data directory. Implements `respkv.storage.engine.Engine`, which documents the members;
     `EngineOptions` there documents the arguments.
 
