@@ -6,7 +6,7 @@ key. A *write transaction* collects the writes of all commands in one Raft log e
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from respkv import errors
@@ -29,8 +29,8 @@ class CollectionOps(WriteTxn):
     """Adds collections to `WriteTxn`, the base class that manages write transactions. A collection's contents are
     changed through the `Collection` objects that these methods return."""
 
-    def __init__(self, engine: Engine) -> None:
-        super().__init__(engine)
+    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
+        super().__init__(engine, now)
         self.encodings = Encodings()
 
     def collection(self, kind: type[C], key: bytes, *, whole: bool = True) -> C | None:

@@ -61,8 +61,10 @@ class Db(StringOps, CollectionOps):
     number: Final = 0
     """The number of the database that this object serves."""
 
-    def __init__(self, engine: Engine) -> None:
-        super().__init__(engine)
+    def __init__(self, engine: Engine, now: Callable[[], float] = lambda: 0.0) -> None:
+        """`now` is the clock, in seconds, by which slow commands are suspended."""
+        super().__init__(engine, now)
+        self._now = now
         self.keys = Keys(self, 0)
         self.key_lengths = CachedSample(_KEY_LENGTHS_SAMPLED)  # of all databases, for memory estimates
         self._databases: dict[int, Db] = {0: self}
@@ -70,7 +72,7 @@ class Db(StringOps, CollectionOps):
     def reader(self) -> Db:
         """A second `Db` on the same storage engine. It reads the data as of the last applied Raft entry, even while
         this one has a write transaction open."""
-        reader = Db(self.engine)
+        reader = Db(self.engine, self._now)
         reader.ahead_ms, reader.encodings = self.ahead_ms, self.encodings
         reader.idle, reader._raws = self.idle, self._raws
         return reader

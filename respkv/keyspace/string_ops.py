@@ -5,7 +5,7 @@ A partial update of a large string is written as a *delta*: a record of only the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from respkv import errors
 from respkv.keyspace.events import MISS
@@ -19,8 +19,8 @@ from respkv.storage.engine import Engine
 class StringOps(WriteTxn):
     """Adds string writes to `WriteTxn`, which collects the writes of one Raft log entry."""
 
-    def __init__(self, engine: Engine) -> None:
-        super().__init__(engine)
+    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
+        super().__init__(engine, now)
         self.patches = True
         """Whether a partial update of a large string, or a change of expiry, may be written as a delta."""
 

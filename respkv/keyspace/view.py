@@ -10,7 +10,7 @@ state, such as the ACL users.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from respkv import errors
@@ -56,7 +56,7 @@ def _with_expiry(found: bytes | Record | Measure, expire_ms: int) -> Record | Me
 class ReadView:
     """Reads the applied state and, while a write transaction is open, the changes made in it. Single-threaded."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
         self.engine = engine
         self.tunables = engine.tunables
         self.now_ms = engine.clock_ms
@@ -64,7 +64,7 @@ class ReadView:
         """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""
         self.idle = IdleTimes(engine)
         self.usage: Usage | None = None  # set while the eviction policy needs it
-        self.suspender = Suspender()
+        self.suspender = Suspender(now)
         self._strings = LargeStringCache(engine)
         self._find_applied = engine.find
         self._cached = engine.cache.get_cached

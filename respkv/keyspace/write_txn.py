@@ -42,8 +42,8 @@ class WriteTxn(ReadView):
     """Adds write transactions, and writes that do not depend on a key's type, to `ReadView`, which reads a shard's
     keys."""
 
-    def __init__(self, engine: Engine) -> None:
-        super().__init__(engine)
+    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
+        super().__init__(engine, now)
         self.observer: Observer | None = None
         self.pages = PageCache(engine, check=self.suspender.check)
         self.awaited: Mapping[bytes, object] = {}

@@ -17,7 +17,7 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.removal import remove_tree
 from respkv.storage import directory, record
 from respkv.storage.engine import Engine, EngineOptions, StoredRecord
-from respkv.storage.errors import Damaged, StorageError
+from respkv.storage.errors import Damaged, OnDamage, StorageError, ignore_damage
 from respkv.storage.opening import open_engine, require_available
 from respkv.storage.record import OVERHEAD_BYTES, Columns
 
@@ -100,7 +100,13 @@ def _copy_bytes(source: Engine) -> int:
     return max(source.live_bytes, source.measure_data())
 
 
-def open_snapshot(path: Path, engine: str, reserve_bytes: int = 0, **options: Unpack[EngineOptions]) -> Engine:
+def open_snapshot(
+    path: Path,
+    engine: str,
+    reserve_bytes: int = 0,
+    on_damage: OnDamage = ignore_damage,
+    **options: Unpack[EngineOptions],
+) -> Engine:
     """Opens the received snapshot in the directory `path` with `engine`, after converting it if another one took it.
 
     It may run in a background thread, and calls the option `pause` every few milliseconds. Raises like `convert`.
@@ -108,7 +114,7 @@ def open_snapshot(path: Path, engine: str, reserve_bytes: int = 0, **options: Un
     if directory.engine_of(path) is None:
         raise Damaged(path, 0, "the snapshot has no data files")
     convert(path, engine, reserve_bytes=reserve_bytes, **options)
-    return open_engine(path, engine, **options)
+    return open_engine(path, engine, on_damage, **options)
 
 
 def _copy(source: Engine, target: Engine, progress: Progress, pause: Callable[[], None]) -> None:

@@ -40,7 +40,7 @@ from xxhash import xxh3_64_intdigest
 
 from respkv.fileio.disk import Disk
 from respkv.storage.cache import ReadCache
-from respkv.storage.errors import Damaged
+from respkv.storage.errors import OnDamage
 from respkv.storage.record import Columns, LargeRecord, Record
 from respkv.tunables import Tunables
 
@@ -298,8 +298,7 @@ class Reader(Statistics, Protocol):
     path: Path
     cache: ReadCache
     """Strings that were read recently. The engine keeps it consistent with writes."""
-    on_damage: Callable[[Damaged], None]
-    """Called with each corruption that a read detects, before the error is raised."""
+    on_damage: OnDamage
     bucket_of: Callable[[bytes], int]
     hidden: range
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 
@@ -68,3 +69,11 @@ class Failed(StorageError):
 class UnknownGroup(StorageError):
     """A data file records the deletion of a whole group of keys, such as one database, but that group is not among the
     `groups` that the engine was opened with."""
+
+
+OnDamage = Callable[[Damaged], None]
+"""Called with each corruption that an open engine detects, before the error is raised."""
+
+
+def ignore_damage(_corruption: Damaged) -> None:
+    """The default `OnDamage` callback."""

@@ -16,7 +16,7 @@ from respkv.storage.bitcask import formats as bitcask_formats
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.directory import BITCASK, ROCKSDB, ROCKSDB_PREFIX, engine_of, require_engine
 from respkv.storage.engine import BucketLayout, Engine, EngineOptions
-from respkv.storage.errors import EngineUnavailable
+from respkv.storage.errors import EngineUnavailable, OnDamage, ignore_damage
 from respkv.storage.rocksdb import files as rocksdb_files
 from respkv.storage.rocksdb.rows import Layout
 
@@ -65,10 +65,13 @@ def is_known_to_older_releases(engine: str) -> bool:
     return engine == BITCASK
 
 
-def open_engine(path: Path, engine: str | None = None, **options: Unpack[EngineOptions]) -> Engine:
+def open_engine(
+    path: Path, engine: str | None = None, on_damage: OnDamage = ignore_damage, **options: Unpack[EngineOptions]
+) -> Engine:
     """Opens the data in the directory `path`, which is created if it is missing.
 
     `engine` is one of `ENGINES`. None selects the engine that wrote the directory, or `DEFAULT_ENGINE` for a new one.
+    Corruption that is found while opening is only raised, and not passed to `on_damage`.
 
     Raises:
         Locked: the directory is already open.
@@ -81,8 +84,8 @@ def open_engine(path: Path, engine: str | None = None, **options: Unpack[EngineO
     if _select(path, engine) == ROCKSDB:
         from respkv.storage.rocksdb.rocksdb import RocksDB
 
-        return RocksDB(path, **options)
-    return Bitcask(path, **options)
+        return RocksDB(path, on_damage=on_damage, **options)
+    return Bitcask(path, on_damage=on_damage, **options)
 
 
 def check_directory(

@@ -75,8 +75,9 @@ def open_at(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
     """Opens the directory with the given name. All engines are closed after the test."""
     opened: list[Engine] = []
 
-    def open_at(name: str = "data") -> Any:
-        opened.append(open_engine(tmp_path / name, request.param, **LAYOUT, segment_bytes=1 << 15, cache_bytes=1 << 16))
+    def open_at(name: str = "data", **options: Any) -> Any:
+        options |= {"segment_bytes": 1 << 15, "cache_bytes": 1 << 16}
+        opened.append(open_engine(tmp_path / name, request.param, **LAYOUT, **options))
         return ProtocolOnly(opened[-1])
 
     yield open_at
@@ -473,7 +474,9 @@ def test_memory_statistics_grow_with_keys_and_expiries(engine: Engine) -> None:
     assert engine.key_index_bytes(b"0:1") > 0
 
 
-def test_corruption_is_reported_and_never_returned(engine: Engine) -> None:
+def test_corruption_is_reported_and_never_returned(open_at: Open) -> None:
+    reported: list[Damaged] = []
+    engine = open_at(on_damage=reported.append)
     put(engine, b"0key", value=LARGE)
     point = engine.sync_point()
     point.run()
@@ -483,8 +486,6 @@ def test_corruption_is_reported_and_never_returned(engine: Engine) -> None:
         if (offset := path.read_bytes().find(LARGE[4000:4032])) >= 0:
             with path.open("r+b") as file:
                 os.pwrite(file.fileno(), b"corrupt", offset)
-    reported: list[Damaged] = []
-    engine.on_damage = reported.append
     with pytest.raises(Damaged):
         engine.get(b"0key")
     with pytest.raises(Damaged):

@@ -104,9 +104,8 @@ def test_a_flipped_bit_is_neither_a_value_nor_the_end_of_a_scan(tmp_path: Path, 
     data[data.index(value_of(150)[50:80])] ^= 1
     file.write_bytes(data)
     assert [finding.file for finding in check_directory(tmp_path, **LAYOUT) if finding.is_damage] == [file]
-    with open_engine(tmp_path, name, **LAYOUT) as engine:
-        reported: list[Damaged] = []
-        engine.on_damage = reported.append
+    reported: list[Damaged] = []
+    with open_engine(tmp_path, name, reported.append, **LAYOUT) as engine:
         for read in (
             lambda: engine.get(b"1:150"),
             lambda: read_everything(engine),

@@ -57,7 +57,7 @@ from respkv.storage.bitcask.syncing import SyncPoint
 from respkv.storage.bitcask.tail import Tail
 from respkv.storage.bitcask.write_times import WriteTimes
 from respkv.storage.engine import PendingSync, Snapshot
-from respkv.storage.errors import Damaged, Failed
+from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns, LargeRecord, pieces_of
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -87,6 +87,7 @@ class Bitcask(KeydirQueries):
         cache_bytes: memory for caching. Two thirds hold strings that were read (`respkv.storage.cache`), and one third
             the newest bytes of the log (`respkv.storage.bitcask.tail`).
         pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
+        on_damage: called with each corruption that is detected after opening, before `Damaged` is raised.
         tunables: internal limits, which only tests change.
 
     Raises `Locked` if the directory is already open, `WrongEngine` if another engine wrote it, `Damaged` if its data is
@@ -108,12 +109,13 @@ class Bitcask(KeydirQueries):
         merge_dead_ratio: float = 0.5,
         cache_bytes: int = 0,
         pause: Callable[[], None] = lambda: None,
+        on_damage: OnDamage = ignore_damage,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
             raise ValueError(f"segment_bytes must be from 1024 to {FILE_BYTES_MAX - 1}, not {segment_bytes}")
         disk = disk or Disk()
-        super().__init__(Path(path), Keydir(buckets, bucket_of, hidden, groups), disk, cache_bytes, tunables)
+        super().__init__(Path(path), Keydir(buckets, bucket_of, hidden, groups), disk, cache_bytes, tunables, on_damage)
         self.segment_bytes = segment_bytes
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False

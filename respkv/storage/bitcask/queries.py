@@ -23,6 +23,7 @@ from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.bitcask.reading import BitcaskReader
 from respkv.storage.bitcask.table import Positions, walk
 from respkv.storage.engine import StoredRecord
+from respkv.storage.errors import OnDamage
 from respkv.tunables import Tunables
 
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
@@ -33,8 +34,10 @@ class KeydirQueries(BitcaskReader):
 
     applied: int
 
-    def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int, tunables: Tunables) -> None:
-        super().__init__(path, keydir, disk, cache_bytes, tunables)
+    def __init__(
+        self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int, tunables: Tunables, on_damage: OnDamage
+    ) -> None:
+        super().__init__(path, keydir, disk, cache_bytes, tunables, on_damage)
         self.deadlines = keydir.deadlines
         self.expiring_count = 0
         """The number of keys that have an expiry."""

@@ -29,7 +29,7 @@ from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
 from respkv.storage.engine import Measure
-from respkv.storage.errors import Damaged, Failed
+from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
 from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record, make_record
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -41,10 +41,17 @@ class BitcaskReader:
     """The read path over a keydir and its data files."""
 
     def __init__(
-        self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int, tunables: Tunables = DEFAULT_TUNABLES
+        self,
+        path: Path,
+        keydir: Keydir,
+        disk: Disk,
+        cache_bytes: int,
+        tunables: Tunables = DEFAULT_TUNABLES,
+        on_damage: OnDamage = ignore_damage,
     ) -> None:
         self.path = path
         self.tunables = tunables
+        self.on_damage = on_damage
         self.disk = disk
         self._read = disk.read
         self._keydir = keydir
@@ -61,8 +68,6 @@ class BitcaskReader:
         self._tail = Tail(cache_bytes // 3)
         self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
         self.closed = False
-        self.on_damage: Callable[[Damaged], None] = lambda _: None
-        """Called with each corruption that a read detects, before the error is raised."""
 
     def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
         """A shortcut for GET: returns the value of a small string without expiry.

@@ -16,14 +16,14 @@ from __future__ import annotations
 import errno
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 import rocksdict
 
-from respkv.storage.errors import Damaged, Failed, Locked, StorageError
+from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, StorageError, ignore_damage
 from respkv.storage.rocksdb.manifest import Manifest
 
 MEMTABLE_BYTES: Final = 32 << 20
@@ -113,8 +113,9 @@ class Database:
         create: bool = False,
         read_only: bool = False,
         reported_path: Path | None = None,
+        on_damage: OnDamage = ignore_damage,
     ) -> None:
-        self.on_damage: Callable[[Damaged], None] = lambda _: None
+        self._on_damage = on_damage
         self.file_bytes = file_bytes
         self._cache_bytes = cache_bytes
         self._cache = rocksdict.Cache(cache_bytes)
@@ -248,7 +249,7 @@ class Database:
     def report(self, error: StorageError) -> StorageError:
         """Passes `error` to `on_damage` if it is corruption of an open database, and returns it."""
         if isinstance(error, Damaged) and not self.closed:
-            self.on_damage(error)
+            self._on_damage(error)
         return error
 
     def read_error(self, error: Exception) -> StorageError:

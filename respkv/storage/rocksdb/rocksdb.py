@@ -21,7 +21,7 @@ from typing import Final, Self
 from respkv.fileio.disk import Disk
 from respkv.storage import directory
 from respkv.storage.engine import PendingSync, Snapshot
-from respkv.storage.errors import Damaged, Failed
+from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
 from respkv.storage.record import CLEAR_FIELD, Columns, LargeRecord, pieces_of
 from respkv.storage.rocksdb import files, maintenance, rows, snapshot
 from respkv.storage.rocksdb.check import require_synced
@@ -68,6 +68,7 @@ class RocksDB(RocksDBReader):
         merge_dead_ratio: float = 0.5,
         cache_bytes: int = 0,
         pause: Callable[[], None] = lambda: None,
+        on_damage: OnDamage = ignore_damage,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         layout = Layout(buckets, bucket_of, hidden, groups)
@@ -75,7 +76,7 @@ class RocksDB(RocksDBReader):
         self.tunables = tunables
         self.segment_bytes = segment_bytes
         self.merge_dead_ratio = merge_dead_ratio
-        self.on_damage: Callable[[Damaged], None] = lambda _: None
+        self.on_damage: OnDamage = ignore_damage  # corruption found while opening is only raised
         self.closed = self.is_busy = self.is_loading = self._failed = False
         self.reserve_bytes = self.written_bytes = self._synced_bytes = 0
         self._write_corruption: Damaged | None = None  # found by a compaction; RocksDB then rejects all writes
@@ -91,7 +92,6 @@ class RocksDB(RocksDBReader):
             on_error.callback(os.close, self._lock_fd)
             database = on_error.enter_context(closing(self._open_database(cache_bytes // 3)))
             super().__init__(database, layout, cache_bytes - cache_bytes // 3)
-            database.on_damage = self._report
             last = self._metadata.last
             self.applied, self.applied_term, self.clock_ms = last.index, last.term, last.clock_ms
             self.synced = self.applied
@@ -101,6 +101,7 @@ class RocksDB(RocksDBReader):
             self._delete_uncommitted_values()
             self._apply_snapshot_entries(pause)
             on_error.pop_all()
+        self.on_damage = on_damage
 
     def _open_database(self, cache_bytes: int) -> Database:
         files.refuse_newer(self.path)
@@ -118,6 +119,7 @@ class RocksDB(RocksDBReader):
             cache_bytes=BLOCK_CACHE_BYTES_MIN + cache_bytes,
             file_bytes=min(max(self.segment_bytes, _FILE_BYTES_MIN), _FILE_BYTES_MAX),
             create=not self._recorded_synced,
+            on_damage=self._report,
         )
 
     def _delete_uncommitted_values(self) -> None:
