@@ -44,8 +44,10 @@ from respkv.storage.errors import OnDamage
 from respkv.storage.record import Columns, LargeRecord, Record
 from respkv.tunables import Tunables
 
-BUSY_RUNS: Final = 240
+BUSY_PASSES: Final = 240
 """The write load counts as heavy if it would fill a data file within this many calls of `Maintenance.maintain`."""
+
+BUSY_RUNS: Final = BUSY_PASSES
 
 SCAN_KEYS_MAX: Final = 4096
 """The maximum number of keys that `Reader.scan` yields at once."""

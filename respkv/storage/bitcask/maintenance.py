@@ -53,7 +53,7 @@ from respkv.storage.bitcask.log import Log
 from respkv.storage.bitcask.merge import Merge
 from respkv.storage.bitcask.slices import Steps, Task, slices
 from respkv.storage.columns import SIZE_MASK
-from respkv.storage.engine import BUSY_RUNS
+from respkv.storage.engine import BUSY_PASSES
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger(__name__)
@@ -177,7 +177,7 @@ class BitcaskMaintenance:
     def _postpone_sweep(self) -> None:
         """Postpones sweeps until the recent writes average out to a light load, but by at most `SWEEP_RUNS` runs."""
         cask = self._cask
-        runs = (cask.written_bytes - self._last_run_at) * BUSY_RUNS // cask.segment_bytes
+        runs = (cask.written_bytes - self._last_run_at) * BUSY_PASSES // cask.segment_bytes
         self._last_run_at = cask.written_bytes
         self._quiet_from = min(max(self._quiet_from, self._runs) + runs, self._runs + SWEEP_RUNS)
 
