@@ -10,9 +10,6 @@ map could then reuse its revision. A map therefore takes effect only when it is 
 
 While slots are being moved, all nodes sync every write, so the leader adopts a map as soon as it is committed
 (`respkv.control.planning.migration.is_durable_once_committed`).
-
-After a backup is restored, or `respkv recover` has rebuilt a cluster that lost its quorum, the record can be older than
-the nodes' maps or belong to another cluster. The next change overwrites it, with a revision above both.
 """
 
 from __future__ import annotations
@@ -26,12 +23,11 @@ from msgspec.structs import replace
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import ClusterView
+from respkv.control.system_record import SystemRecordClient
 from respkv.keyspace.system import CLUSTER_MAP, NONE, SystemRecord
 from respkv.raft.journal import Journal
-from respkv.reply import Reply, RespError
+from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import Caller
-from respkv.shard.protocol.operations import system_op
 
 if TYPE_CHECKING:
     from respkv.shard.replica.replica import Replica
@@ -47,26 +43,6 @@ class Conflict(NamedTuple):
 
 WriteOutcome = ClusterMap | Conflict | RespError
 """The result of writing the record: the committed map, a conflict, or the error that shard 0 returned."""
-
-
-class _Write(Caller):
-    """Receives the reply to one compare-and-set."""
-
-    __slots__ = ("_on_reply", "_reply")
-
-    def __init__(self, size: int, on_reply: Callable[[Reply], None]) -> None:
-        super().__init__(size)
-        self._on_reply = on_reply
-        self._reply: Reply = None
-
-    def put(self, token: int, value: Reply) -> None:
-        self._reply = value
-
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing: shards call this only for a failed SET, which this class never submits. Errors go to `put`."""
-
-    def done(self) -> None:
-        self._on_reply(self._reply)
 
 
 class MapRecord:
@@ -86,7 +62,7 @@ class MapRecord:
     ) -> None:
         self.synced_revision = 0
         self._maps = maps
-        self._handles = handles
+        self._client = SystemRecordClient(CLUSTER_MAP, handles[0], self._is_foreign)
         self._journal = journal
         self._cluster_id = cluster_id
         self._sync_journal = sync_journal
@@ -94,7 +70,6 @@ class MapRecord:
         self._applied = NONE
         self._log_index: int | None = None  # a log index at or after the entry of `_applied`
         self._frame: int | None = None  # a journal frame at or after the one that holds that entry
-        self._obsolete: int | None = None  # the version of a record that the next write must replace
 
     @property
     def cluster(self) -> str:
@@ -106,58 +81,39 @@ class MapRecord:
         """Whether the local replica has applied a map that has not taken effect yet."""
         return self._successor(self._applied) is not None
 
+    def _is_foreign(self, record: SystemRecord) -> bool:
+        return self.cluster not in ("", ClusterMap.from_bytes(record.content).cluster)
+
     def _successor(self, record: SystemRecord) -> ClusterMap | None:
         """Returns the map in `record` if it belongs to this cluster and is newer than this node's."""
-        if record.version <= self._maps.current.revision:
+        if record.version <= self._maps.current.revision or self._is_foreign(record):
             return None
-        found = ClusterMap.from_bytes(record.content)
-        return found if self.cluster in ("", found.cluster) else None
+        return ClusterMap.from_bytes(record.content)
+
+    def _revision_to_reach(self, found: SystemRecord) -> int:
+        return (self._successor(found) or self._maps.current).revision
 
     def read_revision(self, done: Callable[[int | RespError], None]) -> None:
-        """Calls `done` with the revision that this node's map must reach to include every change committed so far.
-
-        The read is a compare-and-set that cannot succeed, so it is linearizable and changes nothing.
-        """
-
-        def on_reply(reply: Reply) -> None:
-            if isinstance(reply, RespError):
-                done(reply)
-                return
-            assert isinstance(reply, list)
-            done((self._successor(SystemRecord(*reply)) or self._maps.current).revision)
-
-        self._handles[0].write(_Write(0, on_reply), 0, system_op(CLUSTER_MAP, NONE.version, NONE))
-
-    # -- writing
+        """Calls `done` with the revision that this node's map must reach to include every change committed so far."""
+        self._client.read(lambda found: done(found if isinstance(found, RespError) else self._revision_to_reach(found)))
 
     def write(self, changed: ClusterMap, done: Callable[[WriteOutcome], None]) -> None:
         """Proposes `changed`, which was derived from the current map, as the next revision."""
         base = self._maps.current.revision
-        known = base if self._obsolete is None else self._obsolete
-        self._obsolete = None
-        revision = max(base, known) + 1
+        revision = self._client.next_version(base)
         change = changed.change
         if change is not None and not change.id:
             change = replace(change, id=revision)
         changed = replace(changed, revision=revision, change=change)
-        content = changed.to_bytes()
 
-        def on_reply(reply: Reply) -> None:
-            if isinstance(reply, list):
-                done(self._conflict(base, SystemRecord(*reply)))
+        def on_outcome(outcome: int | SystemRecord | RespError) -> None:
+            if isinstance(outcome, SystemRecord):
+                done(Conflict(self._revision_to_reach(outcome)))
             else:
-                done(reply if isinstance(reply, RespError) else changed)
+                done(outcome if isinstance(outcome, RespError) else changed)
 
-        args = system_op(CLUSTER_MAP, known, SystemRecord(revision, content))
-        self._handles[0].write(_Write(len(content), on_reply), 0, args)
+        self._client.write(base, changed.to_bytes(), on_outcome)
         log.debug("map_proposed", revision=revision)
-
-    def _conflict(self, base: int, found: SystemRecord) -> Conflict:
-        if self._successor(found) is not None:
-            return Conflict(found.version)
-        if self._maps.current.revision == base:
-            self._obsolete = found.version
-        return Conflict(base)
 
     # -- taking effect
 

@@ -1,10 +1,8 @@
 """Replicates ACL users across the cluster.
 
-All users are stored as versioned text in the *record*, an internal key of shard 0 that Raft replicates like any other
-(`respkv.keyspace.system`). ACL SETUSER, DELUSER and LOAD compute the new text from the latest version known here and
-propose it as a compare-and-swap; on a conflict they retry from the winning version. Changes are therefore linearizable
-among themselves, and as durable as any write. With `appendfsync everysec` or `no`, shard 0 can lose a version that a
-node still has. The next change then replaces shard 0's record with a version higher than both.
+ACL SETUSER, DELUSER and LOAD compute a new user record from the latest version known here, and write it by
+compare-and-set (`respkv.control.system_record`); on a conflict they retry from the winning version. Changes are
+therefore linearizable among themselves, and as durable as any write.
 
 No reply rests on the local copy alone, which may be outdated: a command that fails or changes nothing here is repeated
 if shard 0 has a newer version.
@@ -36,6 +34,7 @@ import structlog
 from respkv import errors
 from respkv.acl.users import Users, UsersError
 from respkv.commands.core.table import Growth
+from respkv.control.system_record import SystemRecordClient
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import NONE, USERS, SystemRecord
 from respkv.net.schema import Count, Message, parse_message
@@ -43,9 +42,8 @@ from respkv.raft.log import VoterStatus
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users_file import read_record, write_record
-from respkv.server.clients.batches import InternalBatch
 from respkv.shard.handle import ShardHandle
-from respkv.shard.protocol.operations import system_op
+from respkv.shard.pipeline.callers import awaited
 from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
@@ -98,6 +96,7 @@ class SharedUsers:
     ) -> None:  # fmt: skip
         self._access = access
         self._handle = handle
+        self._client = SystemRecordClient(USERS, handle)
         self._replica = replica
         self._peers = peers
         self._file = file
@@ -210,7 +209,7 @@ class SharedUsers:
             answer(reply)
 
     async def _try_change(self, edit: Edit) -> Reply:
-        access, lost = self._access, None
+        access = self._access
         while True:
             users = access.users
             try:
@@ -226,36 +225,25 @@ class SharedUsers:
             restriction = self._handle.restriction
             if restriction is not None and restriction.least <= Growth.FEW_BYTES:  # the record is small
                 raise RespError(restriction.error.text)
-            known = access.record.version if lost is None else lost
-            record = SystemRecord(access.record.version + 1, access.record_of(changed))
-            outcome = await self._propose(system_op(USERS, known, record))
-            if isinstance(outcome, RespError):
-                raise outcome
+            content = access.record_of(changed)
+            outcome = await awaited(functools.partial(self._client.write, access.record.version, content))
             if isinstance(outcome, int):
-                self._on_record(record)
-                await self._wait_for_confirmations(record.version)
+                self._on_record(SystemRecord(outcome, content))
+                await self._wait_for_confirmations(outcome)
                 return reply
-            assert isinstance(outcome, list)
-            found = SystemRecord(*outcome)  # another change won, or shard 0 has lost the version known here
-            self._on_record(found)
-            lost = found.version if found.version < access.record.version else None
+            self._on_found(outcome)
 
     async def _catch_up(self) -> bool:
         """Reads the record from shard 0, and returns whether the local copy was outdated. Raises RespError."""
         before = self._access.record
-        found = await self._propose(system_op(USERS, 0, NONE))  # version 0 replaces nothing
-        if isinstance(found, RespError):
-            raise found
-        assert isinstance(found, list)
-        self._on_record(SystemRecord(*found))
+        self._on_found(await awaited(self._client.read))
         return self._access.record != before
 
-    async def _propose(self, args: list[bytes]) -> Reply:
-        """Proposes one compare-and-swap of the record, and returns the shard's reply."""
-        proposal = InternalBatch(sum(map(len, args)))
-        self._handle.write(proposal, 0, args)
-        await proposal.completed
-        return proposal.replies[0]
+    def _on_found(self, found: SystemRecord | RespError) -> None:
+        """Adopts shard 0's copy of the record if it is newer. Raises RespError."""
+        if isinstance(found, RespError):
+            raise found
+        self._on_record(found)
 
     async def _wait_for_confirmations(self, version: int) -> None:
         """Waits until this node has persisted its record and every connected peer enforces `version`."""

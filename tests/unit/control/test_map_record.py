@@ -17,7 +17,7 @@ from respkv.cluster.topology import Node, Topology
 from respkv.control.membership.record import Conflict, MapRecord, WriteOutcome
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import NONE, SystemRecord
-from respkv.shard.pipeline.callers import Caller
+from tests.support.system_record import Shard
 
 TOPOLOGY = Topology.build([Node(f"n{i}", "host", i, 1000 + i, 2000 + i) for i in (1, 2, 3)], 1, 3)
 MAP = replace(ClusterMap.initial(TOPOLOGY), version=NEWEST_VERSION, revision=5, cluster="ours")
@@ -28,34 +28,26 @@ def record_of(revision: int, cluster: str = "ours") -> SystemRecord:
 
 
 class Leader:
-    """Node n1 with the map `MAP`. It stands in for shard 0's handle and replica, which hold `stored`."""
+    """Node n1 with the map `MAP`. It stands in for its replica of shard 0, which holds `stored`."""
 
     def __init__(self, directory: Path, stored: SystemRecord) -> None:
         (directory / "journal").mkdir()
-        self.stored = stored
+        self.shard = Shard(stored)
         self.maps = MapStore(directory, StoredMap(map=MAP), TOPOLOGY, Disk(), lambda: None)
         self.journal = SimpleNamespace(sequence=7, synced=6)
         self.group = SimpleNamespace(applied=10, log=SimpleNamespace(durable=10))
         this: Any = self
-        self.record = MapRecord(self.maps, [this], this.journal, lambda: "ours", lambda: None)
+        self.record = MapRecord(self.maps, [self.shard], this.journal, lambda: "ours", lambda: None)
         self.record.poll(this)
 
     def on_system_record(self, _name: bytes, changed: Callable[[SystemRecord], None]) -> None:
         self.changed = changed
-        changed(self.stored)
-
-    def write(self, caller: Caller, token: int, args: list[bytes]) -> None:
-        if int(args[2]) == self.stored.version:
-            self.stored = SystemRecord(int(args[3]), args[4])
-            self.changed(self.stored)
-            caller.put(token, self.stored.version)
-        else:
-            caller.put(token, list(self.stored))
-        caller.done()
+        changed(self.shard.record)
 
     def propose(self) -> WriteOutcome:
         outcomes: list[WriteOutcome] = []
         self.record.write(self.maps.current, outcomes.append)
+        self.changed(self.shard.record)
         return outcomes[0]
 
     def tick(self, follower_synced: int) -> int:

@@ -21,7 +21,8 @@ from respkv.server.auth.access import Access
 from respkv.shard.pipeline.admission import Restriction
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock
-from tests.unit.server.user_fakes import Node, Shard, run_loop
+from tests.support.system_record import Shard
+from tests.unit.server.user_fakes import Node, run_loop
 
 LOCKED_OUT = SystemRecord(1, b"user app on >a\nuser default off\n")
 

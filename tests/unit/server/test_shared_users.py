@@ -19,8 +19,9 @@ from respkv.server.auth.users_file import has_stored_users, write_record
 from respkv.server.commands.acl import acl_deluser
 from respkv.shard.pipeline.admission import Restriction
 from tests.support import virtual_time
+from tests.support.system_record import Shard
 from tests.support.virtual_time import on_virtual_time
-from tests.unit.server.user_fakes import Node, Shard, run_loop
+from tests.unit.server.user_fakes import Node, run_loop
 
 ALICE = b"user alice on nopass resetchannels -@all\n"
 BOB = b"user bob off resetchannels -@all\n"

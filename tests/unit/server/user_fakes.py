@@ -10,35 +10,12 @@ from typing import Any
 
 from respkv.config import Config
 from respkv.config.live import Live
-from respkv.keyspace.system import SystemRecord
 from respkv.reply import OK, Reply
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import SharedUsers
-from respkv.shard.pipeline.admission import Restriction
-from tests.support.clock import LONG_S, stopped_clock
+from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
-
-
-class Shard:
-    """A fake shard 0 that applies proposals one at a time, as its log would."""
-
-    def __init__(self) -> None:
-        self.record = SystemRecord(0, b"")
-        self.restriction: Restriction | None = None
-        self.timeout_s = LONG_S
-        self.competing: list[bytes] = []
-        """The records that other nodes write just before each of the next proposals."""
-
-    def write(self, caller: Any, token: int, args: list[bytes]) -> None:
-        if self.competing:
-            self.record = SystemRecord(self.record.version + 1, self.competing.pop(0))
-        _, _, known, version, content = args
-        reply: Reply = [*self.record]
-        if int(known) == self.record.version < int(version):
-            self.record = SystemRecord(int(version), content)
-            reply = self.record.version
-        asyncio.get_running_loop().call_soon(caller.put, token, reply)
-        asyncio.get_running_loop().call_soon(caller.done)
+from tests.support.system_record import Shard
 
 
 class OneWorker:
