@@ -244,6 +244,8 @@ class SharedUsers:
         if isinstance(found, RespError):
             raise found
         self._on_record(found)
+        if found.version > self._access.record.version:
+            raise errors.generic("this node cannot parse the cluster's users; upgrade it, or use another node")
 
     async def _wait_for_confirmations(self, version: int) -> None:
         """Waits until this node has persisted its record and every connected peer enforces `version`."""

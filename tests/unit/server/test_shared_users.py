@@ -95,6 +95,19 @@ async def test_deleting_a_user_that_only_shard_0_knows_deletes_it(tmp_path: Path
 
 
 @on_virtual_time
+async def test_no_reply_rests_on_a_copy_whose_successor_is_unparsable(tmp_path: Path) -> None:
+    shard, answers = Shard(SystemRecord(1, b"user bob on rule-of-a-later-release\n")), []
+    node = Node(tmp_path, shard)
+    call: Any = SimpleNamespace(args=[b"ACL", b"DELUSER", b"bob"], later_exclusive=lambda: answers.append)
+    acl_deluser(call, node.shared_users)
+    await run_loop()
+    assert "cannot parse the cluster's users" in str(answers[0])
+    retried = node.add(b"alice")
+    await run_loop()
+    assert ([*map(str, retried)], shard.record.version) == ([str(answers[0])], 1)
+
+
+@on_virtual_time
 async def test_deleting_nobody_leaves_the_configured_users_in_force(tmp_path: Path) -> None:
     shard, answers = Shard(), []
     node = Node(tmp_path, shard, user=("alice on >secret",))
