@@ -39,7 +39,7 @@ class Backlog:
         return False
 
 
-class RunBudget:
+class ReplyBudget:
     """Limits the large replies that each client gets from one execution of `batches`, counting its undelivered ones."""
 
     def __init__(self, batches: list[ClientBatch], backlog: Backlog) -> None:

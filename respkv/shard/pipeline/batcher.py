@@ -19,7 +19,7 @@ from itertools import repeat
 from typing import Any
 
 from respkv.reply import RespError
-from respkv.shard.pipeline.callers import Caller, DiscardingCaller, Sink, TrackedCaller, finish
+from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.protocol.large_values import split_columns
 from respkv.shard.protocol.runs import Ops, Puts, Run
 from respkv.storage.record import encode_puts
@@ -58,11 +58,11 @@ class ClientBatch:
     outcome_only_at_target: bool = False  # this node's log will not show whether it was applied
     must_not_retry: bool = False  # a later batch may have been applied, so a retry would reorder writes
     leaders_lost: int = 0  # how many leaders failed while they held it
-    is_overdue: bool = False  # its deadline has passed in flight, and only its `TrackedCaller`s still wait
+    is_overdue: bool = False  # its deadline has passed in flight, and only its tracking callers still wait
 
     @property
     def is_tracked(self) -> bool:
-        return any(isinstance(caller, TrackedCaller) for caller in self.callers)
+        return any(caller.on_overdue is not None for caller in self.callers)
 
     @property
     def is_plain(self) -> bool:
@@ -131,17 +131,18 @@ class ClientBatch:
         return batch
 
     def time_out(self, error: RespError) -> None:
-        """Fails the callers with `error`, except the `TrackedCaller`s, which are only notified."""
-        tracked = [caller for caller in self.callers if isinstance(caller, TrackedCaller)]
+        """Fails the callers with `error`, except those with `on_overdue`, which are only notified."""
+        tracked = [caller for caller in self.callers if caller.on_overdue is not None]
         others = replace(
             self,
             sinks=[sink for sink in self.sinks if sink[0] not in tracked],
             callers=[caller for caller in self.callers if caller not in tracked],
         )
-        self.sinks = [sink if sink[0] in tracked else (DiscardingCaller(), 0) for sink in self.sinks]
+        self.sinks = [sink if sink[0] in tracked else (Caller(), 0) for sink in self.sinks]
         self.callers, self.is_overdue, self.must_not_retry = list(tracked), True, True
         others.fail(error)
         for caller in tracked:
+            assert caller.on_overdue is not None
             caller.on_overdue(error)
 
     def applied(self, replies: list[Any]) -> None:

@@ -4,8 +4,8 @@
 - *Not applied*: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
   retried until its deadline; then its clients get `-CLUSTERDOWN`. They get it at once if slots have moved since the
   batch was routed.
-- *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If it has a `TrackedCaller`, it
-  stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
+- *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If a caller has `on_overdue`,
+  it stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
 
 On the shard's leader a batch is *proposed* as part of an entry. Any other node *forwards* it to the leader, and learns
 the outcome from the leader's response. If that is lost, a node with a replica reads the outcome from its own log, and
@@ -105,6 +105,13 @@ class InFlightBatches:
         if self._leadership.leader() is None:
             return False
         return any(batch.origin is not None for batch in self.queued_or_proposed())
+
+    @property
+    def needs_log(self) -> bool:
+        """Whether a batch that has not timed out may still learn its outcome from the local Raft log."""
+        if any(not batch.is_overdue for proposal in self.proposals.values() for batch in proposal.batches):
+            return True
+        return any(not batch.outcome_only_at_target for batch in self.forwards.values())
 
     def queued_or_proposed(self) -> list[ClientBatch]:
         """Returns the batches without an outcome that are in the queue or in one of this node's proposals."""

@@ -26,7 +26,7 @@ from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.resp.encoder import free_gradually
 from respkv.shard.pipeline.admission import Restriction
-from respkv.shard.pipeline.backlog import RunBudget
+from respkv.shard.pipeline.backlog import ReplyBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.hooks import ServerHooks
@@ -191,7 +191,7 @@ class LeaderRole:
         if leads_in == self._led_in:
             return
         has_led, self._led_in, self._needs_corrupt_record = self._led_in >= 0, leads_in, False
-        self.abandon_run()
+        self.abandon_execution()
         if has_led:
             self._stepped_down()
         self._inflight.refuse_stale(leads_in)
@@ -320,22 +320,22 @@ class LeaderRole:
         group, batches = self._group, self._take_current()
         if not batches:
             return
-        needs_run = any(not batch.is_plain or self._is_awaited(batch) for batch in batches)
-        if needs_run and not self._may_run:
+        needs_execution = any(not batch.is_plain or self._is_awaited(batch) for batch in batches)
+        if needs_execution and not self._may_run:
             self._inflight.queue = batches + self._inflight.queue
             return
         now_ms = self._machine.next_timestamp_ms()
-        if not needs_run:
+        if not needs_execution:
             writes = [run for batch in batches for run in batch.runs]
             columns = columns_of(writes)
             index = group.propose(encode_entry(now_ms, self._origins(batches), writes))
             self._proposed(index, now_ms, batches, columns, None)
-        elif not self.begin_run(partial(self._run_and_propose, now_ms, batches)):
+        elif not self.begin_execution(partial(self._run_and_propose, now_ms, batches)):
             self._running = batches
 
-    def begin_run(self, run: Callable[[], None]) -> bool:
-        """Starts `run`, which may be suspended, and returns whether it has finished."""
-        if self._machine.suspender.begin(run):
+    def begin_execution(self, execute: Callable[[], None]) -> bool:
+        """Calls `execute`, which may be suspended, and returns whether it has finished."""
+        if self._machine.suspender.begin(execute):
             return True
         self.is_suspended, self._suspended_at = True, self._batcher.now()
         self._notify_at = self._suspended_at + NOTIFY_AFTER_S
@@ -410,7 +410,7 @@ class LeaderRole:
         if not self._machine.suspender.resume():
             self._on_suspended()
             return False
-        self._end_run()
+        self._end_execution()
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
         return True
 
@@ -442,14 +442,14 @@ class LeaderRole:
             for caller in dict.fromkeys(waiting):  # the order of a set would differ between runs of the simulation
                 caller.postpone()
 
-    def _end_run(self) -> None:
+    def _end_execution(self) -> None:
         """Ends a suspended run: lifts BUSY, and switches reads back to the state machine that executed the run."""
         self.is_suspended = self.is_slow = False
         self._running = []
         self._state.read_from(self._machine)
         self._set_busy(None)
 
-    def abandon_run(self) -> None:
+    def abandon_execution(self) -> None:
         """Abandons the suspended run, if any, and puts its batches back at the head of the queue.
 
         That includes forwarded batches, which are returned to their nodes only once the term has ended. If they were
@@ -460,12 +460,14 @@ class LeaderRole:
         batches = self._running
         self._machine.suspender.abandon()
         self._machine.discard_run()  # it may have been suspended after its last command, while encoding replies
-        self._end_run()
+        self._end_execution()
         for batch in batches:
             batch.leaders_lost += 1
         self._inflight.queue = batches + self._inflight.queue
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
         self._wake()
+
+    begin_run, abandon_run = begin_execution, abandon_execution  # former names
 
     def _run(self, now_ms: int, batches: list[ClientBatch]) -> Result | None:
         """Executes `batches` at the Unix time `now_ms`, and stores the replies in each batch.
@@ -475,7 +477,7 @@ class LeaderRole:
         runs = [run for batch in batches for run in batch.runs]
         body = [memoryview(part) for batch in batches for part in batch.body]
         try:
-            admit = RunBudget(batches, self._hooks.backlog).admit
+            admit = ReplyBudget(batches, self._hooks.backlog).admit
             result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
         except CommandHitCorruption as hit:
             self._on_corruption(batches, hit)

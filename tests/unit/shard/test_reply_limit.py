@@ -12,9 +12,9 @@ import pytest
 from respkv.commands.keys.transfer import payload_of
 from respkv.reply import OK, LargeBulk, OrderedSet, PairMap, Pairs, RespError
 from respkv.reply_limit import CLIENT_BYTES_MAX, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
-from respkv.shard.pipeline.backlog import Backlog, RunBudget
+from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.callers import DiscardingCaller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted
 from respkv.tunables import Tunables
@@ -172,7 +172,7 @@ def test_a_stream_entry_that_could_not_be_read_is_not_stored(leader: Leader) -> 
     assert [entry[0] for entry in leader.read([b"XRANGE", b"new", b"-", b"+"])] == [added]
 
 
-class Sender(DiscardingCaller):
+class Sender(Caller):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
@@ -191,7 +191,7 @@ def test_each_client_has_its_own_budget_in_a_run(tmp_path: Path) -> None:
     """This uses the shipped limits, because a reply that repeats one member takes little memory."""
     member = b"m" * (CLIENT_BYTES_MAX // 1000)
     greedy, other = ops(*["SRANDMEMBER one -400"] * 4, "LPOP list"), ops("SRANDMEMBER one -900", "SET k v")
-    budget = RunBudget([batch_of("greedy", greedy), batch_of("other", other)], Backlog())
+    budget = ReplyBudget([batch_of("greedy", greedy), batch_of("other", other)], Backlog())
     with leading(tmp_path) as leader:
         leader.apply(Ops([[b"SADD", b"one", member]]), ops("RPUSH list x"))
         replies = leader.commit(leader.machine.run(leader.now_ms, [greedy, other], admit=budget.admit))
@@ -206,7 +206,7 @@ def test_undelivered_replies_count_against_the_budget(leader: Leader, monkeypatc
     monkeypatch.setattr(Backlog, "undelivered_bytes", lambda self, client: CLIENT_BYTES_MAX)
     leader.put(b"string", bytes(LARGE_REPLY_BYTES + 1))
     commands = ops("INCR n", "GETDEL string")
-    run = partial(leader.machine.run, admit=RunBudget([batch_of("slow", commands)], Backlog()).admit)
+    run = partial(leader.machine.run, admit=ReplyBudget([batch_of("slow", commands)], Backlog()).admit)
     with pytest.raises(CommandAborted) as ended:
         run(leader.now_ms, [commands])
     assert (ended.value.position, ended.value.reply) == (1, backlog_full())
