@@ -21,8 +21,8 @@ from collections.abc import Collection
 from itertools import chain
 from typing import Final
 
-from respkv.keyspace.db import Db
 from respkv.shard.replica.replica import Replica
+from respkv.shard.state.machine import Machine
 from respkv.system import platform
 from respkv.system.threads import Worker
 
@@ -35,30 +35,30 @@ async def free_closed_engines(replicas: Collection[Replica], worker: Worker) -> 
 
     `replicas` is a live view of this node's replicas. The `worker` thread returns freed memory to the operating system.
     """
-    watched: list[Db] = []
+    watched: list[Machine] = []
     has_garbage = False
     while True:
-        closed = [db for db in watched if db.engine.closed and len(db.engine)]
-        watched = [replica.machine.db for replica in replicas if not replica.engine.closed]
+        closed = [machine for machine in watched if machine.engine.closed and len(machine.engine)]
+        watched = [replica.machine for replica in replicas if not replica.engine.closed]
         await asyncio.sleep(POLL_S)  # meanwhile, other components release the closed engines
         if closed:
             await _free(closed, worker)
             has_garbage = True
-        if has_garbage and sum(db.pages.used_bytes for db in watched) <= COLLECT_PAGES_BYTES_MAX:
+        if has_garbage and sum(machine.db.pages.used_bytes for machine in watched) <= COLLECT_PAGES_BYTES_MAX:
             has_garbage = False
             gc.unfreeze()
             gc.collect()
             await worker.run(platform.trim_heap)
 
 
-async def _free(closed: list[Db], worker: Worker) -> None:
+async def _free(closed: list[Machine], worker: Worker) -> None:
     """Frees the in-memory key index and the page cache of each replica's data in `closed`, in small steps.
 
     Empties the list.
     """
     while closed:
-        db = closed.pop()
-        db.usage = None
-        for _ in chain(db.engine.free_index(), db.pages.free_all()):
+        machine = closed.pop()
+        machine.db.usage = None
+        for _ in chain(machine.engine.free_index(), machine.db.pages.free_all()):
             await worker.pause()
     await worker.run(platform.trim_heap)

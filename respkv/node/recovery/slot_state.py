@@ -27,7 +27,7 @@ from respkv.shard.protocol.cross_shard import Intent, decode_intent, encode_inte
 from respkv.shard.protocol.entry import Written, columns_of, decode_entry, encode_entry, is_entry, written
 from respkv.storage import record
 from respkv.storage.batch import CLEAR_FIELD, Batch, Columns
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Engine, Reader
 from respkv.storage.opening import open_engine
 
 _SEGMENT_BYTES: Final = 64 << 10  # opening extends the active data file to this size; no configured size is smaller
@@ -122,7 +122,7 @@ class SlotState:
     The methods raise Damaged if the slot record or the intent is corrupt.
     """
 
-    def __init__(self, engine: Engine, shard_log: ShardLog | None) -> None:
+    def __init__(self, engine: Reader, shard_log: ShardLog | None) -> None:
         self._engine = engine
         self._unapplied = Batch(engine)  # never committed; holds the values of internal records only
         if shard_log is not None:

@@ -41,7 +41,7 @@ async def test_the_full_collection_waits_until_few_pages_are_cached(
     monkeypatch.setattr(gc, "collect", lambda: collections.append(None))
     dropped, kept = replica_with_hashes(tmp_path / "dropped"), replica_with_hashes(tmp_path / "kept")
     cached = SimpleNamespace(used_bytes=heap.COLLECT_PAGES_BYTES_MAX + 1)
-    kept.machine = SimpleNamespace(db=SimpleNamespace(engine=kept.engine, pages=cached))
+    kept.machine = SimpleNamespace(engine=kept.engine, db=SimpleNamespace(pages=cached))
     worker: Any = InlineWorker()
     with kept.engine:
         task = asyncio.create_task(heap.free_closed_engines([dropped, kept], worker))
