@@ -1,7 +1,6 @@
 """The state of replica comparisons, as nodes exchange it and as CLUSTER VERIFY STATUS returns it.
 
-A comparison checks that a shard's replicas have equal checksums, one range of *buckets* at a time. Buckets are the
-storage engine's numbered groups of keys, which are mostly hash slots.
+A comparison checks that a shard's replicas have equal checksums, one range of buckets at a time.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The command needs no password. Instead each side signs its message with the cluster secret (HMAC-SHA-256), and the
 response's signature also covers the request, which contains a nonce. The secret itself is never sent. Replaying a
 request changes nothing, because joining twice has no effect and the ids of removed nodes are refused.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A node's request to join.
 
     Attributes:
-        version: the newest cluster version (of the peer protocol and file formats) that the node supports.
+        version: the newest cluster version that the node supports.
         election_timeout_ms: must be the same on all nodes.
         tls_cluster: the node's option `tls-cluster`; empty from an older release.
         lacks_credentials: the node's configuration has no `requirepass`, `user` or `aclfile`.

@@ -1,15 +1,11 @@
 """The cluster map: the topology, the cluster version and the membership change in progress, as one immutable value.
 
-The authoritative copy is an internal record that shard 0 replicates, and every node caches the newest map that it knows
+The authoritative copy is a system record, and every node caches the newest map that it knows
 (`respkv.cluster.map_store`). The map is used for routing and for planning changes. Which replicas vote is decided by
 each shard's own Raft log.
 
-The *topology* lists the nodes and each shard's slots and replicas, and its *epoch* is its version number. Until the
-first change, the topology has epoch 1 and each node derives it from its configured `cluster.*` options. After
+Until the first change, the topology has epoch 1 and each node derives it from its configured `cluster.*` options. After
 that change, those options only supply additional addresses to dial.
-
-The *cluster version* selects the peer messages and file formats that nodes may use. Version 1 allows no membership
-changes.
 """
 
 from __future__ import annotations
@@ -60,8 +56,8 @@ class Migration(msgspec.Struct, frozen=True):
 class Change(msgspec.Struct, frozen=True, kw_only=True):
     """A change of the nodes, the replicas or the shards.
 
-    The first *steps* each move one shard's replicas to their `goal`, and the others each migrate one of the
-    `transfers`. After the last step, the `leaving` nodes and the `removable` shard are removed.
+    The first steps each move one shard's replicas to their `goal`, and the others each migrate one of the `transfers`.
+    After the last step, the `leaving` nodes and the `removable` shard are removed.
 
     Attributes:
         id: the revision of the map that began the change.
@@ -99,13 +95,12 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
     """What all nodes of a cluster agree on.
 
     Attributes:
-        revision: the version number of the authoritative copy; 0 until it is first written.
-        version: the cluster version, which selects the peer messages and file formats that nodes may use.
+        revision: that of the authoritative copy; 0 until it is first written.
+        version: the cluster version.
         cluster: the cluster's random id, which every data directory records too; empty while the revision is 0.
-        former_clusters: the cluster's earlier ids. `respkv recover` assigns a new id when it rebuilds a cluster that
-            has lost its majority. Nodes that still have one of them are refused.
+        former_clusters: the cluster's ids before each `respkv recover`. Nodes that still have one of them are refused.
         founding: the hash of the topology before the first membership change. Nodes present it when they connect.
-        zones: the failure domain of each node that has named one.
+        zones: the zone of each node that has named one.
         removed: the ids of former nodes, which are never used again.
         change, last_change: the running change, and the one that ended most recently.
     """
@@ -151,7 +146,7 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
         return migration if migration is not None and migration.state == "copying" else None
 
     def zone_of(self, node: str) -> str:
-        """Returns the node's zone (failure domain), which defaults to its host."""
+        """Returns the node's zone, which defaults to its host."""
         return self.zones.get(node) or self.topology.node(node).host
 
     def established_shards(self, node: str) -> tuple[int, ...]:

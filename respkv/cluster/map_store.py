@@ -1,11 +1,7 @@
 """This node's copy of the cluster map, and the checksummed JSON file `journal/map` that caches it.
 
 A map is stored before it takes effect, so a node never restarts with an older map than it has acted on. The file lies
-in `journal/` so that every copy of the journal (the node's Raft logs) includes it.
-
-The *cluster version* selects the peer messages and file formats that nodes may use.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+in `journal/` so that every copy of the journal includes it.
 """
 
 from __future__ import annotations
@@ -31,9 +27,8 @@ class StoredMap(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         is_new: this release of respkv created the data directory, and no peer seen so far has a directory from an
             earlier release. A cluster in which that holds for all nodes raises its cluster version automatically.
-        before_removal: if `map` has removed this node, the last map in which the node was a member. `respkv recover`,
-            which rebuilds a cluster from data directories, needs it if this directory is a backup and a node was
-            started on it by mistake.
+        before_removal: if `map` has removed this node, the last map in which the node was a member. `respkv recover`
+            needs it if this directory is a backup and a node was started on it by mistake.
     """
 
     map: ClusterMap
@@ -71,7 +66,7 @@ class MapStore:
 
     Args:
         stored: the map to start with.
-        configured: the topology (nodes and replica placement) that the node's configuration describes.
+        configured: the topology that the node's configuration describes.
         mark: marks the directory so that releases that know only cluster version 1 refuse to open it. Raises OSError.
         node: this node's id.
 

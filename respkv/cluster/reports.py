@@ -1,9 +1,4 @@
-"""What nodes report about themselves and the shards that they lead, and one node's view of all reports.
-
-The *cluster version* selects the peer messages and file formats that nodes may use.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
-"""
+"""What nodes report about themselves and the shards that they lead, and one node's view of all reports."""
 
 from __future__ import annotations
 
@@ -19,12 +14,11 @@ class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         voters, non_voters: the committed Raft configuration, as node ids.
-        is_at_target: the committed configuration equals the *target*, the replicas that the leader's map assigns.
+        is_at_target: the committed configuration equals the target in the leader's map.
         copied_percent: how much of the data the new replica that is furthest behind has received.
         waiting_for: what keeps the shard from reaching the target, as a sentence.
         slot_epoch: the slot epoch that the shard has applied.
-        hidden_slots: the number of slots whose keys it stores without owning them: staged for a handover, or handed
-            over and not dropped yet.
+        hidden_slots: the number of its hidden slots.
         migration: the id of the migration that it is copying as the source, or 0.
         keys, copied_keys: about how many keys that migration moves, and how many of them it has copied.
         is_ready: so few keys of that migration remain that the handover should start.
@@ -55,13 +49,11 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         is_marked: its data directory is marked so that releases that know only cluster version 1 refuse it.
         is_new: this release created its data directory, and no peer seen so far has one from an earlier release.
-        zone: the node's failure domain, from its `zone` option; may be empty.
+        zone: the node's `zone` option; may be empty.
         has_moved: its configured address differs from the one in its map.
         tls_port: its TLS port for clients that do not use the Redis Cluster protocol, or 0.
-        revision, epoch: the version numbers of the node's cluster map and of the map's topology (its nodes and replica
-            placement).
-        synced_revision: the latest map revision that its replica of shard 0, which stores the map, has applied and
-            synced to disk.
+        revision, epoch: those of the node's cluster map.
+        synced_revision: the latest map revision that its replica of shard 0 has applied and synced to disk.
         shards: the shards that it leads.
         refilling: the shards that its map places on it, but in which it is not a Raft voter yet.
         incarnation: the random id of its journal.

@@ -1,8 +1,8 @@
 """Consistent hashing of Redis Cluster hash slots to shards.
 
-The 16384 slots form a ring. A shard places *tokens* on it, each of which is a slot number. A slot belongs to the shard
-with the next token clockwise, counting a token on the slot itself and wrapping around at the end. The range of slots
-that ends at a token is that token's *arc*.
+The 16384 slots form a ring. A shard places *ring tokens* on it, each of which is a slot number. A slot belongs to the
+shard with the next token clockwise, counting a token on the slot itself and wrapping around at the end. The range of
+slots that ends at a token is that token's *arc*.
 
 These properties hold for 1 to `SHARDS_MAX` shards (tests/property/test_ring.py):
 

@@ -1,8 +1,8 @@
 """The topology: the cluster's nodes, its shards and their replica placement, as an immutable value with an epoch.
 
-The *epoch* is its version number. The topology is the only source of key ownership. `topology.slots[slot_of(key)]` is a
-key's shard, and `topology.shards[shard].replicas` are the nodes that hold it, starting with the *preferred leader*,
-which should lead it. The *current* leader is known to Raft, not to the topology.
+The topology is the only source of key ownership. `topology.slots[slot_of(key)]` is a key's shard, and
+`topology.shards[shard].replicas` are the nodes that hold it, starting with the preferred leader. The current leader is
+known to Raft, not to the topology.
 
 `Topology.build` is deterministic: the same nodes (in any order), shard count and replica count give the same value on
 every machine, and the result for n shards extends the result for n - 1. Two nodes compare their topologies by
@@ -103,8 +103,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     ) -> Topology:
         """Returns the initial topology of a cluster. A node that has no entry in `zones` has its host as its zone.
 
-        A zone is a failure domain. Raises ValueError if node ids repeat or a count is out of range; `replicas` cannot
-        exceed the number of nodes.
+        Raises ValueError if node ids repeat or a count is out of range; `replicas` cannot exceed the number of nodes.
         """
         ordered = _in_order(nodes)
         if len({node.id for node in ordered}) != len(ordered):
@@ -249,7 +248,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     def shards_in(self, fingerprint: str, zones: Mapping[str, str] | None = None) -> int | None:
         """Returns the shard count with which this topology would have the hash `fingerprint`, or None if there is none.
 
-        `zones` are the nodes' failure domains with which this topology was built.
+        `zones` are those with which this topology was built.
         """
         replicas = len(self.shards[0].replicas)
         for shards in range(1, ring.SHARDS_MAX + 1):

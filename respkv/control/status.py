@@ -1,7 +1,4 @@
-"""The membership status of a cluster as one node sees it. `CLUSTER CHANGE STATUS` returns it as JSON.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
-"""
+"""The membership status of a cluster as one node sees it. `CLUSTER CHANGE STATUS` returns it as JSON."""
 
 from __future__ import annotations
 
@@ -20,8 +17,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         tls_port: its TLS port for clients; 0 if the node has none or is down.
-        version: the highest cluster version (of the peer protocol and file formats) that its release supports; None if
-            it is down.
+        version: the highest cluster version that its release supports; None if it is down.
         since_ms: the Unix time at which the reporting node last saw it connect or disconnect. If it has seen neither,
             the time at which the reporting node started.
     """
@@ -40,7 +36,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One shard. `replicas` is its *target*: the nodes that the cluster map assigns to it.
+    """One shard. `replicas` is its target.
 
     `voters` and `non_voters` are its Raft configuration, taken from the first available source: the leader's report,
     the reporting node's own replica, or `replicas`. `slots` is the number of slots that it owns.
@@ -90,9 +86,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The whole status. `node` is the reporting node, and a node is alive if it is connected to that one.
 
     `history_id` is the random cluster id in the reporting node's data directory, or "" until the nodes agree on one.
-    `revision` counts all updates of the cluster map, and `epoch` only those that change its topology.
-    `version` is the cluster version, which selects the peer protocol and file formats. `shards` omits the
-    `removed_shards`, so a shard's position in it may differ from its number.
+    `revision`, `epoch` and `version` are those of its cluster map. `shards` omits the `removed_shards`, so a shard's
+    position in it may differ from its number.
     """
 
     node: str

@@ -1,15 +1,12 @@
-"""The first stage of every link (connection between two nodes): both ends agree on the cluster map.
+"""The first stage of every link: both ends agree on the cluster map.
 
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Each end sends its
-`Status` (its cluster id and the revision number of its map), and again whenever that changes. The end with the higher
-revision sends its map before any other traffic, and after every change. It does so even if the peer is unknown or has
-been removed: this is how a node catches up after all its peers were replaced, and how a removed node finds out.
+Each end sends its `Status` (its cluster id and the revision of its map), and again whenever that changes. The end with
+the higher revision sends its map before any other traffic, and after every change. It does so even if the peer is
+unknown or has been removed: this is how a node catches up after all its peers were replaced, and how a removed node
+finds out.
 
-*Vetting*, the second stage, checks that the nodes' data directories share one history. It compares their *claims*: the
-descriptions of those directories that pings carry. Until vetting succeeds the link is *blocked*, and carries only pings
-and *control messages* (those that concern no shard, such as the status and the map).
-
-`respkv recover` is the offline command that rebuilds a cluster from surviving data directories or backups.
+The second stage is vetting (`respkv.node.identity.vetting`). Until that succeeds the link is blocked, but it carries
+the status and the map, which are control messages.
 
 | the received map                                   | consequence                                             |
 | -------------------------------------------------- | ------------------------------------------------------- |
@@ -22,9 +19,9 @@ and *control messages* (those that concern no shard, such as the status and the 
 | contradicts itself or this node's map              | the link is closed                                      |
 | belongs to another cluster                         | it is ignored                                           |
 
-The map *admits* a link if the peer is a member of this cluster and supports its protocol version
-(`respkv.peers.admission`). Any other link is closed, after `GRACE_S` at the latest. That delay leaves time for the
-map to arrive, and for a removed node to complete its requests in flight. This module does no network I/O.
+The map *admits* a link if the peer is a member of this cluster and supports its cluster version
+(`respkv.peers.admission`). Any other link is closed, after `GRACE_S` at the latest. That delay leaves time for the map
+to arrive, and for a removed node to complete its requests in flight. This module does no network I/O.
 """
 
 from __future__ import annotations

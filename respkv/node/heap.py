@@ -5,8 +5,8 @@ makes full garbage collections rare and excludes the objects created at startup 
 would otherwise never be freed.
 
 Everything that grows with the data is freed explicitly and incrementally. The rest needs a full garbage collection,
-whose pause grows with the other replicas' *page caches*, which hold the elements of hashes, lists and similar types. It
-is postponed while those caches exceed `COLLECT_PAGES_BYTES_MAX`.
+whose pause grows with the other replicas' page caches. It is postponed while those caches exceed
+`COLLECT_PAGES_BYTES_MAX`.
 
 That garbage collection must include the objects frozen at startup, because the first engines are among them. They are
 not frozen again afterwards: that would also freeze the connections and requests of that moment, whose cycles would

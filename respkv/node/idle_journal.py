@@ -1,8 +1,7 @@
 """Shrinks the journal of an idle node, and lets it grow again when writes resume.
 
-The journal is the write-ahead log that holds the Raft logs of all the node's shards, in files called *segments*. A busy
-journal keeps a tail of each log and recycles large preallocated segments. An idle one needs neither: the entries that
-all replicas of a shard have are trimmed (`respkv.shard.replica.maintenance`), and it moves to one small segment.
+A busy journal keeps a tail of each log and recycles large preallocated segments. An idle one needs neither: the entries
+that all replicas of a shard have are trimmed (`respkv.shard.replica.maintenance`), and it moves to one small segment.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The joining node's side of `respkv server --join`: it asks a member to add it, and receives the cluster map.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
-"""
+"""The joining node's side of `respkv server --join`: it asks a member to add it, and receives the cluster map."""
 
 from __future__ import annotations
 

@@ -1,10 +1,7 @@
 """The client listeners: both views, plain and TLS, the Unix socket, the shared port and the Sentinel port.
 
-The *standalone view* presents the whole cluster as one Redis server with all keys. The *cluster view* presents the node
-as a Redis Cluster node. Each view has its own ports.
-
-Certificates can be renewed without closing a socket. New connections get the new certificates, and existing connections
-stay open.
+The standalone view and the cluster view have their own ports. Certificates can be renewed without closing a socket. New
+connections get the new certificates, and existing connections stay open.
 """
 
 from __future__ import annotations

@@ -1,16 +1,15 @@
 """Prevents a cluster member that has lost its disk from starting a second cluster at the same address.
 
 The first node of a cluster that grew by `--join` is configured as a single node. With an empty directory it cannot tell
-a first start from a lost disk. The other members can: they keep dialing it, and their *map* (the cluster map, the
-replicated record of nodes and replicas) lists its id and address.
+a first start from a lost disk. The other members can: they keep dialing it, and their cluster map lists its id and
+address.
 
 | the member's map arrives                | consequence                                                          |
 | --------------------------------------- | -------------------------------------------------------------------- |
 | shortly after a start without data      | the node starts with that map, as after `--join`, and is refilled    |
 | after the node has opened its directory | the node stops, and a marker file keeps it from starting again       |
 
-*Refilled* means that the shards' leaders send it their data. A node without a cluster secret has no peer listener and
-does not wait.
+A node without a cluster secret has no peer listener and does not wait.
 """
 
 from __future__ import annotations

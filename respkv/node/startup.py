@@ -8,9 +8,7 @@
 | nothing, and a member dials it      | that member's map (`respkv.node.standalone`)                |
 | nothing                             | the topology of its configuration, as a new directory       |
 
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Its *topology* is the
-part that lists them. A configuration describes a topology too. `--join` is ignored if the configuration already lists
-this node among several.
+`--join` is ignored if the configuration already lists this node among several.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Online membership changes. The *cluster map* lists the nodes, each shard's replicas and the change in progress.
+"""Online membership changes.
 
 What a change does, and in which steps, is decided by pure functions in `respkv.control.planning.planner` and
 `respkv.control.planning.steps`.

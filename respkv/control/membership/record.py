@@ -1,10 +1,10 @@
-"""Stores the cluster map (topology, protocol version and any membership change in progress) in shard 0.
+"""Stores the cluster map as a system record, and makes it take effect once it is durable.
 
-The map is the value of an internal key, the *record*. Its *revision* increases with every write, and any node may write
-it by compare-and-set. With `appendfsync everysec` or `no`, a power failure can lose a committed map, and a different
-map could then reuse its revision. A map therefore takes effect only when it is durable:
+Any node may write the record (`respkv.control.system_record`), whose version is the map's revision. With
+`appendfsync everysec` or `no`, a power failure can lose a committed map, and a different map could then reuse its
+revision. A map therefore takes effect only when it is durable:
 
-1. Each replica of shard 0 applies the record, syncs its journal (the Raft log on disk) and reports the revision.
+1. Each replica of shard 0 applies the record, syncs its journal and reports the revision.
 2. When a majority of the voters have reported it, the leader adopts the map and saves it in its data directory.
 3. Nodes send the newer map to their peers, so it spreads to all of them.
 

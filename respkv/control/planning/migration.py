@@ -1,15 +1,12 @@
 """The life of a migration in the cluster map, as pure functions.
 
-A *migration* is the step of a change that moves a set of slots from a source shard to a target shard.
-
 | state         | entered by                             | ends when                                          |
 | ------------- | -------------------------------------- | -------------------------------------------------- |
 | `copying`     | the coordinator (`begin`)              | it is handed over or aborted                       |
 | `handed_over` | the handover (`after_handover`)        | both have applied it, and the source has no copies |
 | `aborted`     | the operator, by cancelling the change | the target reports that it has dropped its copies  |
 
-The *handover* is the cross-shard transaction that makes the target the owner. Every state change is a compare-and-set
-of the map, so a migration cannot be both handed over and aborted.
+Every state change is a compare-and-set of the map, so a migration cannot be both handed over and aborted.
 """
 
 from __future__ import annotations

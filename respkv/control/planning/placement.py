@@ -1,8 +1,8 @@
 """Chooses replicas and preferred leaders for a membership change. It is not used for a new cluster.
 
-A choice prefers live nodes, then zones (failure domains) that the shard does not use yet, then the nodes that hold the
-fewest replicas. Replicas that a change does not have to move stay where they are. A `Placement` has the node ids of
-each shard's replicas. The first is the shard's *preferred leader*, the node that should lead it.
+A choice prefers live nodes, then zones that the shard does not use yet, then the nodes that hold the fewest replicas.
+Replicas that a change does not have to move stay where they are. A `Placement` has the node ids of each shard's
+replicas, starting with its preferred leader.
 """
 
 from __future__ import annotations

@@ -1,12 +1,8 @@
 """Plans membership changes: turns an operator's request into a `Plan` and the new cluster map that begins it.
 
-The functions are pure. They take the current map and a `ClusterView`, which says which nodes are alive.
-
-Every request is idempotent: one that is running or already satisfied yields a plan that changes nothing. A request
-that is invalid or unsafe raises `Refused`. `respkv.control.planning.steps` carries out the plans that move replicas, in
-one *step* per shard. `respkv.control.planning.shard_planner` plans the changes that move slots.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+Every request is idempotent: one that is running or already satisfied yields a plan that changes nothing. A request that
+is invalid or unsafe raises `Refused`. `respkv.control.planning.steps` carries out the plans that move replicas, in one
+step per shard. `respkv.control.planning.shard_planner` plans the changes that move slots.
 """
 
 from __future__ import annotations
@@ -69,8 +65,8 @@ def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, f
     """Adds a node that holds no replica yet. This is allowed while another membership change is running.
 
     A member that is not connected may join again at its address: it has lost its disk, or is retrying. `zone` is the
-    new node's failure domain. `first_host` applies if the cluster is a single node without a configured address: it is
-    the address at which the new node reached that node, and becomes that node's host in the map.
+    new node's zone. `first_host` applies if the cluster is a single node without a configured address: it is the
+    address at which the new node reached that node, and becomes that node's host in the map.
     """
     title = f"join {node.id}"
     _require_version(cluster_map)
@@ -164,7 +160,7 @@ def set_replicas(cluster_map: ClusterMap, view: ClusterView, *, count: int) -> D
 def move(cluster_map: ClusterMap, view: ClusterView, *, shard: int, source: str, target: str) -> Decision:
     """Moves the replica of `shard` from node `source` to node `target`.
 
-    If `source` is the shard's preferred leader (the first of its replicas), `target` takes over that role.
+    If `source` is the shard's preferred leader, `target` takes over that role.
     """
     title = f"shard move {shard} {source} {target}"
     placement = cluster_map.placement
@@ -234,7 +230,7 @@ def cancel(cluster_map: ClusterMap, _view: ClusterView, *, rolls_back: bool) -> 
 
 
 def upgrade(cluster_map: ClusterMap, view: ClusterView, *, dead: Collection[str] = ()) -> Decision:
-    """Raises the cluster version, which selects the peer messages and file formats that nodes may use.
+    """Raises the cluster version.
 
     Before that is committed, all nodes except those that the operator has declared `dead` must mark their data
     directories, so that older releases refuse to open them.
@@ -262,7 +258,7 @@ def upgrade(cluster_map: ClusterMap, view: ClusterView, *, dead: Collection[str]
 
 
 def zone_warnings(cluster_map: ClusterMap, placement: Placement) -> list[str]:
-    """Returns a warning if a shard has several replicas in one zone (failure domain)."""
+    """Returns a warning if a shard has several replicas in one zone."""
     shards = [str(shard) for shard, on in enumerate(placement) if len(set(map(cluster_map.zone_of, on))) < len(on)]
     if not shards:
         return []

@@ -1,17 +1,14 @@
 """Derives the next step of a membership change from the cluster map and the nodes' reports, as a pure function.
 
-A change has a *goal*, the nodes that should hold each shard. A *step* sets one shard's replicas in the map to that
-goal. The shard's leader then changes its Raft configuration to match, and reports when it has. All progress is in the
-map, which shard 0 stores, so any leader of shard 0 can continue a change.
+A change has a *goal*, the nodes that should hold each shard. A step sets one shard's replicas in the map to that goal.
+The shard's leader then changes its Raft configuration to match, and reports when it has. All progress is in the map,
+which shard 0 stores, so any leader of shard 0 can continue a change.
 
-A new shard starts with one replica, its *founder*, and an ordinary step adds the others. Once all replicas are in
-place, each further step migrates one transfer of slots (`respkv.control.planning.migration`).
+A new shard starts with one replica, created on its `founder` node, and an ordinary step adds the others. Once all
+replicas are in place, each further step migrates one transfer of slots (`respkv.control.planning.migration`).
 
-A change completes only when no connected node is still *refilling* a replica of any shard (copying its data from the
-leader), because operators and scripts take its completion to mean that it is safe to stop a node.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. A `view` says which
-nodes are alive, and has their latest reports.
+A change completes only when no connected node is still refilling a replica of any shard, because operators and scripts
+take its completion to mean that it is safe to stop a node.
 """
 
 from __future__ import annotations
@@ -229,7 +226,7 @@ def _finish(cluster_map: ClusterMap, change: Change) -> ClusterMap:
 
 
 def with_reported_zones(cluster_map: ClusterMap, view: ClusterView) -> ClusterMap:
-    """Returns the map with the zones (failure domains) that its nodes report, or the same object if none changed."""
+    """Returns the map with the zones that its nodes report, or the same object if none changed."""
     reported = {node: report.zone for node, report in view.reports.items() if node in cluster_map.node_ids}
     zones = {node: zone for node, zone in (cluster_map.zones | reported).items() if zone}
     return cluster_map if zones == cluster_map.zones else replace(cluster_map, zones=zones)

@@ -1,11 +1,7 @@
-"""Claims: a node's description of its data directory, and the checks that two directories share one history.
+"""Claims, and the checks that two directories share one history.
 
 A claim is sent as the third field of the peer protocol's `PING`, which earlier respkv releases ignore. Both ends of a
-connection between two nodes evaluate the same pair of claims with the functions here, so they reach the same verdict.
-
-A directory's *manifest* is the file that records its cluster and node. Each start of a node is a *run*, with a number
-and a random token that its manifest and its peers record. A *fork* is a pair of directories whose histories differ. The
-*journal* is the write-ahead log that holds the Raft logs of all the node's shards.
+link evaluate the same pair of claims with the functions here, so they reach the same verdict.
 """
 
 from __future__ import annotations
@@ -69,7 +65,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         cluster, directory: the random ids of the cluster and of this directory.
-        runs: the tokens of the directory's recent runs, by number.
+        runs: the directory's recent start tokens, by number.
         restored_from: if the cluster was restored by copying one directory to all nodes, the `contents` of that copy.
         incarnation: the random id of the journal.
         contents: a digest of the directory id and of each Raft log's last index and term; equal for copies of one
@@ -78,7 +74,8 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         last_indexes: by shard, the last Raft log index of each replica that has lost no data.
         is_empty: no Raft log has an entry yet.
         is_replacement: the directory started empty or was restored, and the peer has not recorded it yet.
-        your_run, your_incarnation: the peer's run and journal id, as the sender last recorded them; None if unknown.
+        your_run, your_incarnation: the peer's node start and journal id, as the sender last recorded them; None if
+            unknown.
     """
 
     state: State
@@ -100,10 +97,10 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in {State.MEMBER, State.JOINING}
 
     def includes(self, run: NodeStart) -> bool:
-        """Whether `run` (one start of a node) is among the runs of the directory that this claim describes.
+        """Whether `run` is among the node starts of the directory that this claim describes.
 
-        A run is discarded once every peer has recorded a later one, so a run that is older than all of `runs` counts
-        too.
+        A node start is discarded once every peer has recorded a later one, so one that is older than all that are
+        listed counts too.
         """
         is_forgotten = run.number < min(self.runs, default=0)
         return run.directory == self.directory and (is_forgotten or self.runs.get(run.number) == run.token)

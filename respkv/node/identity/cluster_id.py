@@ -7,9 +7,6 @@ overrides these rules.
 
 The id of a cluster that began with empty directories ends with the time of its founding, by which
 `respkv.node.identity.refounding` tells the newer of two clusters. Nodes otherwise treat ids as opaque.
-
-A *claim* is the description of its data directory, including its cluster id, that a node sends to each peer. The
-*cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations

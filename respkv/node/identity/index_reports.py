@@ -1,8 +1,7 @@
 """Reports of how far a node's Raft logs are committed and synced.
 
-Each node stores its peers' last reports in its *manifest*, the file that records the ids of its own and its peers' data
-directories. A directory whose logs end before the reported indexes is a copy that was taken while the node was running,
-which `respkv.node.identity.claims` detects when the node reconnects.
+Each node stores its peers' last reports in its manifest. A directory whose logs end before the reported indexes is a
+copy that was taken while the node was running, which `respkv.node.identity.claims` detects when the node reconnects.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ class OwnIndexes:
         """Returns the committed and synced index of each shard in `groups`, or None while a sync is outstanding.
 
         `groups` holds the node's Raft groups by shard. Unless `appendfsync` is `always`, their entries count as durable
-        before they are synced. A report is therefore held back until the journal (the write-ahead log of all shards)
-        has synced everything that it had written when the report was made.
+        before they are synced. A report is therefore held back until the journal has synced everything that it had
+        written when the report was made.
         """
         if self._unsynced is None:
             current = {shard: min(group.applied, group.log.durable) for shard, group in groups.items()}

@@ -9,14 +9,6 @@ peers.
 The file is checksummed JSON (`respkv.fileio.checkedfile`). It is in `journal/` so that every copy of the journal
 includes it. Earlier respkv releases ignore it. For a directory without one, the members and the owner are inferred from
 the peers that its journal records.
-
-The *journal* is the write-ahead log that holds the node's Raft logs, and records the peers that each shard has had
-contact with. A *stamp* is a file in a shard's directory that names its cluster, node and shard. A leader *refills* an
-empty replica by sending it the shard's data.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Its *topology* is the
-part that lists them, and the *placement* gives the nodes that hold each shard. `respkv recover` is the offline command
-that rebuilds a cluster from its surviving data directories.
 """
 
 from __future__ import annotations
@@ -54,10 +46,9 @@ class WrongDirectory(StartError):
 
 
 class NodeStart(msgspec.Struct, frozen=True):
-    """One start of a node: the id of its directory, the number of the start, and the random token drawn for it.
+    """A node start: the id of its directory, its number and its start token.
 
-    A graceful stop counts as a run too. A directory is a stale copy if its manifest lacks a run that a peer has
-    recorded for it.
+    A directory is a stale copy if its manifest lacks a node start that a peer has recorded for it.
 
     `acknowledged` holds, by shard, the highest committed index that the node has reported as synced to disk.
     """
@@ -69,20 +60,20 @@ class NodeStart(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of the manifest file. A *run* is one start of a node (`NodeStart`).
+    """The content of the manifest file.
 
     Attributes:
         cluster, directory: the random ids of the cluster (empty until the nodes agree on one) and of this directory.
         node, members, placement: the owner's id, the ids of all nodes, and the replicas of each shard.
         location: the directory's path and inode (`location_of`), which distinguish the original from a copy.
-        runs: the tokens of this node's runs by number, back to the oldest that a peer may have recorded.
-        seen: the latest run of each peer.
-        confirmed: for each peer, the latest run of this node that it is known to have recorded.
+        runs: this node's start tokens by number, back to the oldest that a peer may have recorded.
+        seen: the latest start of each peer.
+        confirmed: for each peer, the latest start of this node that it is known to have recorded.
         replaces: the directory started empty or was restored, so peers may remember another one for this node.
         joined: the node has run as a single node, or has accepted a peer's directory as part of its own cluster.
         restored_from: if the cluster was restored by copying one directory to all nodes, a digest of that copy.
         restoring: that restore is unfinished.
-        epoch: the version of the topology that `members` and `placement` come from.
+        epoch: that of the topology that `members` and `placement` come from.
         fenced: `respkv recover` has rebuilt the cluster without this directory, which must not start again.
     """
 
@@ -109,7 +100,7 @@ class _Versioned(msgspec.Struct):
 
 
 def new_id() -> str:
-    """A random id for a cluster, a directory or a run."""
+    """A random id for a cluster, a directory or a node start."""
     return os.urandom(12).hex()
 
 
@@ -201,7 +192,7 @@ def inspect(directory: Path, cluster_map: ClusterMap, node: str) -> Manifest:
     if cluster_map.has_changed:
         found = _check_against_map(directory, cluster_map, stored, blank, cluster)
     else:
-        # Unless the manifest was corrupted, peers that remember a run of this directory have seen a later state of it.
+        # Unless the manifest was corrupted, peers that remember a start of this directory saw a later state of it.
         stored = stored or replace(_infer(directory, blank, replaces=path_in(directory).exists()), cluster=cluster)
         found = _check_against_configuration(directory, cluster_map.topology, stored, blank)
     if found.fenced:

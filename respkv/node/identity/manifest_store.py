@@ -1,8 +1,4 @@
-"""Keeps the manifest of a running node current: the file that says which node of which cluster owns its directory.
-
-The manifest (`respkv.node.identity.manifest`) also records *runs*, the numbered starts of this node and of its peers,
-by which a stale copy of a directory is detected.
-"""
+"""Keeps the manifest of a running node current, including the node starts by which a stale copy is detected."""
 
 from __future__ import annotations
 
@@ -76,9 +72,9 @@ class ManifestStore:
                 raise
 
     def begin_run(self, stored: Manifest, peers: Sequence[str]) -> None:
-        """Adds a new run to the manifest `stored` and writes it.
+        """Adds a node start to the manifest `stored` and writes it.
 
-        An old run is dropped once all the nodes in `peers` have recorded a later one.
+        An old one is dropped once all the nodes in `peers` have recorded a later one.
         """
         oldest = min((stored.confirmed.get(name, 0) for name in peers), default=max(stored.runs, default=0))
         runs = {number: token for number, token in stored.runs.items() if number >= oldest}
@@ -86,9 +82,9 @@ class ManifestStore:
         self.store(replace(stored, runs=runs, location=manifest.location_of(self.directory)))
 
     def record(self, name: str, theirs: Claim | None) -> None:
-        """Stores the current run of peer `name`, and which of this node's runs that peer has stored.
+        """Stores the latest start of peer `name`, and which of this node's starts that peer has stored.
 
-        `theirs` is the peer's accepted description of its data directory, or None if its version sends none.
+        `theirs` is the peer's accepted claim, or None if its version sends none.
         """
         stored = replace(self.current, joined=True)
         if theirs is not None:

@@ -1,9 +1,8 @@
 """Stops founders that have lost their directories and have created a second, empty cluster.
 
 Founders with empty directories cannot tell a first start from a loss of their disks. If enough of them start while the
-other members are down, they *refound* the cluster. A member that returns with its data dials them, and its claim (the
-description of its data directory) shows that it remembers other directories of theirs. They then stop, and a marker
-file keeps them from starting again.
+other members are down, they *refound* the cluster. A member that returns with its data dials them, and its claim shows
+that it remembers other directories of theirs. They then stop, and a marker file keeps them from starting again.
 
 A node stops only for a peer that has data, comes from the same founding configuration, and is one of these:
 

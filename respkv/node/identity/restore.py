@@ -4,8 +4,7 @@ If the Raft logs of all copies are identical, no node knows of a write that anot
 all move from `COPY` (not yet compared) to `RESTORING` (found identical) before any takes part in Raft; otherwise a slow
 node would find the others' logs already changed.
 
-Nodes compare their copies by exchanging *claims*, descriptions of their directories that include a digest of the
-contents. A directory's *manifest* is the file that names its node and the members of that node's cluster.
+Nodes compare their copies by exchanging claims, which include a digest of the contents.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Stamps: the checksummed file `shard-N/owner`, which names the cluster, node and shard that own a shard directory.
+"""Reads and writes stamps. A stamp is the checksummed file `shard-N/owner`.
 
-A stamp reveals a shard directory that was copied in from another node, cluster or shard. It must match the *manifest*,
-the file that names the owner of the whole data directory. A stamp is written after the manifest and removed before the
-manifest's owner changes, so the two agree even after a crash. A directory without a stamp is accepted, because earlier
-respkv releases write none.
+A stamp reveals a shard directory that was copied in from another node, cluster or shard. It must match the manifest. A
+stamp is written after the manifest and removed before the manifest's owner changes, so the two agree even after a
+crash. A directory without a stamp is accepted, because earlier respkv releases write none.
 """
 
 from __future__ import annotations

@@ -1,35 +1,33 @@
 """Vetting: the check that two nodes' data directories share one history.
 
-A *link*, the connection between two nodes, carries traffic only after both ends have passed this check. Each end sends
-a *claim*, a description of its data directory. Most of it comes from the *manifest*, the file that records the
-directory's cluster, node and runs, and the latest run of each peer. The *cluster map* is the replicated record of the
-cluster's nodes (its *members*) and of each shard's replicas. Only links to members are vetted.
+A link carries traffic only after both ends have passed this check. Each end sends a claim. Most of it comes from the
+manifest, which records the directory's cluster, node and node starts, and the latest start of each peer. Only links to
+the nodes in the cluster map are vetted.
 
-Each start of a node is a *run* with a random token. A node stores the token before it connects, and each peer records
-it before accepting a message. A directory that lacks the run a peer remembers is therefore a stale copy. A running node
-also reports its log indexes (`respkv.node.identity.index_reports`), which reveals a disk snapshot taken during the
-current run. The checks are pairwise (`respkv.node.identity.claims`), so a restarting node needs no more peers than Raft
-does.
+A node stores its start token before it connects, and each peer records it before accepting a message. A directory that
+lacks the node start that a peer remembers is therefore a stale copy. A running node also reports its log indexes
+(`respkv.node.identity.index_reports`), which reveals a disk snapshot taken since its latest start. The checks are
+pairwise (`respkv.node.identity.claims`), so a restarting node needs no more peers than Raft does.
 
 | finding                                      | consequence                                                       |
 | -------------------------------------------- | ----------------------------------------------------------------- |
-| a peer has seen a later run of the directory | the node stops; the peer keeps running                            |
+| a peer has seen a later start of the node    | the node stops; the peer keeps running                            |
 | two histories, either could be the cluster's | the link is blocked; a node that a majority contradicts stops     |
 | the directory is a copy of another node's    | the node waits, and stops unless every node has an identical copy |
 | empty founders have started a second cluster | they stop, even as a majority (`refounding`)                      |
 
-*Empty directories.* With one or two replicas per shard, no leader can be elected to *refill* an empty directory with
-the data, and the node would create its shards again, empty. Its replicas are therefore suspended until every peer has
-recorded it, and the node stops if a peer remembers another directory. With one replica, the operator can override this
-by creating the file `accept-data-loss` (`ACCEPT_DATA_LOSS`) in the directory. The replicas then wait for only one peer,
-whose map shows whether their shards have moved.
+With one or two replicas per shard, no leader can be elected to refill an empty directory with the data, and the node
+would create its shards again, empty. Its replicas are therefore suspended until every peer has recorded it, and the
+node stops if a peer remembers another directory. With one replica, the operator can override this by creating the file
+`accept-data-loss` (`ACCEPT_DATA_LOSS`) in the directory. The replicas then wait for only one peer, whose map shows
+whether their shards have moved.
 
-*Cluster id.* Once the nodes have agreed on a random id (`respkv.node.identity.cluster_id`), both ends of a link must
-have it. `respkv recover` rebuilds a cluster offline from its surviving directories, under a new id. A node of such a
-cluster does not stop even if a majority of its peers have another id.
+Once the nodes have agreed on a random cluster id (`respkv.node.identity.cluster_id`), both ends of a link must have it.
+`respkv recover` gives a cluster a new id. A node of such a cluster does not stop even if a majority of its peers have
+another id.
 
-A peer that runs an earlier respkv version sends no claim, only the random id of its *journal*, the write-ahead log that
-holds its Raft logs. It is accepted unless it is a voter and that id differs from the recorded one (`introduced`).
+A peer that runs an earlier respkv version sends no claim, only the random id of its journal. It is accepted unless it
+is a voter and that id differs from the recorded one (`introduced`).
 """
 
 from __future__ import annotations
@@ -68,10 +66,7 @@ log = structlog.get_logger()
 
 
 class Links(Protocol):
-    """The links that are being vetted. A new link is *blocked*: it carries only pings and control messages.
-
-    Control messages are those that concern no shard. `name` is the peer's node id.
-    """
+    """The links that are being vetted. A new link is blocked. `name` is the peer's node id."""
 
     def send_control(self, name: str, message: Message) -> None:
         """Sends a ping or a control message immediately, whether or not the link is blocked."""
@@ -317,7 +312,7 @@ class Vetting:
         self.review()
 
     def introduced(self, name: str, fields: list[Any]) -> bool:
-        """Vets a peer of an earlier version, which sends no claim, by the random id of its journal (its Raft logs).
+        """Vets a peer of an earlier version, which sends no claim, by the random id of its journal.
 
         `fields` is the `INTRODUCE` message that carries the id. Returns whether the message may be handled. Raises
         BadMessage.
@@ -347,7 +342,7 @@ class Vetting:
         self.review()
 
     def stopping(self) -> None:
-        """Records a new run before a graceful stop, so that any earlier disk snapshot is detected as stale."""
+        """Records a node start before a graceful stop, so that any earlier disk snapshot is detected as stale."""
         if self._others and self.state is State.MEMBER:
             self._store.begin_run(self.manifest, self._others)
             self._present()

@@ -1,9 +1,6 @@
-"""Derives the cluster that `respkv recover` builds from the *survivors*: summaries of the remaining data directories.
+"""Derives the recovery plan from the summaries of the survivors' data directories.
 
-`respkv recover` is the offline command that rebuilds a cluster which has lost its majority. All functions here are
-pure, so every host that is given the same summaries computes the same plan.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
+All functions here are pure, so every host that is given the same summaries computes the same plan.
 """
 
 from __future__ import annotations

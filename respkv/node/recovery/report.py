@@ -1,8 +1,4 @@
-"""Describes the surviving data directories and the plan of `respkv recover`, above all what may be lost.
-
-`respkv recover` is the offline command that rebuilds a cluster which has lost its majority. A *survivor* is the summary
-of one remaining data directory. The *plan* says which nodes and replicas the rebuilt cluster keeps.
-"""
+"""Describes the survivors and the recovery plan to the operator, above all what may be lost."""
 
 from __future__ import annotations
 

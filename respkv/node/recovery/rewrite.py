@@ -1,9 +1,5 @@
 """Applies a recovery plan to a data directory, in a way that can be interrupted at any point.
 
-The plan describes the cluster that `respkv recover` builds from the surviving data directories after a majority was
-lost. The *journal* is the write-ahead log that holds a node's Raft logs, and the *manifest* is the file that names a
-directory's cluster, node and peers. To *quarantine* files is to move them aside, where the operator can inspect them.
-
 `begin` stores the plan in the checksummed file `journal/recovery` (`respkv.fileio.checkedfile`). No node starts while
 that file exists. Every step of `finish` can be repeated, and its last step deletes the file.
 """
@@ -191,7 +187,7 @@ def _make_only_voter(
 
 
 def _write_membership(directory: Path, pending: Pending, disk: Disk) -> None:
-    """Stores the plan's cluster map (its nodes and replicas), and a new manifest with no record of past starts."""
+    """Stores the plan's cluster map, and a new manifest with no record of node starts."""
     cluster_map, node = pending.plan.map, pending.node
     blank = Manifest(
         node=node,

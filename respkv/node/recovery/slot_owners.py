@@ -1,9 +1,9 @@
 """Gives every slot one owner when recovered shards have returned to different moments of a slot migration.
 
-A shard *claims* the slots of which it holds a complete copy. Two shards can claim the same slot if one is from before a
+A slot's *claimant* is a shard that holds a complete copy of it. A slot can have two claimants if one is from before a
 handover and the other from after it; the one with the higher slot epoch owned the slot last, and keeps it. A handover
-that only the target has prepared may never have committed, so it counts only if there is no other claim. A slot that no
-shard claims stays where the cluster map has it, and starts empty.
+that only the target has prepared may never have committed, so it counts only if there is no other claimant. A slot
+without one stays where the cluster map has it, and starts empty.
 
 All functions here are pure.
 """
@@ -91,7 +91,7 @@ def reconcile(topology: Topology, replicas: Mapping[int, SlotSummary], known: Se
 
 
 def _claimants(topology: Topology, replicas: Mapping[int, SlotSummary], known: Sequence[Topology]) -> dict[int, int]:
-    """Returns the shard that keeps its copy of each claimed slot."""
+    """Returns the shard that keeps its copy of each slot that has a claimant."""
     claimant: dict[int, int] = {}
     by_age = sorted(replicas.items(), key=lambda item: (item[1].epoch, item[0]))
     for shard, summary in by_age:

@@ -3,8 +3,8 @@
 A recovered replica commits its whole log, so the entries that it has not applied count too. It is rewritten by
 appending entries, which its followers receive like any others. `respkv.node.recovery.slot_owners` decides what to keep.
 
-An *intent* holds the writes of a cross-shard transaction that the shard has prepared. A *complete* slot is one that the
-shard owned at the end of its log, as opposed to a hidden one, whose keys are partly copied or partly dropped.
+A *complete slot* is one that the shard owned at the end of its log, as opposed to a hidden one, whose keys are partly
+copied or partly dropped.
 """
 
 from __future__ import annotations

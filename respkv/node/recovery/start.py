@@ -1,7 +1,6 @@
 """Refuses to start an unsuitable or half-recovered directory, and detaches a copy of a member's from its cluster.
 
-`respkv recover` is the offline command that rewrites the surviving data directories of a cluster which has lost its
-majority. A directory is *half-recovered* if that command was interrupted in it.
+A directory is *half-recovered* if `respkv recover` was interrupted in it.
 
 A copy of a member's directory may run as a single node, to inspect its data. After a membership change its Raft logs
 name the other voters, so it is first *detached*: rewritten as the directory of a new one-node cluster. The original

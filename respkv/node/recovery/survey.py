@@ -1,9 +1,4 @@
-"""Summarizes the data directory of a stopped node. A summary is small enough to be passed between hosts.
-
-`respkv recover` uses the summaries to rebuild a cluster that has lost its majority. A directory holds the *journal*
-(the write-ahead log with the Raft logs of all its shards) and each replica's *data* (the key-value files to which log
-entries are applied). The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
-"""
+"""Summarizes the data directory of a stopped node. A summary is small enough to be passed between hosts."""
 
 from __future__ import annotations
 
@@ -67,7 +62,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         cluster: the id of its cluster; empty if it has none, as with earlier respkv releases.
         nonce: a random value, from which the id of the recovered cluster is derived.
-        incarnation: the random id of its journal, which holds its Raft logs.
+        incarnation: the random id of its journal.
         met: the journal ids that it has recorded for its peers, by node.
         committed: by shard, the highest index that any peer has reported as committed.
         is_fenced: an earlier `respkv recover` has rebuilt the cluster without this directory.
@@ -119,7 +114,7 @@ def survey(directory: Path, config: Config) -> Survivor:
 def _map_of(directory: Path, config: Config, node: str, stored: Manifest | None) -> ClusterMap:
     """Returns the cluster map with which the node would start.
 
-    `stored` is the directory's manifest, the file that names its cluster and node, or None if it has none.
+    `stored` is the directory's manifest, or None if it has none.
     """
     cached = map_store.read(directory)
     if cached is not None and cached.before_removal is not None:

@@ -1,9 +1,8 @@
 """Authentication and ACL enforcement on this node.
 
 Users come from the configuration (`requirepass`, `user`, `aclfile`) until an ACL command changes one. From then on they
-come from the *user record*: a versioned list of all ACL users that Raft replicates (`respkv.server.auth.users`), which
-each node adopts as soon as it receives it. The record includes `default` only after an ACL command has changed that
-user; until then each node's own configuration defines it.
+come from the user record (`respkv.server.auth.users`), which each node adopts as soon as it receives it. The record
+includes `default` only after an ACL command has changed that user; until then each node's own configuration defines it.
 
 A node that does not yet know whether a record exists (`known`) authenticates no clients.
 """
