@@ -32,8 +32,8 @@ from respkv.config.live import Live
 from respkv.log import set_level
 from respkv.net import tls
 from respkv.node import engines, journal_sync, redis_files, standalone, startup
+from respkv.node.alerts import CredentialsLog
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, TICK_S, DataDirectory, Environment, NodeCore
-from respkv.node.credentials_log import CredentialsLog
 from respkv.node.heap import free_closed_engines
 from respkv.node.identity import manifest
 from respkv.node.identity.claims import State
@@ -309,6 +309,11 @@ class Node:
     def _record_fsync(self, seconds: float) -> None:
         self._fsync_seconds.observe(seconds)
         self.core.server.timekeeper.latency.note("aof-fsync-always", seconds)
+
+    def _on_reserve_used(self) -> None:
+        """Called from any thread when storage has had to take a file descriptor from the reserve."""
+        if self._is_reachable:  # until then there are no clients to close
+            self._loop.call_soon_threadsafe(self._share_descriptors)
 
     def _share_descriptors(self) -> None:
         """Limits client connections to the file descriptors that storage does not need.

@@ -119,7 +119,7 @@ class ShardHandle:
         self.command_counts = [0, 0]  # commands of this node's clients: standalone view, cluster view
         self._commands_taken = 0  # the sum of what `take_command_counts` has returned
 
-        self.state = state = LocalState(None)
+        self.state = state = LocalState(self._bind_read_path, self._on_slot_epoch)
         self.batcher = batcher = Batcher(clock, tunables, self._on_first_write, owner=self)
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
@@ -150,7 +150,6 @@ class ShardHandle:
         self.leader = leadership.leader
         self.use, self.observe, self.track_usage = state.use, state.observe, state.track_usage
         self.avoid_plain_reads = state.avoid_plain_reads
-        state.on_change, state.on_slot_epoch = self._bind_read_path, self._on_slot_epoch
         self._bind_read_path()
 
         self._node = node

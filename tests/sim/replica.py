@@ -34,9 +34,18 @@ class SimReplica(Replica):
         self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
         host.replicas[self.shard.id] = self
 
-    def _engine_opened(self, engine: Any) -> None:
-        super()._engine_opened(engine)
-        self.host.casks.append(engine)
+    def _make_store(self, *args: Any) -> Any:
+        """Records every engine that is opened, so that the end of the process can close it."""
+        store = super()._make_store(*args)
+        open_engine = store._open
+
+        def open_and_record(*args: Any) -> Any:
+            engine, configuration = open_engine(*args)
+            self.host.casks.append(engine)
+            return engine, configuration
+
+        store._open = open_and_record
+        return store
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
         self.host.world.invariants.applied(self, index, term, command, self.engine.applied)

@@ -12,7 +12,7 @@ import random
 from typing import Final
 
 from respkv.shard.cross_shard.messages import TICK_S
-from respkv.storage.engine import Engine, Snapshot
+from respkv.storage.engine import Reader, Snapshot
 
 CLAIM_S: Final = 30.0
 """A snapshot that has not been claimed after this long is released."""
@@ -28,7 +28,7 @@ class Cuts:
         self._snapshots: dict[tuple[int, int], tuple[Snapshot, int]] = {}  # with the tick at which it is released
         self._ticks = 0
 
-    def take(self, shard: int, engine: Engine) -> int:
+    def take(self, shard: int, engine: Reader) -> int:
         """Snapshots `engine`, the storage of `shard`, and returns the token for `claim`. Raises OSError."""
         unclaimed = [name for name in self._snapshots if name[0] == shard]
         if len(unclaimed) >= UNCLAIMED_MAX:

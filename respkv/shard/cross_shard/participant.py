@@ -53,7 +53,6 @@ from respkv.shard.cross_shard.messages import (
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.cross_shard.steps import metered, names_many_keys, note_use
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.pipeline.leader import LeaderRole, served_origins
 from respkv.shard.protocol.cross_shard import OUTCOME_OP, PARTICIPATE_OP, Intent, encode_intent, shard_unavailable
 from respkv.shard.protocol.entry import Written, columns_of, written
@@ -63,7 +62,7 @@ from respkv.shard.state.cross_shard_hooks import LocalShard
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import CLEAR_FIELD, Batch, Columns
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger()
@@ -406,7 +405,7 @@ class Participant:
 
         if not part.is_asking:
             part.is_asking = True
-            self._home.write(SingleCaller(None, on_reply, on_reply), 0, [OUTCOME_OP, b"%d" % self._shard])
+            self._home.submit([OUTCOME_OP, b"%d" % self._shard], on_reply)
             log.debug("outcome_requested", shard=self._shard)
 
     # -- events
@@ -513,14 +512,14 @@ class Participant:
             role.postpone_waiting()  # a large round is making progress
 
 
-def _removal(engine: Engine) -> Batch:
+def _removal(engine: Reader) -> Batch:
     """Returns a write batch for the storage `engine` that removes the intent."""
     batch = Batch(engine)
     batch.remove(INTENT_KEY)
     return batch
 
 
-def _committing(engine: Engine, writes: Written) -> Columns:
+def _committing(engine: Reader, writes: Written) -> Columns:
     """Returns the storage records (puts and deletes) that apply the intent's `writes` and remove the intent."""
     batch = _removal(engine)
     if writes.fields[:1] == [CLEAR_FIELD]:

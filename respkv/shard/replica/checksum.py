@@ -69,7 +69,7 @@ class ChecksumJob:
         self._buckets = buckets
         self._worker = worker
         self._view: FrozenView | None = None
-        replica.before_apply = self._before_apply
+        replica.watch_entries(self._before_apply)
         self.poll()
 
     def poll(self) -> None:
@@ -85,7 +85,7 @@ class ChecksumJob:
             self._freeze()
 
     def _freeze(self) -> None:
-        self.replica.before_apply = None
+        self.replica.watch_entries(None)
         engine = self.replica.engine
         if engine.closed or engine.applied > self._index:
             self.finish("it is being refilled, or has passed the requested log index")
@@ -118,7 +118,7 @@ class ChecksumJob:
         if self.is_done:
             return
         self.is_done, self.problem = True, problem
-        self.replica.before_apply = None
+        self.replica.watch_entries(None)
         if problem:
             self.checksum = None
         if self._view is not None:

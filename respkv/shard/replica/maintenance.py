@@ -21,7 +21,7 @@ from collections.abc import Callable
 from respkv.config import Config
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
-from respkv.storage.engine import BUSY_RUNS, Engine
+from respkv.storage.engine import BUSY_PASSES, Maintenance
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
@@ -38,7 +38,7 @@ class ReplicaMaintenance:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: Maintenance,
         group: Group,
         config: Config,
         journal: Journal,
@@ -72,7 +72,7 @@ class ReplicaMaintenance:
         """Whether all files passed verification within the last `snapshot_verified_for_s`."""
         return self._now() - self._verified_at < self._tunables.snapshot_verified_for_s
 
-    def use(self, engine: Engine) -> None:
+    def use(self, engine: Maintenance) -> None:
         """Switches to the storage engine that replaces the current one after a snapshot or repair. Call `stop`
         first."""
         self.engine = engine
@@ -91,7 +91,7 @@ class ReplicaMaintenance:
 
     async def _run_round(self) -> None:
         engine = self.engine
-        engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_RUNS >= engine.segment_bytes
+        engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_PASSES >= engine.segment_bytes
         self._seen_bytes = engine.written_bytes
         self._track_members()
         try:
@@ -122,14 +122,14 @@ class ReplicaMaintenance:
         due = self._exceeds_sync_bytes or self._now() - self._synced_at >= self._tunables.data_sync_every_s
         return due or shard_log.bytes > self._keep_bytes // 2 or self.group.shard in self._journal.pinned()
 
-    async def _sync(self, engine: Engine) -> None:
+    async def _sync(self, engine: Maintenance) -> None:
         point, written_bytes = engine.sync_point(), engine.written_bytes
         await self._run_job(engine, point.run)
         if engine is self.engine:
             engine.synced_to(point)
             self._synced_at, self._synced_bytes = self._now(), written_bytes
 
-    async def _verify(self, engine: Engine) -> None:
+    async def _verify(self, engine: Maintenance) -> None:
         try:
             for task in engine.verify():
                 await self._step(engine, task)
@@ -137,7 +137,7 @@ class ReplicaMaintenance:
             self.verify_requested = False
         self._verified_at = self._now()
 
-    async def _step(self, engine: Engine, task: Callable[[], None] | None) -> None:
+    async def _step(self, engine: Maintenance, task: Callable[[], None] | None) -> None:
         """Runs `task` in the worker thread, or only yields to the event loop if it is None.
 
         Then syncs the engine if `data_sync_every_bytes` were written since the last sync.
@@ -150,7 +150,7 @@ class ReplicaMaintenance:
             await self._sync(engine)
             self._trim()
 
-    async def _run_job(self, engine: Engine, job: Callable[[], None]) -> None:
+    async def _run_job(self, engine: Maintenance, job: Callable[[], None]) -> None:
         """Runs `job` in the worker thread, unless the engine has been closed by then."""
 
         def guarded() -> None:

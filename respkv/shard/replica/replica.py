@@ -72,9 +72,6 @@ class Replica:
         invitation: the leader's request to create this replica, if it has not existed before.
         handle: routes this node's commands for the shard. The replica attaches itself to it. None creates one.
         snapshot_limit: the rate limit that the snapshot transfers of the node's replicas share.
-
-    Attributes:
-        before_apply: if set, it is called with the index of each entry before that entry changes the data.
     """
 
     def __init__(
@@ -99,7 +96,7 @@ class Replica:
         handle: ShardHandle | None = None,
         snapshot_limit: RateLimit | None = None,
     ) -> None:
-        self.before_apply: Callable[[int], None] | None = None
+        self._before_apply: Callable[[int], None] | None = None
         self.shard = shard
         self.node = node
         self.dirty = False
@@ -118,18 +115,12 @@ class Replica:
         identity = identity or Identity()
         known = prepare_start(shard_log, identity, shard.replicas if epoch == 1 else None, invitation)
         is_alone = known.configuration.voters.keys() == {node}
-        self.store = store = ReplicaStore(
-            shard.id,
-            config,
-            journal,
-            disk,
-            self._engine_opened,
-            clock=clock,
-            tunables=tunables,
-            is_only_replica=is_alone,
-        )
+        self.store = store = self._make_store(disk, tunables, is_alone)
         self.engine = store.open()
-        machine = Machine(self.engine, unix_ms, clock, MachineSettings(shard.id))
+        self.handle = handle or ShardHandle(
+            shard, node, send=send, wake=lambda: wake(self), clock=clock, tunables=tunables
+        )
+        machine = Machine(self.engine, unix_ms, clock, self._machine_settings())
         timing = Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000)
         self.group = Group(
             shard.id,
@@ -164,14 +155,10 @@ class Replica:
             fatal=fatal,
             trimmable=self.snapshots.trimmable,
         )
-        self.handle = handle or ShardHandle(
-            shard, node, send=send, wake=lambda: wake(self), clock=clock, tunables=tunables
-        )
         self.leader_role = self.handle.attach(
             self.group, machine, wake=lambda: wake(self), offload=worker.submit, fatal=fatal, pace=pace
         )
         self.cleanup = GarbageCollector(self.handle, worker, fatal)
-        self.machine.settings.restriction = lambda: self.handle.resource_restriction
         self.transfers = LeaderTransfers(shard, node, self.group, self.handle, self.leader_role)
         self.receiver = SnapshotReceiver(
             shard.id, store.incoming_path, disk, send, self._load_snapshot, store.available_bytes
@@ -190,6 +177,28 @@ class Replica:
         if invitation is not None:
             self.voter_recovery.on_invitation(invitation)
 
+    def _make_store(self, disk: Disk, tunables: Tunables, is_only_replica: bool) -> ReplicaStore:
+        return ReplicaStore(
+            self.shard.id,
+            self._config,
+            self._journal,
+            disk,
+            self._on_corruption,
+            clock=self._clock,
+            tunables=tunables,
+            is_only_replica=is_only_replica,
+        )
+
+    def _machine_settings(self) -> MachineSettings:
+        handle = self.handle
+        return MachineSettings(
+            shard=self.shard.id,
+            on_system=self._on_system,
+            on_lock_change=handle.state.refresh,
+            on_slot_epoch=handle.state.follow_slot_epoch,
+            restriction=lambda: handle.resource_restriction,
+        )
+
     @property
     def machine(self) -> Machine:
         """The current state machine. It is replaced when a snapshot is installed or the replica is reset."""
@@ -201,26 +210,27 @@ class Replica:
         """How often this replica found corruption that the other replicas had to repair."""
         return self.store.repairs
 
-    def _engine_opened(self, engine: Engine) -> None:
-        engine.on_damage = self._on_corruption
+    def watch_entries(self, before_apply: Callable[[int], None] | None) -> None:
+        """Calls `before_apply` with the index of each entry before that entry changes the data. None stops that."""
+        self._before_apply = before_apply
 
     # -- called by the group
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
-        if self.before_apply is not None:
-            self.before_apply(index)
+        if self._before_apply is not None:
+            self._before_apply(index)
         self.handle.applier.apply(index, term, command)
 
     def _apply_configuration(self, index: int, term: int, command: bytes) -> None:
-        if self.before_apply is not None:
-            self.before_apply(index)
+        if self._before_apply is not None:
+            self._before_apply(index)
         machine, engine = self.handle.state.writer, self.engine
         assert machine is not None
         machine.apply(index, term, engine.clock_ms, configuration_record(engine, index, command))
 
     def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
-        if self.before_apply is not None:
-            self.before_apply(index)
+        if self._before_apply is not None:
+            self._before_apply(index)
         return self.handle.applier.apply_chunked(index, term, head, body)
 
     def _role_changed(self) -> None:
@@ -353,7 +363,6 @@ class Replica:
         A system record holds cluster-wide state, such as the ACL users.
         """
         self._system_listeners[name] = changed
-        self.machine.settings.on_system = self._on_system
         self._notify_system_listeners()
 
     def _on_system(self, name: bytes, record: SystemRecord) -> None:

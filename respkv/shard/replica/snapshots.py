@@ -23,7 +23,7 @@ import structlog
 from respkv.raft.group import Group
 from respkv.raft.messages import Message, SnapshotAck
 from respkv.raft.snapshot import CHUNK_BYTES, SnapshotSender
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 
 log = structlog.get_logger()
 
@@ -140,7 +140,7 @@ class Snapshots:
         catching_up = [max(start, matched(peer)) for peer, (start, end) in self._delivered.items() if now < end]
         return min([index, *in_flight, *catching_up])
 
-    def begin(self, peers: Iterable[str], engine: Engine) -> None:
+    def begin(self, peers: Iterable[str], engine: Reader) -> None:
         """Starts sending a snapshot of `engine` to each of `peers`, stopping early if file descriptors run out."""
         group = self._group
         for peer in peers:

@@ -7,6 +7,7 @@ opened on a directory. The leader *refills* an empty replica from its log or wit
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import structlog
 
@@ -20,8 +21,8 @@ from respkv.raft.snapshot import INCOMING
 from respkv.shard.replica.repair import CANNOT_REPAIR, StartError, quarantine_directory
 from respkv.storage.batch import Batch, Columns
 from respkv.storage.conversion import open_snapshot
-from respkv.storage.engine import Engine, EngineOptions
-from respkv.storage.errors import Damaged
+from respkv.storage.engine import Engine, EngineOptions, Reader, Statistics
+from respkv.storage.errors import Damaged, OnDamage
 from respkv.storage.opening import open_engine, refuse_newer
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -32,7 +33,7 @@ log = structlog.get_logger()
 _CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is the index of its entry
 
 
-def configuration_record(engine: Engine, index: int, command: bytes) -> Columns:
+def configuration_record(engine: Reader, index: int, command: bytes) -> Columns:
     """Returns the encoded write that stores the Raft configuration entry `command` under an internal key.
 
     `index` is the entry's log index. The configuration is stored with the data so that snapshots carry it.
@@ -42,7 +43,7 @@ def configuration_record(engine: Engine, index: int, command: bytes) -> Columns:
     return batch.columns()
 
 
-def read_configuration(engine: Engine) -> Indexed:
+def read_configuration(engine: Reader) -> Indexed:
     """Returns the last configuration entry that was applied to `engine`, or `UNKNOWN` if there is none.
 
     Raises Damaged if its record is corrupt.
@@ -58,7 +59,7 @@ class ReplicaStore:
     """Manages the directory `shard-<id>` and opens storage engines on it.
 
     The caller owns each engine that it receives, and must close it before the directory is reopened or replaced.
-    `on_open` is called with every engine as soon as it is open.
+    `on_damage` is called with any corruption that an engine finds after it was returned.
 
     Attributes:
         config: the node's configuration. The caller replaces it after CONFIG SET.
@@ -75,7 +76,7 @@ class ReplicaStore:
         config: Config,
         journal: Journal,
         disk: Disk,
-        on_open: Callable[[Engine], None],
+        on_damage: OnDamage,
         *,
         clock: Clock,
         tunables: Tunables,
@@ -93,7 +94,7 @@ class ReplicaStore:
         self._disk = disk
         self._clock = clock
         self._tunables = tunables
-        self._on_open = on_open
+        self._on_damage = on_damage
 
     def open(self) -> Engine:
         """Opens the data at startup. If it is corrupt, missing or older than the journal, the replica starts empty and
@@ -142,9 +143,8 @@ class ReplicaStore:
             NewerFormat: a newer version of respkv wrote the snapshot.
         """
         refuse_newer(self.incoming_path)
-        config = self.config
-        engine = open_snapshot(self.incoming_path, config.engine, config.disk_headroom_bytes, **self._options(pause))
-        self._incoming_configuration = self._opened(engine)
+        opener = partial(open_snapshot, self.incoming_path, self.config.engine, self.config.disk_headroom_bytes)
+        engine, self._incoming_configuration = self._open(opener, pause)
         if (engine.applied, engine.applied_term) != (index, term):
             engine.close()
             raise Damaged(self.incoming_path, 0, f"a snapshot up to {index} reaches {engine.applied}")
@@ -175,12 +175,16 @@ class ReplicaStore:
             log.warning("replica_repairing", shard=self._shard_id)
 
     def _open_engine(self) -> Engine:
-        engine = open_engine(self.path, self.config.engine, **self._options())
-        self.configuration = self._opened(engine)
+        engine, self.configuration = self._open(partial(open_engine, self.path, self.config.engine))
         return engine
 
-    def _options(self, pause: Callable[[], None] = lambda: None) -> EngineOptions:
-        return EngineOptions(
+    def _open(self, opener: Callable[..., Engine], pause: Callable[[], None] = lambda: None) -> tuple[Engine, Indexed]:
+        """Opens an engine with `opener`, and returns it with the Raft configuration that is stored in it.
+
+        Corruption that is found here is only raised: a corrupt snapshot says nothing about the replica's own data.
+        """
+        is_open = False
+        options = EngineOptions(
             **LAYOUT,
             segment_bytes=self.config.segment_bytes,
             disk=self._disk,
@@ -189,19 +193,17 @@ class ReplicaStore:
             pause=pause,
             tunables=self._tunables,
         )
-
-    def _opened(self, engine: Engine) -> Indexed:
-        """Passes a newly opened engine to `on_open`, and returns the Raft configuration that is stored in it."""
+        engine = opener(on_damage=lambda corruption: self._on_damage(corruption) if is_open else None, **options)
         try:
             configuration = read_configuration(engine)
             engine.has(INTENT_KEY, RECORDS_BUCKET)  # the state machine cannot be created if this lookup fails
         except Damaged:
             engine.close()
             raise
-        self._on_open(engine)
-        return configuration
+        is_open = True
+        return engine, configuration
 
-    def _reconcile(self, engine: Engine) -> str | None:
+    def _reconcile(self, engine: Statistics) -> str | None:
         """Compares the data's applied index with the shard's Raft log, and resets the log if the data is ahead of it.
 
         Returns an error description if entries are missing between the data and the start of the log, else None.

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from copy import copy
 from typing import Final
 
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Statistics
 from respkv.system.clock import Clock
 
 SLEW: Final = 0.01
@@ -27,7 +27,7 @@ SLEW: Final = 0.01
 class ShardTime:
     """The clock of the shard whose storage engine is `engine`. `unix_ms` returns the time of day in milliseconds."""
 
-    def __init__(self, engine: Engine, unix_ms: Callable[[], int], clock: Clock) -> None:
+    def __init__(self, engine: Statistics, unix_ms: Callable[[], int], clock: Clock) -> None:
         self._engine = engine
         self._unix_ms = unix_ms
         self._now = clock.now
@@ -35,7 +35,7 @@ class ShardTime:
         self._logged_ms = float(engine.clock_ms)  # the log's time at the last poll
         self._is_ahead = False
 
-    def for_engine(self, engine: Engine) -> ShardTime:
+    def for_engine(self, engine: Statistics) -> ShardTime:
         """Returns a clock that continues this one for the storage engine that replaces the current one."""
         clock = copy(self)
         clock._engine = engine

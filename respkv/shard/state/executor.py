@@ -119,8 +119,7 @@ class Executor:
         lookups: LookupCounts,
         clock: Clock,
     ) -> None:
-        self.context = Context(seed=random.getrandbits(63))
-        self.context.may_split_slots = lambda: settings.is_cluster_upgraded()  # noqa: PLW0108 - it is set later
+        self.context = Context(seed=random.getrandbits(63), may_split_slots=lambda: settings.is_cluster_upgraded())  # noqa: PLW0108
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
         self.migration = MigrationOps(db, self.scripts, settings)
         self.watches = watches

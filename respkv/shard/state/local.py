@@ -32,46 +32,53 @@ def _needs_slow_path(slot: int, key: bytes) -> Literal[False]:
 class LocalState:
     """This node's state of one shard. Both machines are None if the node holds no replica.
 
+    Args:
+        on_change: called after `reader` or a fast path may have changed.
+        on_slot_epoch: called after `slot_epoch` has changed, whether by an entry, a snapshot or `use`.
+
     Attributes:
         writer: the machine that executes commands and applies entries.
         reader: the machine that serves reads. It is `writer`, except while a run is suspended. Changes made meanwhile
             by `observe`, `track_usage` and `set_encodings` do not affect that run.
         get_plain, get_cached: the fast paths for GET, with and without disk access.
-        on_change: called after `reader` or a fast path may have changed.
         slot_epoch: the slot epoch that the replica has applied, or None without a replica.
-        on_slot_epoch: called after `slot_epoch` has changed, whether by an entry, a snapshot or `use`.
     """
 
-    def __init__(self, machine: Machine | None) -> None:
-        self.on_change: Callable[[], None] = lambda: None
+    def __init__(self, on_change: Callable[[], None], on_slot_epoch: Callable[[], None]) -> None:
+        self.on_change = on_change
+        self.on_slot_epoch = on_slot_epoch
+        self.writer: Machine | None = None
+        self.reader: Machine | None = None
+        self.get_plain: GetPlain = _needs_slow_path
+        self.get_cached = _NO_CACHE.get_cached
         self.slot_epoch: int | None = None
-        self.on_slot_epoch: Callable[[], None] = lambda: None
         self._observer: Observer | None = None
         self._usage: Usage | None = None
         self._encodings = Encodings()
-        self.use(machine)
+        self._avoids_plain_reads = False
 
     def use(self, machine: Machine | None) -> None:
         """Makes `machine` both the writer and the reader, for example after a snapshot was installed."""
         self.writer = machine
         self._avoids_plain_reads = False
-        if machine is not None:
-            machine.locks.on_change = lambda: self.read_from(self.reader)
-            machine.on_slot_epoch = self._follow_slot_epoch
         self.read_from(machine)
-        self._follow_slot_epoch()
+        self.follow_slot_epoch()
 
-    def _follow_slot_epoch(self) -> None:
+    def follow_slot_epoch(self) -> None:
+        """Adopts the writer's slot epoch."""
         epoch = None if self.writer is None else self.writer.slot_epoch
         if epoch != self.slot_epoch:
             self.slot_epoch = epoch
             self.on_slot_epoch()
 
+    def refresh(self) -> None:
+        """Rebuilds the fast paths, after the reader's locks or the settings have changed."""
+        self.read_from(self.reader)
+
     def read_from(self, machine: Machine | None) -> None:
         """Makes `machine` serve reads, and gives it the current settings."""
         self.reader = machine
-        self.get_plain: GetPlain = _needs_slow_path
-        self.get_cached = _NO_CACHE.get_cached
+        self.get_plain, self.get_cached = _needs_slow_path, _NO_CACHE.get_cached
         if machine is not None:
             self._configure(machine)
         self.on_change()
@@ -100,17 +107,17 @@ class LocalState:
     def observe(self, observer: Observer | None) -> None:
         """Reports key changes to `observer`, for keyspace notifications and client-side caching. None stops that."""
         self._observer = observer
-        self.read_from(self.reader)
+        self.refresh()
 
     def track_usage(self, usage: Usage | None) -> None:
         """Records key accesses in `usage` from now on, for an LRU or LFU policy. None stops recording."""
         self._usage = usage
-        self.read_from(self.reader)
+        self.refresh()
 
     def set_encodings(self, encodings: Encodings) -> None:
         """Sets the size limits of Redis's compact encodings, such as `hash-max-listpack-entries`."""
         self._encodings = encodings
-        self.read_from(self.reader)
+        self.refresh()
 
     def avoid_plain_reads(self) -> None:
         """Disables GET's fast paths until the next `use`, after corruption was found.
@@ -118,4 +125,4 @@ class LocalState:
         Only normal execution lets another replica answer a read of a corrupt value.
         """
         self._avoids_plain_reads = True
-        self.read_from(self.reader)
+        self.refresh()

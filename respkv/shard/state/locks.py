@@ -16,7 +16,7 @@ from respkv.keyspace.values import ChangeInFlight
 from respkv.shard.protocol.cross_shard import Intent, decode_intent
 from respkv.shard.protocol.operations import keys_of, uses_only_named_keys
 from respkv.storage.batch import CLEAR_FIELD
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
 
@@ -24,14 +24,15 @@ from respkv.system.clock import Clock
 class Locks:
     """Tracks the intent in the shard's storage engine, and the keys that it locks.
 
+    `on_change` is called after `are_held` has changed.
+
     Attributes:
         are_held: whether an intent is stored.
-        on_change: called after `are_held` has changed.
     """
 
-    def __init__(self, engine: Engine, clock: Clock) -> None:
+    def __init__(self, engine: Reader, clock: Clock, on_change: Callable[[], None]) -> None:
         self.are_held = engine.has(INTENT_KEY, RECORDS_BUCKET)
-        self.on_change: Callable[[], None] = lambda: None
+        self._on_change = on_change
         self._engine = engine
         self._now = clock.now
         self._changed_at = clock.now()
@@ -43,7 +44,7 @@ class Locks:
         self.are_held = self._engine.has(INTENT_KEY, RECORDS_BUCKET)
         self._intent = self._keys = None
         self._changed_at = self._now()
-        self.on_change()
+        self._on_change()
 
     @property
     def held_s(self) -> float:

@@ -54,7 +54,6 @@ class Machine:
 
     Attributes:
         slot_epoch: the topology epoch of the last slot handover that this replica has applied; 0 if there was none.
-        on_slot_epoch: called after `slot_epoch` has changed.
         serves_stale_reads: false while the node routes commands by another slot epoch.
     """
 
@@ -70,16 +69,15 @@ class Machine:
         db: Db | None = None,
     ) -> None:
         self.clock = clock
-        self.settings = settings or MachineSettings()
+        self.settings = settings or MachineSettings.offline()
         self.lookups = lookups or LookupCounts()
         self.engine = engine
-        self.db = db or Db(engine)
+        self.db = db or Db(engine, clock.now)
         self.suspender = self.db.suspender
-        self.suspender.now = clock.now
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
         self.cache = engine.cache
-        self.locks = Locks(engine, clock)
+        self.locks = Locks(engine, clock, self.settings.on_lock_change)
         self.watches = Watches(clock)
         self.wait_queues = WaitQueues(engine.applied)
         self._forget_names()
@@ -96,7 +94,6 @@ class Machine:
         self.run_alone, self.discard_run = executor.run_alone, executor.discard_run
         self.migration = executor.migration
         self.slot_epoch = self.db.slot_record.epoch
-        self.on_slot_epoch: Callable[[], None] = lambda: None
         self.serves_stale_reads = True
         self._advance_clock()
 
@@ -260,7 +257,7 @@ class Machine:
             self._advance_clock()
             self._forget_moved_keys(slot_set(record.hidden ^ before.hidden))
             self.slot_epoch = record.epoch
-            self.on_slot_epoch()
+            self.settings.on_slot_epoch()
 
     def _advance_clock(self) -> None:
         """Keeps the keys that had expired on the source of a slot migration expired on this shard."""

@@ -16,30 +16,45 @@ from respkv.shard.state.restriction import Restriction
 from respkv.shard.state.script_calls import NoServer, ScriptServer
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class MachineSettings:
-    """The thresholds and callbacks that the node sets for a replica's state machine."""
+    """The callbacks through which a state machine reaches its node, and the thresholds that CONFIG SET changes."""
 
-    shard: int = 0
+    shard: int
     """The shard's number, for log events."""
-    slow_s: float = math.inf
-    """Commands that take at least this long are reported for the slow log."""
-    busy_s: float = 0.0
-    """Commands that wait for a script get BUSY once it has run for this long. 0 disables the limit."""
-    on_system: Callable[[bytes, SystemRecord], None] = lambda _name, _record: None
-    """Called with each system record (cluster-wide state, such as the ACL users) that a log entry changes."""
+    on_system: Callable[[bytes, SystemRecord], None]
+    """Called with the name and content of each system record that a log entry changes."""
+    on_lock_change: Callable[[], None]
+    """Called after a log entry has stored or removed an intent."""
+    on_slot_epoch: Callable[[], None]
+    """Called after a log entry has changed the slot epoch."""
+    restriction: Callable[[], Restriction | None]
+    """Returns the rule that rejects the writes of scripts while memory or disk space is short, or None."""
     script_server: ScriptServer = field(default_factory=NoServer)
     """What scripts need from the server: ACL checks, statistics and commands such as PUBLISH."""
     cross_shard: CrossShardHooks | None = None
     """Executes the operations of cross-shard transactions. None if there is only one shard."""
-    restriction: Callable[[], Restriction | None] = lambda: None
-    """Returns the rule that rejects the writes of scripts while memory or disk space is short, or None."""
     is_cluster_upgraded: Callable[[], bool] = lambda: True
     """Returns whether SCAN may return a cursor that points inside a hash slot.
 
     That requires every node to be newer than build `bf34db6`, which ends a SCAN at any cursor that is not a slot
     number.
     """
+    slow_s: float = math.inf
+    """Commands that take at least this long are reported for the slow log."""
+    busy_s: float = 0.0
+    """Commands that wait for a script get BUSY once it has run for this long. 0 disables the limit."""
+
+    @classmethod
+    def offline(cls) -> MachineSettings:
+        """Returns the settings of a state machine that belongs to no node, as in the backup tools."""
+        return cls(
+            shard=0,
+            on_system=lambda _name, _record: None,
+            on_lock_change=lambda: None,
+            on_slot_epoch=lambda: None,
+            restriction=lambda: None,
+        )
 
 
 @dataclass(slots=True)

@@ -27,7 +27,8 @@ class Follower(Batcher):
         super().__init__(stopped_clock(), DEFAULT_TUNABLES)
         self.replies: list[object] = []
         leadership = LeaderHint(Shard(0, (), ("n1",)), "n2", stopped_clock())
-        self.blocked = BlockedClients(leadership, "n2", self, LocalState(None), send=lambda peer, message: True)
+        state = LocalState(on_change=lambda: None, on_slot_epoch=lambda: None)
+        self.blocked = BlockedClients(leadership, "n2", self, state, send=lambda peer, message: True)
         self.client = self.blocked.block(None, 0, BRPOP, self.replies.append)
         self.seal().applied([[WAITING, 1, *BRPOP]])
 

@@ -39,7 +39,8 @@ class Follower(Batcher):
         super().__init__(stopped_clock(), DEFAULT_TUNABLES)
         self.replies: list[Any] = []
         leadership = LeaderHint(Shard(0, (), ("n1",)), "n2", stopped_clock())
-        self.blocked = BlockedClients(leadership, "n2", self, LocalState(None), send=lambda peer, message: True)
+        state = LocalState(on_change=lambda: None, on_slot_epoch=lambda: None)
+        self.blocked = BlockedClients(leadership, "n2", self, state, send=lambda peer, message: True)
 
 
 def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_batch_runs() -> None:
