@@ -1,8 +1,11 @@
-"""The ACL categories of Redis 7.0 commands, as a fallback for commands that respkv does not implement.
+"""The commands and ACL categories of Redis and Valkey that rules may name although respkv lacks them.
 
-Rules written for Redis may name these commands, and a category must have the same meaning whether or not respkv
-implements them. Entries for implemented commands are ignored. Each line has the form `categories: commands`, and an
-indented line continues the previous one.
+`FOREIGN` has the categories of the Redis 7.0 commands, because a category must have the same meaning whether or not
+respkv implements its commands. Entries for implemented commands are ignored. Each line has the form
+`categories: commands`, and an indented line continues the previous one.
+
+A rule that names a command or category of Redis 8, its bundled modules or Valkey 9 that respkv lacks is accepted and
+dropped, because it can neither allow nor deny a command of respkv.
 """
 
 from typing import Final
@@ -61,3 +64,38 @@ slow stream: xgroup|help xinfo|help
 slow stream write: xgroup|create xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid xtrim
 slow transaction: exec
 """
+
+_NEWER_CATEGORIES: Final = frozenset(
+    ("array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk")
+)
+_NEWER_MODULES: Final = (
+    "bf.",
+    "cf.",
+    "cms.",
+    "ft.",
+    "_ft.",
+    "json.",
+    "search.",
+    "tdigest.",
+    "timeseries.",
+    "topk.",
+    "ts.",
+)
+_NEWER_COMMANDS: Final = frozenset({
+    "arcount", "ardel", "ardelrange", "arget", "argetrange", "argrep", "arinfo", "arinsert", "arlastitems", "arlen",
+    "armget", "armset", "arnext", "arop", "arring", "arscan", "arseek", "arset", "client|import-source", "clusterscan",
+    "cluster|cancelslotmigrations", "cluster|flushslot", "cluster|getslotmigrations", "cluster|migrateslots",
+    "cluster|migration", "cluster|syncslots", "commandlog", "hotkeys", "trimslots", "vadd", "vcard", "vdim", "vemb",
+    "vgetattr", "vinfo", "vismember", "vlinks", "vrandmember", "vrange", "vrem", "vsetattr", "vsim", "xcfgset",
+    "xidmprecord",
+})  # fmt: skip
+
+
+def is_unimplemented(name: str) -> bool:
+    """Whether `name` exists in Redis 8, its modules or Valkey 9, but not in Redis 7.0 or respkv.
+
+    `name` is a command, `command|subcommand` or `@category`, in lower case.
+    """
+    if name.startswith("@"):
+        return name[1:] in _NEWER_CATEGORIES
+    return name in _NEWER_COMMANDS or name.partition("|")[0] in _NEWER_COMMANDS or name.startswith(_NEWER_MODULES)

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from respkv.acl.catalog import catalog
 from respkv.acl.databases import databases_of, parse_list
-from respkv.acl.newer import is_unimplemented
+from respkv.acl.foreign import is_unimplemented
 from respkv.commands.access import Access, channels_of, keys_and_access
 from respkv.commands.core.args import INT32_MAX
 from respkv.commands.core.glob import Matcher, matcher, matches

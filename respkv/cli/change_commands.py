@@ -242,9 +242,9 @@ def _status(
     json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
-    from respkv.cli import change_status
+    from respkv.cli.change import run_status
 
-    return change_status.run(_client(url, tls), as_json=json)
+    return run_status(_client(url, tls), as_json=json)
 
 
 @change.command(name="cancel", help=CANCEL)

@@ -6,8 +6,13 @@ latest sample, `now`, and the previous one, `before`.
 
 from __future__ import annotations
 
+import os
+import select
+import termios
 import time
-from typing import Any, Final
+import tty
+from contextlib import suppress
+from typing import Any, Final, Self
 
 from rich.console import Group
 from rich.live import Live
@@ -17,7 +22,6 @@ from rich.text import Text
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import CROSS_SHARD_COUNTERS, sample_cluster
 from respkv.cli import output
-from respkv.cli.keyboard import Keyboard
 from respkv.cli.output import cell
 from respkv.cli.status import (
     address_of,
@@ -29,6 +33,7 @@ from respkv.cli.status import (
 )
 from respkv.config import ConfigError
 
+_STDIN: Final = 0
 _COMMANDS: Final = 12
 _BARS: Final = " ▁▂▃▄▅▆▇█"
 _HISTORY: Final = 60
@@ -50,13 +55,45 @@ def run(url: str, every_s: float, *, once: bool) -> int:
         time.sleep(every_s)
         console.print(_screen(sample_cluster(watcher), before, history))
         return 0
-    with Keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
+    with _Keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
         live.update(_screen(before, before, []), refresh=True)
         while not keyboard.wait_for(b"qQ", every_s):
             now = sample_cluster(watcher)
             live.update(_screen(now, before, history), refresh=True)
             before = now
     return 0
+
+
+class _Keyboard:
+    """A context in which standard input is unbuffered and not echoed. Without a terminal, no key is ever pressed."""
+
+    def __init__(self) -> None:
+        self._settings: list[Any] | None = None
+
+    def __enter__(self) -> Self:
+        with suppress(OSError, termios.error):
+            if os.tcgetpgrp(_STDIN) == os.getpgrp():  # a background job would be stopped for using the terminal
+                self._settings = termios.tcgetattr(_STDIN)
+                tty.setcbreak(_STDIN, termios.TCSANOW)
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        if self._settings is not None:
+            with suppress(termios.error):  # the terminal is closed
+                termios.tcsetattr(_STDIN, termios.TCSAFLUSH, self._settings)
+
+    def wait_for(self, keys: bytes, timeout_s: float) -> bool:
+        """Returns true as soon as one of `keys` is pressed or the terminal closes, and false after `timeout_s`."""
+        deadline = time.monotonic() + timeout_s
+        inputs = [] if self._settings is None else [_STDIN]
+        while select.select(inputs, [], [], max(0.0, deadline - time.monotonic()))[0]:
+            try:
+                pressed = os.read(_STDIN, 1024)
+            except OSError:
+                return True
+            if not pressed or not set(pressed).isdisjoint(keys):
+                return True
+        return False
 
 
 def _previous_sample(node: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import pytest
 
 import respkv.server.server  # noqa: F401 - completes the command table
 from respkv.acl.catalog import catalog
-from respkv.acl.newer import is_unimplemented
+from respkv.acl.foreign import is_unimplemented
 from respkv.acl.user import default_user
 from respkv.acl.users import Users, UsersError
 from respkv.commands.core.table import CATEGORIES
