@@ -180,11 +180,14 @@ class Engine:
             attribute_handlers=(_deny, _deny),
             max_memory=0,
         )
-        self._memory = Memory(self._lua, memory_bytes, lambda: self._calls[b"watch_calls"]())
+        self._memory = Memory(self._lua, memory_bytes, self._watch_calls)
         self._exchange = self._lua.execute(_EXCHANGE)
         self._watchdog = _watchdog()
         self._calls = self._load_prelude()
         self._run, self._location = self._calls[b"run"], self._calls[b"location"]
+
+    def _watch_calls(self) -> None:
+        self._calls[b"watch_calls"]()
 
     def _load_prelude(self) -> Any:
         table_from, guarded = self._lua.table_from, self._guarded
