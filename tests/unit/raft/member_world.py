@@ -198,7 +198,7 @@ class MemberNode(StateLossNode):
     def corrupt(self) -> None:
         """Makes the running replica lose its data and entries, but not its term."""
         self.lose("running")
-        self.journal.flush()
+        self.flush()
         for descriptor in self.journal.start_sync():
             self.disk.sync(descriptor)
         self.world.impaired.add(self.name)

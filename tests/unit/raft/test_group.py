@@ -56,13 +56,13 @@ def test_the_leader_counts_itself_only_when_its_own_disk_has_the_entry(make: Cal
     world = make(2)
     leader = world.leader()
     world.settle(0.5)
-    leader.journal.sync_request = lambda descriptors, sequence: None
+    leader.syncs = False
     index = world.write(b"x")
     world.settle(0.2)
     follower = world.followers()[0]
     assert follower.group.log.durable == index
     assert leader.group.commit < index
-    leader.journal.sync_request = leader._sync_requested
+    leader.syncs = True
     world.write(b"y")
     world.settle(0.2)
     assert leader.group.commit == index + 1
@@ -72,7 +72,7 @@ def test_a_majority_of_followers_commits_without_the_leaders_disk(make: Callable
     world = make(3)
     leader = world.leader()
     world.settle(0.5)
-    leader.journal.sync_request = lambda descriptors, sequence: None
+    leader.syncs = False
     index = world.write(b"x")
     world.run_until(lambda: leader.group.commit == index)
     assert leader.group.log.durable < index
@@ -84,7 +84,7 @@ def test_one_durable_copy_of_three_commits_nothing(make: Callable[..., World]) -
     world.settle(0.5)
     for node in world.nodes.values():
         if node is not leader:
-            node.journal.sync_request = lambda descriptors, sequence: None
+            node.syncs = False
     index = world.write(b"x")
     world.settle(0.4)
     assert leader.group.log.durable == index
@@ -95,11 +95,11 @@ def test_one_durable_copy_of_three_commits_nothing(make: Callable[..., World]) -
 def test_a_single_replica_applies_only_durable_entries(make: Callable[..., World]) -> None:
     world = make(1)
     node = world.leader()
-    node.journal.sync_request = lambda descriptors, sequence: None
+    node.syncs = False
     index = world.write(b"x")
     world.settle()
     assert node.group.commit == node.group.applied == index - 1
-    node.journal.sync_request = node._sync_requested
+    node.syncs = True
     world.write(b"y")
     world.settle()
     assert applied(node) == [b"x", b"y"]
@@ -114,7 +114,7 @@ def test_a_restarted_single_replica_commits_only_durable_entries(
     world.settle()
     node.crash()
     node.start()
-    node.journal.sync_request = lambda descriptors, sequence: None
+    node.syncs = False
     world.settle(0.2)
     assert node.group.leader
     assert node.group.commit <= node.group.log.durable < node.group.log.last_index
@@ -183,12 +183,12 @@ def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make:
     voter = world.nodes["c"]
     world.intercept = lambda source, target, message: False
     world.run(MIN)
-    voter.journal.sync_request = lambda descriptors, sequence: None
+    voter.syncs = False
     last, term = voter.group.log[-1], voter.group.term
     world.record = True
     voter.group.receive("a", Vote(VOTE, 0, term + 5, last[1], last[2], False))
     voter.group.receive("b", Vote(VOTE, 0, term + 6, last[1], last[2], False))
-    voter.journal.sync_request = voter._sync_requested
+    voter.syncs = True
     world.run(0.05)
     votes = [(target, message[2]) for source, target, message in world.sent if message[0] == VOTED]
     assert votes == [("b", term + 6)]

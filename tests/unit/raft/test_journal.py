@@ -69,14 +69,12 @@ def test_the_newest_of_several_votes_survives_many_roll_overs(tmp_path: Path) ->
 
 def test_one_frame_and_one_sync_request_cover_all_shards(tmp_path: Path) -> None:
     journal = opened(tmp_path, (0, 1))
-    asked: list[Any] = []
-    journal.sync_request = lambda descriptors, sequence: asked.append((len(descriptors), sequence))
     for shard_log in journal.logs.values():
         shard_log.add(b"\0x", 2, 1)
         shard_log.add(b"\0y", 3, 1)
-    journal.flush()
-    journal.flush()
-    assert asked == [(1, journal.sequence)]
+    assert journal.flush()
+    assert not journal.flush()
+    assert len(journal.start_sync()) == 1
     assert len(scan(tmp_path)[0]) == 2
     journal.close()
 
@@ -245,11 +243,14 @@ def test_a_segment_stays_open_while_its_sync_is_in_flight(tmp_path: Path) -> Non
     while journal._files.offset < 3500:
         shard_log.add(b"\0" + bytes(300), shard_log.last_index + 1, 1)
         sync(journal)
-    journal.sync_request = lambda descriptors, sequence: asked.append(sequence)
     shard_log.trim(shard_log.last_index)
     journal.flush()
+    journal.start_sync()
+    asked.append(journal.sequence)
     shard_log.add(b"\0" + bytes(900), shard_log.last_index + 1, 1)
     journal.flush()
+    journal.start_sync()
+    asked.append(journal.sequence)
     assert len(journal._files.segments) == 2
     journal.sync_done(asked[0])
     journal.release()
@@ -415,11 +416,11 @@ def test_a_sync_in_flight_does_not_cover_a_later_vote(tmp_path: Path) -> None:
 def test_the_sync_request_names_every_file_that_has_unsynced_frames(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     asked: list[tuple[tuple[int, ...], int]] = []
-    journal.sync_request = lambda descriptors, sequence: asked.append((descriptors, sequence))
     shard_log = journal.logs[0]
     while len(journal._files.segments) < 3:
         shard_log.add(b"\0" + bytes(900), shard_log.last_index + 1, 1)
         journal.flush()
+        asked.append((journal.start_sync(), journal.sequence))
     assert asked[-1][0] == tuple(segment.fd for segment in journal._files.segments)
     journal.sync_done(asked[0][1])
     assert len(journal._files.unsynced) == 3

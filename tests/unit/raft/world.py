@@ -68,7 +68,7 @@ class WorldNode:
         self.is_paused = False
         self.kept: list[Callable[[], None]] = []
         self.open_journal()
-        self.journal.sync_request = self._sync_requested
+        self.syncs = True  # false: frames are written, but not synced
         self.open_replica()
         for other in world.nodes.values():
             if other is not self and other.up and world.linked(self.name, other.name):
@@ -192,10 +192,12 @@ class WorldNode:
 
     def iterate(self) -> None:
         self.group.pump()
-        self.journal.flush()
+        self.flush()
 
-    def _sync_requested(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        start_count = self.start_count
+    def flush(self) -> None:
+        if not (self.journal.flush() and self.syncs):
+            return
+        descriptors, sequence, start_count = self.journal.start_sync(), self.journal.sequence, self.start_count
 
         def done() -> None:
             if self._held(start_count, done):
