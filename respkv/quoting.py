@@ -19,7 +19,7 @@ _SINGLE: Final = ord("'")
 _BACKSLASH: Final = ord("\\")
 
 _hex_escape = re.compile(rb"\\x([0-9a-fA-F]{2})").match
-_plain_run = re.compile(rb"[^\"' \t\n\r]+").match
+_match_plain = re.compile(rb"[^\"' \t\n\r]+").match
 
 
 class UnbalancedQuotesError(ValueError):
@@ -53,10 +53,10 @@ def _word(line: bytes, at: int) -> tuple[bytes, int]:
             part, at = _single_quoted(line, at + 1)
             parts.append(part)
             break
-        run = _plain_run(line, at)
-        assert run is not None
-        parts.append(run[0])
-        at = run.end()
+        plain = _match_plain(line, at)
+        assert plain is not None
+        parts.append(plain[0])
+        at = plain.end()
     return b"".join(parts), at
 
 

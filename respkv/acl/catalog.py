@@ -1,8 +1,7 @@
 """Assigns a bit to every command that an ACL rule can name, so that permissions and categories are bit masks.
 
-The catalog contains the command table (the commands that respkv implements) and the Redis commands that respkv lacks,
-so that rules written for Redis keep their meaning. One more bit, `future`, stands for commands of later versions;
-`+@all` sets it.
+The catalog contains the command table and the Redis commands that respkv lacks, so that rules written for Redis keep
+their meaning. One more bit, `future`, stands for commands of later versions; `+@all` sets it.
 """
 
 from __future__ import annotations

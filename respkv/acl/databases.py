@@ -27,8 +27,7 @@ def parse_list(text: bytes) -> frozenset[int] | None:
 def databases_of(spec: Spec, args: Sequence[bytes], selected: int) -> Iterator[tuple[int, int]]:
     """Yields (database number, argument index) for each database that a command accesses.
 
-    `spec` is the command's metadata, `args` its name and arguments, and `selected` the client's current database. The
-    index is 0 if no argument names the database.
+    `selected` is the client's current database. The index is 0 if no argument names the database.
 
     An invalid database number is skipped, because the command itself rejects it.
     """

@@ -1,11 +1,8 @@
-"""An ACL selector: a set of rules for commands, keys, channels and databases.
-
-A user may run a command only if a single selector permits the command and all its keys, channels and databases.
+"""An ACL selector: parses its rules, checks commands against them, and describes them.
 
 The rules, their order and their errors follow Redis 7.0 (`ACLSetSelector`). `describe` produces the same text as Redis
 (`ACLDescribeSelectorCommandRules`): it lists category rules first, as long as each gives more commands the correct
-permission than the wrong one, and then adds rules for the individual commands that still differ. A *mask* is a set of
-commands, with one bit for each. A `spec` is a command's metadata from the command table.
+permission than the wrong one, and then adds rules for the individual commands that still differ.
 """
 
 from __future__ import annotations

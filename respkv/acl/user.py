@@ -3,9 +3,6 @@
 A `User` is immutable once it is in use. `changed` returns a new one, so an invalid rule leaves no partial change, and
 connections can be checked against both the old and the new permissions. Rules and error texts follow Redis 7.0
 (`ACLSetUser`).
-
-As in Redis, a *selector* is one set of rules for commands, keys, channels and databases, and a user may run a command
-if any one selector allows it. A `spec` is a command's metadata from the command table.
 """
 
 from __future__ import annotations

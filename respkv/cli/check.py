@@ -1,4 +1,4 @@
-"""`respkv check`: verifies the data files and the journal (the Raft log of all shards) of a stopped node."""
+"""`respkv check`: verifies the data files and the journal of a stopped node."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`respkv convert`: converts the shards of a stopped node to another storage engine, one at a time.
 
-Each shard is replaced atomically (`respkv.storage.conversion`), and a later run skips those that are done. A node whose
-shards belong to different engines refuses to start.
+Each shard is replaced atomically (`respkv.storage.conversion`), and repeating the command skips those that are done. A
+node whose shards belong to different engines refuses to start.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`respkv cluster --processes`: runs one node per core of this machine, behind one shared client port.
 
-The first run writes DIR/machine.toml, which the operator may edit. Every run generates DIR/node-i/respkv.toml from it
-(`respkv.config.machine`) and supervises the nodes. The processes that are listed in its `cluster.nodes` found the
+The first start writes DIR/machine.toml, which the operator may edit. Every start generates DIR/node-i/respkv.toml from
+it (`respkv.config.machine`) and supervises the nodes. The processes that are listed in its `cluster.nodes` found the
 cluster; all others join it. If DIR/node-1 already holds a single node's data, process 1 is the only founder.
 """
 
@@ -174,7 +174,7 @@ def _report_ignored_flags(flags: ClusterFlags, config: Config) -> None:
     cluster_files.report_ignored_engine(flags, [config])
 
 
-# -- the first run
+# -- the first start
 
 
 def _create(file: Path, flags: ClusterFlags, count: int, *, check_port: bool) -> None:

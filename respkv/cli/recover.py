@@ -1,8 +1,8 @@
 """`respkv recover`: rebuilds a cluster that has lost its majority from the directories of its stopped survivors.
 
-A *survivor* is a node whose data directory still exists. A *summary* (`Survivor`) describes that directory and its Raft
-logs; survivors on different machines exchange summaries as files so that they derive the same recovery plan.
-`respkv.node.recovery` makes the plan and rewrites the directories.
+A *survivor summary* (`Survivor`) describes a survivor's data directory and its Raft logs; survivors on different
+machines exchange summaries as files so that they derive the same recovery plan. `respkv.node.recovery` makes the plan
+and rewrites the directories.
 """
 
 from __future__ import annotations

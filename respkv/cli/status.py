@@ -110,7 +110,7 @@ def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> T
 
 
 def has_zones(zones: Iterable[str | None]) -> bool:
-    """Returns whether the nodes are in several zones (failure domains), in which case tables show a zone column."""
+    """Returns whether the nodes are in several zones, in which case tables show a zone column."""
     return len(set(zones) - {None}) > 1
 
 

@@ -150,7 +150,7 @@ class Process:
 
 
 def newest_changed_map(configs: Iterable[Config]) -> ClusterMap | None:
-    """Returns the newest cluster map (member list) in the nodes' directories; None if membership never changed."""
+    """Returns the newest cluster map in the nodes' directories; None if membership never changed."""
     maps = filter(None, (changed_map(config.dir) for config in configs))
     return max(maps, key=lambda each: each.revision, default=None)
 

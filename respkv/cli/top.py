@@ -1,7 +1,7 @@
 """`respkv top`: a live view of the cluster in the terminal.
 
-A *sample* holds the cluster's state and each node's cumulative counters at one moment. Rates are computed from the
-latest sample, `now`, and the previous one, `before`.
+Rates are computed from the cumulative counters in the latest sample (`respkv.admin.sample`), `now`, and the previous
+one, `before`.
 """
 
 from __future__ import annotations

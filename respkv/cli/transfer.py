@@ -1,8 +1,8 @@
 """`respkv import`, `export` and `compare`: move data between respkv and other servers.
 
-An import copies from a *source* (a file, a Redis server or the masters of a Redis Cluster) to the *target*, a respkv
-cluster. From a running server it copies a snapshot and then *follows* the source: `Following` replays the replication
-stream of each master (`Replication`) on the target.
+An import copies a file, a Redis server or the masters of a Redis Cluster to a respkv cluster. From a running server it
+copies a snapshot, and then `Following` replays the replication stream of each master (`Replication`).
+`respkv.admin.transfer` does the work.
 """
 
 from __future__ import annotations

@@ -1,6 +1,13 @@
 """The Redis commands that operate on one shard's data, and the table that describes every command of the server.
 
 Importing this package registers the commands that read or write keys. The server's modules register their own.
+
+By convention, `args` is a command's name followed by its arguments, and `spec` is its entry in the command table. In
+the helpers that several data types share, `kind` is the class that implements the type.
+
+Expiry times are in ms of shard time, `db.now_ms`. It never goes backwards, so it can be ahead of Unix time, by
+`db.ahead_ms`. A time in an argument or reply counts units of `unit_ms` (1000 or 1) from `base_ms`, which is `db.now_ms`
+for a TTL, and `db.ahead_ms` for a Unix time.
 """
 
 from respkv.commands import blocking, functions, hyperloglogs, scripts

@@ -1,7 +1,7 @@
 """Finds the keys and channels of a command and how it accesses them, for ACL and COMMAND GETKEYSANDFLAGS.
 
-`spec` is the command's metadata from the command table, and `args` is the command's name followed by its arguments. As
-in COMMAND INFO, a *key spec* locates some of the keys, and its flags, such as `("RW", "update")`, describe the access.
+As in COMMAND INFO, a *key spec* locates some of the keys, and its flags, such as `("RW", "update")`, describe the
+access.
 """
 
 from __future__ import annotations

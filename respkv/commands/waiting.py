@@ -3,8 +3,6 @@
 The functions that implement those commands never block: they return null if there is no data, which is the final reply
 in MULTI and in scripts. Otherwise the server blocks the client, and the Raft leader of the key's shard retries the
 command when the key has data.
-
-`args` is always a command's name followed by its arguments. RespError is a Redis error reply.
 """
 
 from __future__ import annotations

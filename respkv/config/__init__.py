@@ -6,7 +6,7 @@ prefix `cluster-` (`RESPKV_CLUSTER_SHARDS`, `--cluster-shards`). An unknown key 
 `ConfigError`, whose message is one line that names the option. Relative paths in a file are relative to its directory.
 
 The file may also be a `redis.conf`: the module `redis_conf` reads its syntax and `redis_directives` translates its
-settings.
+*directives*, which are settings in Redis's syntax.
 
 `tree` declares the options, `values` parses their values, `load` merges the sources, and `live` holds the configuration
 of a running server, which CONFIG SET can change. `machine` derives the files of a machine's processes from one file.

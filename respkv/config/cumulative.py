@@ -1,6 +1,6 @@
 """Combines the values of two configuration sources.
 
-The source with the higher precedence normally replaces a value. A *cumulative* option is a set of entries instead:
+The source with the higher precedence normally replaces a value. A *cumulative option* is a set of entries instead:
 users, renamed commands or client classes. As in Redis, each source adds to it, so that a flag for one user cannot drop
 a restriction on another.
 """

@@ -22,8 +22,8 @@ _REDIS_LOG_LEVELS: Final = {ours: theirs for theirs, ours in LOG_LEVELS.items()}
 class Parameter:
     """One parameter of CONFIG GET.
 
-    CONFIG SET may change it if it is `live`; otherwise it is *fixed*. `parse` converts text to a value or raises
-    ValueError.
+    CONFIG SET may change it if it is `live`; otherwise it is a *fixed parameter*. `parse` converts text to a value or
+    raises ValueError.
     """
 
     value: str = dataclasses.field(repr=False)  # may be a password

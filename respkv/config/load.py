@@ -1,10 +1,9 @@
 """Merges flags, environment, file and defaults into one validated `Config`.
 
-A parameter named `written` is an option as the user wrote it (flag, variable, or file and key), for error messages. A
-*directive* is a setting in Redis's syntax, such as a line of a `redis.conf`.
+A parameter named `written` is an option as the user wrote it (flag, variable, or file and key), for error messages.
 
-A node has three main ports: `port` serves clients as one Redis server, `cluster-port` serves Redis Cluster clients, and
-`peer-port` carries the traffic between nodes.
+A node has three main ports: `port` serves the standalone view, `cluster-port` the cluster view, and `peer-port` the
+links.
 """
 
 from __future__ import annotations

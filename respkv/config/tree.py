@@ -1,8 +1,4 @@
-"""Declares every option, with its name, default, parser and description, in a tree of frozen dataclasses.
-
-A node has two client ports: in the *standalone view* it acts as one Redis server with all keys, and in the *cluster
-view* as a Redis Cluster master.
-"""
+"""Declares every option, with its name, default, parser and description, in a tree of frozen dataclasses."""
 
 from __future__ import annotations
 
@@ -116,7 +112,7 @@ class Cluster:
 
     @property
     def zones(self) -> dict[str, str]:
-        """The zone (failure domain) of each node that has one, by node id. A new cluster places replicas by them."""
+        """The zone of each node that has one, by node id. A new cluster places replicas by them."""
         return {node.id: node.zone for node in self.nodes if node.zone}
 
 

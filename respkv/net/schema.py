@@ -1,9 +1,9 @@
-"""Validates the schema of messages from other nodes (peers) before they can change any state.
+"""Validates the schema of messages from peers before they can change any state.
 
 A peer that knows the cluster secret is trusted to be honest, but it may have bugs. A malformed message would otherwise
 raise an exception in the middle of a state change, which is fatal, so one faulty node could stop all the others. Each
 component that receives messages therefore declares a type per message kind and parses each message before using it.
-`BadMessage` only closes the link (peer connection) that delivered the message and logs one line.
+`BadMessage` only closes the link that delivered the message and logs one line.
 
 A message type specifies field types, lengths and ranges; it does not check that the content is true. Validation costs
 about 1 us per message, plus less than 0.1 us per Raft log entry in it; an event loop iteration handles a few messages.

@@ -1,7 +1,7 @@
 """A TCP port on which several processes of one cluster listen, with SO_REUSEPORT.
 
 Linux distributes new connections over all sockets that listen on the port, and lets any process of the same user add
-one. To keep clients from reaching another cluster or program, each process *registers* its listening sockets: it binds
+one. To keep clients from reaching another cluster or program, each process registers its listeners: for each, it binds
 an abstract Unix socket named after its cluster and the listener's inode. Like a port, that name belongs to the network
 namespace and is released when the process exits. A process refuses to listen alongside a socket that is not registered
 for its cluster. It checks both before and after it starts to listen, so two clusters that start together are detected.

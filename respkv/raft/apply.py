@@ -1,7 +1,6 @@
 """Passes committed entries to the state machine, one at a time and in log order.
 
-A *large command* spans several entries (`respkv.raft.chunking`), and may take several calls of `run` to apply. Its
-*body* is the list of its chunks, and its *head* is the proposer's metadata, which is stored in its last entry.
+A large command may take several calls of `run` to apply.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ class ApplyLoop:
         core: the replica's Raft state: its log, commit index and applied index.
         apply, apply_configuration: called with (index, term, command) for an ordinary and for a configuration entry.
         apply_chunked: called with (index, term, head, body) for a large command, in each `run` until it returns True.
-        on_configuration: called with each committed Raft configuration (set of members) after it was applied.
+        on_configuration: called with each committed configuration after it was applied.
         wake: requests another `run`.
     """
 

@@ -8,10 +8,9 @@ Appending, sending, acknowledging and storing half a gigabyte at once would bloc
 | chunk | 16         | at most `log_chunk_bytes` of the body                              |
 | last  | 17         | the number of preceding chunks (u32, little endian), then the head |
 
-The *body* is the command's data, and the *head* is optional metadata from the proposer. If the head is empty, the body
-is an ordinary command. Otherwise the proposer defines the meaning of both. The leader appends chunks as fast as its
-followers acknowledge them. If it loses leadership partway, the sequence ends without its last entry and has no effect
-on any replica.
+If the command head is empty, the command body is an ordinary command. Otherwise the proposer defines the meaning of
+both. The leader appends chunks as fast as its followers acknowledge them. If it loses leadership partway, the sequence
+ends without its last entry and has no effect on any replica.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A shard's Raft configuration (its members), the log entry that changes it, and which configuration is in effect.
+"""A shard's Raft configuration, the log entry that changes it, and which configuration is in effect.
 
 A configuration entry is the byte 8 followed by a `Configuration` in MessagePack. It takes effect as soon as it is in a
 replica's log, committed or not, and is reverted if it is truncated (Ongaro's thesis, 4.1). The log of a shard whose
@@ -19,12 +19,12 @@ CONFIGURATION: Final = 8  # the first byte of an entry; PySyncObj reserves 0 to 
 
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True):
-    """The members of a Raft group, each with its *incarnation*: a random id that changes if its log is lost.
+    """The members of a Raft group, each with the incarnation of its journal.
 
     Attributes:
         voters, non_voters: incarnations by node id. An incarnation is empty if it is not known.
-        epoch: the version of the cluster topology that this configuration was made for. A leader that knows only an
-            older topology makes no change, so that it cannot undo a newer one.
+        epoch: that of the topology for which this configuration was made. A leader that knows only an older topology
+            makes no change, so that it cannot undo a newer one.
     """
 
     voters: dict[str, str]

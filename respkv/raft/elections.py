@@ -3,11 +3,10 @@
 A replica that has not heard from a leader for its election timeout first asks whether it would win (PreVote: Ongaro's
 thesis, 9.6), so that a replica returning from a partition does not disrupt the group. A replica grants neither a vote
 nor a pre-vote within the minimum election timeout of hearing from a leader or of starting; leases depend on this. The
-only exception is an election that the leader requested after giving up its lease (`TIMEOUT_NOW`; thesis, 3.10). The
-*lease* is the period in which a leader serves reads without contacting a majority.
+only exception is an election that the leader requested after giving up its lease (`TIMEOUT_NOW`; thesis, 3.10).
 
 A leader that expects to be silent for longer than the election timeout asks for an extension (`EXTEND_TIMEOUT`). Its
-followers do not campaign during the extension as long as their connections to it stay up.
+followers do not campaign during the extension as long as their links to it stay up.
 
 Only a voter campaigns, and it counts only the votes of the voters in its latest configuration. A replica votes for any
 node that asks, whatever its own configuration says, because the candidate's may be newer (thesis, 4.1).

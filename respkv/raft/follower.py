@@ -1,9 +1,8 @@
-"""How a follower handles a leader's `APPEND` (Raft's AppendEntries), and when it responds.
+"""How a follower handles a leader's `APPEND`, and when it responds.
 
-By itself, the Raft library PySyncObj would truncate a log that matches, accept a commit index beyond the entries that
-were compared, and respond before anything is durable. It is therefore given only the entries that the log lacks,
-following an entry that is known to match. Its responses are held here until the entries and the term that they reflect
-are durable.
+By itself, PySyncObj would truncate a log that matches, accept a commit index beyond the entries that were compared, and
+respond before anything is durable. It is therefore given only the entries that the log lacks, following an entry that
+is known to match. Its responses are held here until the entries and the term that they reflect are durable.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Forces a Raft configuration (a set of members) on a stopped replica, to recover a shard that has lost its majority.
+"""Forces a Raft configuration on a stopped replica, to recover a shard that has lost its majority.
 
 This bypasses the membership change safety rules of `respkv.raft.reconfiguration`. The caller must ensure that no other
 replica of the old configuration can ever reach the new one with its old state.
@@ -16,7 +16,7 @@ def force_configuration(shard_log: ShardLog, identity: Identity, configuration: 
 
     The configuration is in effect at the next start. If it makes this replica the only voter, the replica then elects
     itself and commits its whole log. The log must not end before the last entry applied to the replica's data, and the
-    caller must flush the journal (the node's write-ahead log).
+    caller must flush the journal.
 
     Raises:
         ValueError: `term` is not above every term that the replica knows.

@@ -1,8 +1,8 @@
 """One replica of a shard's Raft group: PySyncObj's algorithm, driven by respkv's event loop and hardened around it.
 
-PySyncObj, a Raft library that `pysyncobj_adapter` wraps, keeps terms, votes, roles, the log and the followers' indexes.
-The modules of this package decide which messages it sees and when its responses leave the node. They enforce these
-rules (module names in parentheses):
+PySyncObj, which `pysyncobj_adapter` wraps, keeps terms, votes, roles, the log and the followers' indexes. The modules
+of this package decide which messages it sees and when its responses leave the node. They enforce these rules (module
+names in parentheses):
 
 1. An acknowledgement or a vote is sent only after the entries, term and vote that it reflects are durable. The leader's
    own entries likewise count towards the commit index only once they are durable (`follower`, `elections`,
@@ -13,18 +13,15 @@ rules (module names in parentheses):
 4. Elections start with a PreVote (Ongaro's thesis, 9.6). A replica grants no vote within the minimum election timeout
    of hearing from a leader or of starting (`elections`). A leader steps down if no majority responds for one election
    timeout.
-5. The *lease*, during which the leader serves reads locally, starts at the send time of the newest `APPEND` that a
-   majority acknowledged (thesis, 6.4.1). It runs on `CLOCK_BOOTTIME` and is shortened to allow for clock drift. No read
-   is served before the leader's own first entry is applied (`lease`).
+5. The lease starts at the send time of the newest `APPEND` that a majority acknowledged (thesis, 6.4.1). It runs on
+   `CLOCK_BOOTTIME` and is shortened to allow for clock drift. No read is served before the leader's own first entry is
+   applied (`lease`).
 6. Replication is flow controlled: each follower has a limited window of bytes in flight (`replication`).
 7. Committed entries are applied one at a time and in order (`apply`). An exception from that is fatal to the node.
-8. A *large command* (over 1 MiB) is appended, sent and applied in chunks, one per entry (`chunking`), so that it does
-   not block other work. Its *body* is the list of chunks, and its *head* is the proposer's metadata.
+8. A large command (over 1 MiB) is appended, sent and applied in chunks, one per entry (`chunking`), so that it does
+   not block other work.
 9. The latest configuration entry in the log decides who the members are (`configuration`). Non-voters receive entries,
    but count for neither the commit index, the lease, an election nor the leader's step-down check.
-
-`APPEND` is Raft's AppendEntries. The node's write-ahead log is in `journal`, snapshot transfer in `snapshot`,
-connections in `respkv.cluster`, and the tracking of client requests in `respkv.shard`.
 """
 
 from __future__ import annotations
@@ -92,8 +89,8 @@ class Group:
     Attributes:
         core: the PySyncObj instance, which holds the term, the role and the indexes. For use within `respkv.raft`.
         leader: whether this replica is the leader.
-        learners: the nodes that have reported that they may not vote yet, because they are new or have lost data.
-        degraded: the nodes that should lead only if no other can, because they are short of a resource.
+        learners: the nodes that have reported that they may not vote yet.
+        degraded: the degraded nodes, which should lead only if no other can.
         lease_until: on a leader, the time until which reads may be served locally.
         confirmed: the latest time at which a majority is known to have followed this leader.
         configuration, configuration_index: the configuration in effect and its log index (0 for the initial members).

@@ -1,18 +1,18 @@
 """The file `identity`: the incarnation of this node's journal, and the incarnations it has seen of other nodes'
 journals.
 
-The journal holds the node's Raft logs, terms and votes. A lost journal leaves no local evidence that it existed, but
-the other nodes can remember it. Each journal gets a random id when it is created, its *incarnation*. A node sends its
-incarnation to the others, which store it before they respond. A node that presents a different incarnation than the
-stored one has lost its journal. `respkv.raft.rejoin` relies on this to keep such a node from voting.
+A lost journal leaves no local evidence that it existed, but the other nodes can remember it. Each incarnation gets a
+random id when its journal is created. A node sends its incarnation to the others, which store it before they respond. A
+node that presents a different incarnation than the stored one has lost its journal. `respkv.raft.rejoin` relies on this
+to keep such a node from voting.
 
 The file (`respkv.fileio.checkedfile`) is stored next to the journal's files, so that it is lost with them. It holds
 `{"life": incarnation, "met": {"<shard>/<node>": incarnation}}`. A corrupt file is treated as missing. The journal then
 starts a new incarnation, which is safe because a changed incarnation can only suspend a replica's right to vote.
 
-Under `configurations`, the file also keeps the newest committed Raft configuration (set of members) that each of the
-node's replicas knows. A replica needs it when its stored data includes none: before the shard's first configuration
-entry, before it has received the shard's data, and after corruption. Earlier versions ignore this field.
+Under `configurations`, the file also keeps the newest committed configuration that each of the node's replicas knows. A
+replica needs it when its stored data includes none: before the shard's first configuration entry, before it has
+received the shard's data, and after corruption. Earlier versions ignore this field.
 """
 
 from __future__ import annotations

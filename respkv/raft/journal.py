@@ -1,20 +1,16 @@
 """The node's journal: the Raft logs of all its shards in one append-only set of files, with group commit.
 
-The files are called *segments*. Each write is one *frame*, which has a sequence number and holds *records* of any
-shards: log entries, truncations, terms and votes. A shard's *base* is the newest entry that has been trimmed from its
-log. A *spare* is an unused segment file that is kept for the next rollover.
+`Journal.open` recovers everything that `flush` wrote in frames with a sequence number at or below `synced`. A loop
+iteration costs one write and at most one fdatasync, however many shards it touched. A disk error is reported once to
+`on_failure`, and nothing counts as durable afterwards. Trimming never rewrites data: a segment whose entries are all at
+or below their shards' log bases is recycled. `respkv.raft.segment` describes the format.
 
-`Journal.open` recovers everything that `flush` wrote in frames with a sequence number at or below `synced`. An event
-loop iteration costs one write and at most one fdatasync, however many shards it touched. A disk error is reported once
-to `on_failure`, and nothing counts as durable afterwards. Trimming never rewrites data: a segment whose entries are all
-at or below their shards' bases is recycled. `respkv.raft.segment` describes the format.
+Opening compacts the journal: the journal records that are still needed are written to a fresh segment and synced, and
+the old segments are deleted. A torn tail is therefore never appended to, and data that a failed fdatasync left only in
+the page cache is not assumed to be on the disk.
 
-Opening compacts the journal: the live records are written to a fresh segment and synced, and the old segments are
-deleted. A torn tail is therefore never appended to, and data that a failed fdatasync left only in the page cache is not
-assumed to be on the disk.
-
-Membership changes add and drop shards. A dropped shard leaves a *tombstone*, a record with its term and vote, which is
-repeated at the start of every segment until the shard is added again.
+Membership changes add and drop shards. A shard tombstone is repeated at the start of every segment until the shard is
+added again.
 
 The caller decides when to sync and on which thread: `sync_request` is called with the descriptors and the sequence
 number, and the caller then calls `sync_done` on the event loop.

@@ -1,8 +1,7 @@
 """The files of a node's journal: allocation, appending, rollover, reuse and compaction of its segments.
 
-The journal is the write-ahead log that holds the Raft logs of all the node's shards. A *segment* is one of its files,
-and a *frame* is one write to it, which this module knows only as bytes with a sequence number. `respkv.raft.journal`
-decides what they contain and when they are synced, and `respkv.raft.segment` describes the format.
+This module knows a frame only as bytes with a sequence number. `respkv.raft.journal` decides what frames contain and
+when they are synced, and `respkv.raft.segment` describes the format.
 
 Compaction writes the log entries, terms and votes that are still needed to a fresh segment, syncs it and deletes the
 old segments. If the disk is too full for a segment of the usual size, a small one is used. If the fresh segment does
@@ -88,10 +87,10 @@ class SegmentFiles:
 
     Attributes:
         segment_bytes: the usual size of a segment.
-        segments: the open segments, oldest first. The last one is the *active* segment, which frames are appended to.
+        segments: the open segments, oldest first. The last one is the active segment.
         unsynced: the segments that the next sync must cover. The active segment is always one of them.
         offset: where the next frame starts in the active segment.
-        spare, spare_bytes: the path and size of the unused file that the next rollover reuses, if there is one.
+        spare, spare_bytes: the path and size of the spare segment, if there is one.
     """
 
     def __init__(self, directory: Path, segment_bytes: int, page_bytes: int, disk: Disk) -> None:

@@ -1,8 +1,6 @@
-"""Reads the Raft logs and tombstones from a journal's frames, for startup and for offline tools.
+"""Reads the Raft logs and shard tombstones from a journal's frames, for startup and for offline tools.
 
-The journal is a node's write-ahead log, and a *frame* is one write to it, made of *records*: log entries, terms and
-votes. A *tombstone* keeps the term and vote of a shard that the node has dropped. Nothing here changes a file.
-`respkv.raft.journal` describes the journal, and `respkv.raft.segment` its format.
+Nothing here changes a file. `respkv.raft.journal` describes the journal, and `respkv.raft.segment` its format.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Changes the size of a journal's files in a worker thread: zero-fills, grows and shrinks its segments.
 
-The journal is a node's write-ahead log. A *segment* is one of its files, and a *frame* is one write to it. Frames are
-appended to the *active* segment, and the *spare* is an unused file that becomes the next one. Segments are filled with
-zeros in advance, so that a sync does not have to write file metadata.
+Segments are filled with zeros in advance, so that a sync does not have to write file metadata.
 
 Only space that holds no frames is affected, so a failure here loses nothing. `respkv.node.idle_journal` decides when to
 grow and when to shrink.

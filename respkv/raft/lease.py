@@ -1,11 +1,9 @@
 """The leader lease, and the time at which a majority last confirmed the leader.
 
-While its lease lasts, a leader may serve reads without contacting a majority.
-
-A follower that has acknowledged an `APPEND` (AppendEntries) grants no vote for the minimum election timeout after
-receiving it, so no other replica can become leader during that time (Ongaro's thesis, 6.4.1). The lease is counted on
-the leader's clock from when the `APPEND` was *sent*, which cannot be later than when it was received. It is shortened
-by `DRIFT` to allow for clocks that run at different rates.
+A follower that has acknowledged an `APPEND` grants no vote for the minimum election timeout after receiving it, so no
+other replica can become leader during that time (Ongaro's thesis, 6.4.1). The lease is counted on the leader's clock
+from when the `APPEND` was sent, which cannot be later than when it was received. It is shortened by `DRIFT` to allow
+for clocks that run at different rates.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""One shard's Raft log in memory, as the Raft library PySyncObj reads and writes it, and how much of it is durable.
+"""One shard's Raft log in memory, as PySyncObj reads and writes it, and how much of it is durable.
 
-The log is a list of `(command, index, term)`. Its first element is the *base*: the newest trimmed entry (entry 1 of
-term 0 in an empty log), kept only for its index and term. Every change is buffered as a record for the node's
-*journal*, the write-ahead log, which writes the records of all shards once per event loop iteration, as one numbered
-*frame*. `durable` is the highest index whose record has been synced. A truncation also lowers the indexes that syncs in
-flight will mark as durable.
+The log is a list of `(command, index, term)`. Its first element is the log base, which is entry 1 of term 0 in an empty
+log. Every change is buffered as a journal record, and the journal writes those of all shards once per loop iteration.
+`durable` is the highest index whose record has been synced. A truncation also lowers the indexes that syncs in flight
+will mark as durable.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The messages that the replicas of one shard exchange.
 
 Each message is a named tuple that starts with its kind and its shard, and travels as a MessagePack array of its fields.
-Nodes of an earlier version close the connection on any other shape, so the fields are frozen. `respkv.raft.validation`
+Nodes of an earlier version close the link on any other shape, so the fields are frozen. `respkv.raft.validation`
 enforces the annotated ranges on receipt.
 """
 
@@ -178,9 +178,7 @@ class SnapshotAck(NamedTuple):
 class Introduce(NamedTuple):
     """Tells another replica whether the sender has lost state (`respkv.raft.rejoin`).
 
-    `incarnation` is the random id of the sender's journal, which changes if the journal is lost. The journal is the
-    node's write-ahead log, with its Raft logs, terms and votes. `status` is the sender's `VoterStatus`, which says
-    whether it may vote and acknowledge entries. `request` is a number that the response echoes.
+    `incarnation` and `status`, a `VoterStatus`, are the sender's. `request` is a number that the response echoes.
     """
 
     kind: Literal[12]

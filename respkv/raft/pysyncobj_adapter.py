@@ -148,7 +148,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         nodes: the other members, by node id.
         other_voters: the voters among them. The rest are the library's read-only nodes.
         is_voter: whether the configuration in effect lists this replica as a voter.
-        learners: the nodes that have reported that they may not vote yet, because they are new or have lost data.
+        learners: the nodes that have reported that they may not vote yet.
     """
 
     _SyncObj__connectedNodes: set[Node]

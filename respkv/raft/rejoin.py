@@ -2,51 +2,50 @@
 
 Raft depends on three guarantees that every replica keeps on its disk: it has every entry that it acknowledged, it votes
 at most once per term, and its term never decreases. A replica X that has lost some of this state must not act as if it
-had not. Its *voter status* is stored in the *journal* (the node's write-ahead log), so that it survives a crash, and
-limits what X may do:
+had not. Its voter status is stored in the journal, so that it survives a crash, and limits what X may do:
 
 | status     | has lost                        | may                                         | until                 |
 | ---------- | ------------------------------- | ------------------------------------------- | --------------------- |
 | `VOTER`    | nothing                         | do everything                               |                       |
-| `LEARNER`  | entries or state machine data   | accept and acknowledge entries or snapshots | it reaches a target   |
+| `LEARNER`  | entries or state machine data   | accept and acknowledge entries or snapshots | it has caught up      |
 | `STRANGER` | the journal, with term and vote | do nothing                                  | it can bound its term |
 | `NEW`      | nothing or everything           | do nothing                                  | it knows which        |
 
 In the arguments below there are n replicas and a majority is m. "Asked" always means by a request sent after the loss;
 requests are numbered so that older responses can be ignored.
 
-*Learner.* X asks a leader of its own term or a later one for the last index of its log; that is the target. X is a
-voter again once its own log, durable and verified against the leader of that same term, reaches the target. Let e be an
-entry that X acknowledged before the loss, to a leader of term t, and let L be the leader that was asked. If L's term is
-t, then e is in L's log, at or below the target. If L's term is later, then either m other replicas elected L, because X
-has not voted since the loss, or L was elected before the loss. Any leader that could still commit e needs m - 1
-replicas other than X. Since m + (m - 1) exceeds the n - 1 other replicas, one of those voted for L, and Raft's own
-argument applies to it: e is in L's log or can never be committed. So when X votes again, it has every entry that it
-ever acknowledged and that may be committed. Its acknowledgements in the meantime may be counted because they are true:
-X has those entries now, and its term only increases.
+**Learner.** X asks a leader of its own term or a later one for the last index of its log; that is the *target index*. X
+is a voter again once its own log, durable and verified against the leader of that same term, reaches the target index.
+Let e be an entry that X acknowledged before the loss, to a leader of term t, and let L be the leader that was asked. If
+L's term is t, then e is in L's log, at or below the target index. If L's term is later, then either m other replicas
+elected L, because X has not voted since the loss, or L was elected before the loss. Any leader that could still commit
+e needs m - 1 replicas other than X. Since m + (m - 1) exceeds the n - 1 other replicas, one of those voted for L, and
+Raft's own argument applies to it: e is in L's log or can never be committed. So when X votes again, it has every entry
+that it ever acknowledged and that may be committed. Its acknowledgements in the meantime may be counted because they
+are true: X has those entries now, and its term only increases.
 
-*Stranger.* X may have voted in a term that only the candidate knows of. That candidate made the term durable before it
-requested the vote. The highest term of *all* other replicas, when asked, is therefore an upper bound on every term in
+**Stranger.** X may have voted in a term that only the candidate knows of. That candidate made the term durable before
+it requested the vote. The highest term of all other replicas, when asked, is therefore an upper bound on every term in
 which X voted or acknowledged anything. X continues as a learner in that term, with its vote marked as cast. Fewer
 responses are not enough: the missing replica may be that candidate, and X's old vote may still reach it. The response
 of another stranger counts too: its candidacies ended when it lost its state, and if it was a leader, the m - 2 replicas
 that elected it besides X know the term.
 
-*New.* X sends the others its *incarnation*, the random id of its journal, and each stores it durably before it
-responds. X becomes a voter once more than half of the others know it by this incarnation and none that responded knows
-it by another. If one does, X is a stranger. Any two sets of more than half of the others intersect, so if X was ever a
-voter in an earlier incarnation, one of the responders knows that incarnation. A new cluster of three therefore starts
-once all three nodes have exchanged incarnations, and needs only two of them afterwards.
+**New.** X sends the others its incarnation, and each stores it durably before it responds. X becomes a voter once more
+than half of the others know it by this incarnation and none that responded knows it by another. If one does, X is a
+stranger. Any two sets of more than half of the others intersect, so if X was ever a voter in an earlier incarnation,
+one of the responders knows that incarnation. A new cluster of three therefore starts once all three nodes have
+exchanged incarnations, and needs only two of them afterwards.
 
-*After the first configuration entry* (membership change) the stranger's and the new replica's arguments fail, because X
-cannot know who "the others" are. The learner's argument holds for any sequence of configurations: at its target, X's
-log is what it would be had X only been slow. Replicas therefore stop responding to strangers and new replicas, and a
-stranger has one way out, *admission*: a leader's `Invitation` message whose committed configuration lists it as a
-non-voter with its current incarnation. That entry was written after the loss, and after any earlier incarnation had
-been removed from the voters, so no vote or acknowledgement that X has forgotten can complete a majority any more. X
-continues as a learner in the inviting leader's term, so it votes only once it holds that entry, and then refuses every
-candidate whose configuration still counts an earlier incarnation of X. Every replica that is created by an invitation
-starts as a stranger, because it cannot tell whether it had an earlier incarnation.
+**After the first configuration entry**, the stranger's and the new replica's arguments fail, because X cannot know who
+"the others" are. The learner's argument holds for any sequence of configurations: at its target index, X's log is what
+it would be had X only been slow. Replicas therefore stop responding to strangers and new replicas, and a stranger has
+one way out, *admission by invitation*: a leader's `Invitation` whose committed configuration lists it as a non-voter
+with its current incarnation. That entry was written after the loss, and after any earlier incarnation had been removed
+from the voters, so no vote or acknowledgement that X has forgotten can complete a majority any more. X continues as a
+learner in the inviting leader's term, so it votes only once it holds that entry, and then refuses every candidate whose
+configuration still counts an earlier incarnation of X. Every replica that is created by an invitation starts as a
+stranger, because it cannot tell whether it had an earlier incarnation.
 
 If a majority has lost its state, no safe recovery exists. The shard stays without a leader and logs that it is waiting.
 """

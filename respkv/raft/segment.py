@@ -1,8 +1,6 @@
 """The journal's file format, and the scan that recovers its frames.
 
-The journal is the write-ahead log that holds the Raft logs of all shards of a node. Each of its files is a *segment*: a
-header followed by frames without gaps. A *fresh* segment, written at startup, begins with all log entries, terms and
-votes that are still needed. All numbers are little endian.
+A segment is a header followed by frames without gaps. All numbers are little endian.
 
 The header has 40 bytes:
 
@@ -15,21 +13,21 @@ The header has 40 bytes:
 | -          | 3     | zero                                                                   |
 | crc        | 4     | CRC-32 of everything before this field                                 |
 
-A frame holds what one event loop iteration wrote for all shards of the node, in one write(2):
+A frame holds what one loop iteration wrote for all shards of the node, in one write(2):
 
 | field      | bytes | meaning                                                                |
 | ---------- | ----- | ---------------------------------------------------------------------- |
-| mark       | 4     | the segment's *mark*: the same four bytes start each of its frames     |
+| mark       | 4     | the *segment mark*: the same four bytes start each of its frames       |
 | crc        | 4     | CRC-32 of the rest, initialized with the segment's seed + frame offset |
 | body_bytes | 8     | length of the body                                                     |
 | sequence   | 8     | number of the frame, consecutive across all segments                   |
 | synced     | 8     | the newest frame known to be synced when this one was written          |
-| body       |       | records                                                                |
+| body       |       | journal records                                                        |
 
-A record is `kind u8 | shard u16 | index u64 | term u64 | payload_bytes u32 | payload`.
+A journal record is `kind u8 | shard u16 | index u64 | term u64 | payload_bytes u32 | payload`.
 
-The mark and the CRC seed are a hash of the segment's number, keyed with the salt. A frame is therefore valid at only
-one offset of one segment, and a client cannot store a value that a scan would mistake for a frame.
+The segment mark and the CRC seed are a hash of the segment's number, keyed with the salt. A frame is therefore valid at
+only one offset of one segment, and a client cannot store a value that a scan would mistake for a frame.
 
 Segments are preallocated (the first one is filled with zeros) and recycled. The last frame may thus be followed by
 zeros or by frames of an earlier use, which fail validation and end the scan. Later frames decide what the first invalid

@@ -2,12 +2,12 @@
 
 The sender reads from open descriptors, so a compaction that deletes the files does no harm, and keeps at most `WINDOW`
 chunks in flight. The receiver writes them to a separate directory and installs it once every byte has arrived; until
-then the old state is untouched. A transfer that stalls, loses its connection or is refused is dropped and started
-again. A follower refuses a snapshot that does not fit on its disk next to the old state; it keeps that state and lags.
+then the old state is untouched. A transfer that stalls, loses its link or is refused is dropped and started again. A
+follower refuses a snapshot that does not fit on its disk next to the old state; it keeps that state and lags.
 
 The leader sends `SnapshotBegin`, the `SnapshotChunk`s and `SnapshotEnd`, and the follower responds to each with a
-`SnapshotAck` (see `respkv.raft.messages`). The connection between the nodes checksums each message, and the files' own
-CRCs are checked when they are opened.
+`SnapshotAck` (see `respkv.raft.messages`). The link checksums each message, and the files' own CRCs are checked when
+they are opened.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ class SnapshotSender:
         while self._sent - self._acknowledged < WINDOW and not self._ended and self._may_send():
             try:
                 chunk = next(self._chunks, None)
-            except OSError as error:  # the files are verified again before the next attempt
+            except OSError as error:  # the files are verified again before the next transfer
                 log.warning("snapshot_unreadable", shard=self._shard, error=str(error))
                 self.stop()
                 return

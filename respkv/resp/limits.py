@@ -1,7 +1,4 @@
-"""Size limits for client requests, and the error for protocol violations.
-
-A *chunk* is the bytes that the parser receives at once, normally from one socket read.
-"""
+"""Size limits for client requests, and the error for protocol violations."""
 
 from __future__ import annotations
 

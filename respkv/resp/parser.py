@@ -1,8 +1,7 @@
 """The request parser of a connection: a fast tier for well-formed requests, and a strict tier for everything else.
 
-A *chunk* is the bytes passed to one `feed` call, normally from one socket read. A chunk that contains exactly one short
-command bypasses both tiers: `single_command` splits it at each CRLF. The strict tier is `StrictParser`, a pure Python
-parser that accepts any input and checks every limit.
+An input chunk that contains exactly one short command bypasses both tiers: `single_command` splits it at each CRLF. The
+strict tier is `StrictParser`, a pure Python parser that accepts any input and checks every limit.
 
 The fast tier is `hiredis.Reader`, a reply parser that trusts its peer and is unsafe for a server: it preallocates as
 many elements as a header declares, buffers without limit, has no inline commands, and accepts any RESP type in any

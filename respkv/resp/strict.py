@@ -1,6 +1,6 @@
 """The strict request parser: handles all input that the faster hiredis-based one cannot, and reports protocol errors.
 
-It accepts any bytes, however they are split into chunks (socket reads), and checks limits before it allocates.
+It accepts any bytes, however they are split into input chunks, and checks limits before it allocates.
 
 A command is an array of bulk strings or an inline command (any other first byte):
 

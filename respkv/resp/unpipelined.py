@@ -1,4 +1,4 @@
-"""A fast path for a chunk (one socket read) that contains exactly one command with two to nine short arguments.
+"""A fast path for an input chunk that contains exactly one command with two to nine short arguments.
 
 Clients that do not pipeline send such chunks: `GET key`, `SET key value`, `EVALSHA sha 1 key value`. The chunk is split
 at each CRLF. The result is used only if every header matches the data, which rules out any other interpretation.

@@ -1,4 +1,9 @@
-"""The Lua engine for scripts and functions. It is independent of shards, clients and the clock."""
+"""The Lua engine for scripts and functions. It is independent of shards, clients and the clock.
+
+The package lupa binds Lua 5.1 to Python. The *prelude*, `prelude.lua`, is the Lua half of the engine: it sets up the
+scripts' sandbox and provides the entry points that `engine` calls. A *function library* is the code that FUNCTION LOAD
+receives.
+"""
 
 from __future__ import annotations
 

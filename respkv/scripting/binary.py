@@ -1,8 +1,8 @@
 """The Lua libraries `struct` and `bit`, and the number codec of `cmsgpack`, written in Python.
 
-Lua 5.1 lacks the bitwise operators that they need. The functions take Lua values as lupa, the Python binding of Lua,
-converts them (a string is `bytes`), and raise `LuaError` with the messages of Redis's libraries. A `name` parameter is
-the name of the Lua function, for those messages.
+Lua 5.1 lacks the bitwise operators that they need. The functions take Lua values as lupa converts them (a string is
+`bytes`), and raise `LuaError` with the messages of Redis's libraries. A `name` parameter is the name of the Lua
+function, for those messages.
 """
 
 from __future__ import annotations

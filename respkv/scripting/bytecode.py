@@ -2,7 +2,7 @@
 
 A call into Python copies every string argument, so a long argument list can exhaust memory. A Lua debug hook checks the
 size of the arguments, but slows down every call. While the Lua heap is small, only chunks that can build long lists
-need it. The hook is installed by the *prelude*, `prelude.lua`, which sets up the scripts' sandbox.
+need it. The hook is installed by the prelude.
 
 An argument list is a fixed prefix, optionally followed by an *open list*: `...` or all results of a call. A script can
 make an open list longer in three ways: by passing it to a vararg function, by returning it after other values, or by

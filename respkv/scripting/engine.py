@@ -1,12 +1,9 @@
 """Runs Lua 5.1 scripts as Redis does. A `Host` executes the commands that they call.
 
-The *prelude*, `prelude.lua`, is the Lua half of the engine: it sets up the scripts' sandbox and provides the entry
-points that this module calls. A *library* is the code that FUNCTION LOAD receives.
-
-A script either finishes with a reply or an error, or is *aborted*, which it cannot catch: by its `Host`, by the memory
+A script either finishes with a reply or an error, or is aborted, which it cannot catch: by its `Host`, by the memory
 limit, or by an unexpected exception in a call into Python. The caller must discard all effects of an aborted script.
 
-Rules for the boundary between Python and Lua, which the lupa package implements:
+Rules for the boundary between Python and Lua:
 
 - The only Python exception that reaches Lua is `_FAILED`; otherwise scripts could hold Python objects.
 - No allocation may fail while lupa converts values, or the process deadlocks. The memory limit is therefore checked
@@ -70,7 +67,7 @@ _RANDOM_MAX: Final = (1 << 31) - 1
 class Host(Protocol):
     """The callbacks into the server that a running script uses.
 
-    They may raise RespError, a Redis error reply. Any other exception aborts the script.
+    They may raise RespError. Any other exception aborts the script.
     """
 
     def call(self, words: list[bytes]) -> Reply:

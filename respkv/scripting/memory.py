@@ -1,12 +1,13 @@
-"""Limits the memory of a Lua runtime without ever failing an allocation inside lupa, the Python binding of Lua.
+"""Limits the memory of a Lua runtime without ever failing an allocation inside lupa.
 
 Lua reports a failed allocation with `longjmp`. If that happens while lupa converts an argument or a result, the jump
 skips the code that releases the GIL, and the process deadlocks. There are therefore two limits:
 
-- The *limit* is checked at every call from Lua into Python, and periodically in between. Exceeding it ends the script.
-- The *ceiling*, which is higher, is enforced by the allocator and stops allocations between two checks.
+- The *Lua memory limit* is checked at every call from Lua into Python, and periodically in between. Exceeding it ends
+  the script.
+- The *allocator ceiling*, which is higher, stops allocations between two checks.
 
-Python passes values to Lua only below the limit. The *headroom* between the limit and the ceiling covers what Lua
+Python passes values to Lua only below the limit. The headroom between the limit and the ceiling covers what Lua
 allocates as a side effect, such as a larger string table or stack. The arguments of a call from Lua are converted
 before Python can check anything. That only takes slots in the Lua registry, the table in which lupa keeps the objects
 that Python references, and those slots are allocated in advance.

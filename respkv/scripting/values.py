@@ -1,8 +1,7 @@
 """Converts values between Lua and Python: function arguments, command replies and script results.
 
 In Python, a Lua string is `bytes`, a number is `int` or `float`, and nil is `None`. Tables and functions are proxy
-objects of lupa, the Python binding of Lua. `protocol` is the RESP version, 2 or 3, that the script has selected with
-`redis.setresp`. RespError is a Redis error reply.
+objects of lupa. `protocol` is the RESP version, 2 or 3, that the script has selected with `redis.setresp`.
 """
 
 from __future__ import annotations

@@ -149,7 +149,7 @@ class Worker:
 
 
 class Syncer:
-    """Group commit for the journal (the Raft log): syncs the newest request, which covers all earlier ones.
+    """Group commit for the journal: syncs the newest request, which covers all earlier ones.
 
     Syncs normally run in a thread. With `request_inline` they run on the event loop, at the end of its iteration, as
     long as the disk is fast. It is considered fast when more than a quarter of `SAMPLES` consecutive syncs took less

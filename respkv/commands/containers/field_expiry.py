@@ -1,10 +1,6 @@
 """The hash field expiration commands of Redis 7.4 and 8.0.
 
 An expired field is invisible to all commands, even before it is physically removed.
-
-Expiry times are stored in ms on the shard's clock, `db.now_ms`. That clock never goes backwards, so it can be ahead of
-Unix time, by `db.ahead_ms`. A time in an argument or reply counts units of `unit_ms` (1000 or 1) from `base_ms` on that
-clock. `base_ms` is `db.now_ms` for a TTL, and `db.ahead_ms` for a Unix time.
 """
 
 from __future__ import annotations
@@ -79,7 +75,7 @@ def _missing_fields() -> RespError:
 
 
 def _expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
-    """Parses a time in units of `unit_ms` after `base_ms`, and returns the expiry time in ms on the shard's clock.
+    """Parses a time in units of `unit_ms` after `base_ms`, and returns the expiry time in ms of shard time.
 
     Raises RespError. `name` is the command's name, for the error message.
     """

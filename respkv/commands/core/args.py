@@ -150,7 +150,7 @@ def pop_count(options: Sequence[bytes]) -> int:
 
 @lru_cache(_TIMES_CACHED)
 def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
-    """Converts the time argument of the EXPIRE family, which may be negative, from units of `unit_ms` to ms.
+    """Converts the time argument of EXPIRE and its variants, which may be negative, from units of `unit_ms` to ms.
 
     `name` is the command's name, for error messages.
     """
@@ -161,11 +161,10 @@ def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
 
 
 def expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
-    """Converts the time argument of the SET family to an expiry time in ms: `base_ms` plus `text` times `unit_ms`.
+    """Converts the time argument of SET or a variant to an expiry time in ms: `base_ms` plus `text` times `unit_ms`.
 
-    `text` must be positive. The result is on the clock by which the shard expires keys, which never goes backwards and
-    may thus be ahead of Unix time. For a TTL, `base_ms` is that clock's current time. For EXAT and PXAT, it is how far
-    that clock is ahead, normally 0.
+    `text` must be positive. The result is in shard time. For a TTL, `base_ms` is the current shard time. For EXAT and
+    PXAT, it is how far shard time is ahead of Unix time, normally 0.
 
     Raises RespError (not an integer; invalid expire time in command `name`).
     """

@@ -1,16 +1,15 @@
 """Fan-out strategies, which execute one command across several shards.
 
-A client sees the cluster either as one Redis server with all keys (the *standalone view*) or as a Redis Cluster (the
-*cluster view*). Only the standalone view accepts keys from several hash slots in one command.
+Only the standalone view accepts keys from several hash slots in one command.
 
-`split` divides a command into *parts*, each a (shard, command) pair, and `merge` combines their replies. Both are pure
-functions, except for RANDOMKEY's random choice. The parts normally execute atomically, by two-phase commit
+`split` divides a command into *fan-out parts*, each a (shard, command) pair, and `merge` combines their replies. Both
+are pure functions, except for RANDOMKEY's random choice. The parts normally execute atomically, by two-phase commit
 (`respkv.shard.cross_shard`).
 
 In three cases, each shard executes its part independently instead: in the cluster view, for keyless reads such as
-DBSIZE, and in a cluster that an older release created and that has not been upgraded to support two-phase commit
-(cluster version 1). If all parts then fail, the client gets one of their errors, preferably one with an unknown outcome
-(TIMEOUT). If only some fail, a read returns the error and a write reports "applied in part".
+DBSIZE, and at cluster version 1, which has no two-phase commit. If all parts then fail, the client gets one of their
+errors, preferably one with an unknown outcome (TIMEOUT). If only some fail, a read returns the error and a write
+reports "applied in part".
 """
 
 from __future__ import annotations

@@ -2,12 +2,13 @@
 
 `*` matches any bytes, `?` one byte, `[abc]` or `[^a-z]` a character class, and `\\x` the byte x. Redis's corner cases
 are kept: an unclosed class ends with the pattern, `[]` matches nothing, the bounds of a range may be in any order and
-count as *signed* bytes, in `[a-]` the `]` is a bound, and the empty string is matched by the empty pattern alone (but
-see `key_matcher`).
+count as signed bytes, in `[a-]` the `]` is a bound, and the empty string is matched by the empty pattern alone (but see
+`key_matcher`).
 
-Stars divide a pattern into segments of fixed length. The first segment is anchored at the start of the text and the
-last at its end. For each one in between the leftmost match is correct, so there is no backtracking. A parsed segment is
-a list of *classes*, each the set of bytes that match at one position; a literal byte and `?` are classes too.
+Stars divide a pattern into *pattern fragments* of fixed length. The first fragment is anchored at the start of the text
+and the last at its end. For each one in between the leftmost match is correct, so there is no backtracking. A parsed
+fragment is a list of *byte classes*, each the set of bytes that match at one position; a literal byte and `?` are
+classes too.
 
 Short patterns (up to 256 bytes) are compiled immediately and cached. A long pattern is parsed incrementally, only as
 far as needed for the longest text that it has been matched against, and is not given to `re`, whose compiler is too
@@ -67,18 +68,18 @@ def _everything(text: bytes) -> bool:
 def _short_matcher(pattern: bytes, ignore_case: bool) -> Matcher:
     if pattern == b"*":
         return bool
-    segments: list[list[_Class]] = [[]]
-    for _ in _parse(pattern, ignore_case, segments):
+    fragments: list[list[_Class]] = [[]]
+    for _ in _parse(pattern, ignore_case, fragments):
         pass
-    return _compile(segments, _Regex)
+    return _compile(fragments, _Regex)
 
 
 class _LongPattern:
     """A pattern that is parsed on demand: a text that is shorter than the part parsed so far cannot match."""
 
     def __init__(self, pattern: bytes, ignore_case: bool) -> None:
-        self._segments: list[list[_Class]] = [[]]
-        self._parser = _parse(pattern, ignore_case, self._segments)
+        self._fragments: list[list[_Class]] = [[]]
+        self._parser = _parse(pattern, ignore_case, self._fragments)
         self._length_min = 0
         self._matcher: Matcher | None = None
 
@@ -88,7 +89,7 @@ class _LongPattern:
                 return False
             length = next(self._parser, None)
             if length is None:
-                self._matcher = _compile(self._segments, _ShiftAnd)
+                self._matcher = _compile(self._fragments, _ShiftAnd)
             else:
                 self._length_min += length
         return self._matcher(text)
@@ -97,25 +98,25 @@ class _LongPattern:
 # --- matching ---
 
 
-class _Segment(Protocol):
-    """The part of a pattern between two stars. It matches exactly `length` bytes."""
+class _Fragment(Protocol):
+    """A pattern fragment, which matches exactly `length` bytes."""
 
     length: int
 
     def matches_at(self, text: bytes, position: int) -> bool:
-        """Whether the segment matches at `position`. The text must have at least `length` bytes from there."""
+        """Whether the fragment matches at `position`. The text must have at least `length` bytes from there."""
 
     def find(self, text: bytes, start: int, end: int) -> int:
         """The position of the first match in `text[start:end]`, or -1."""
 
 
-def _compile(parsed: list[list[_Class]], with_classes: Callable[[list[_Class]], _Segment]) -> Matcher:
-    """Builds the matcher for a parsed pattern. `with_classes` compiles the segments that are not literal."""
-    segments = [_literal(classes) or with_classes(classes) for classes in parsed]
-    first, between, last = segments[0], segments[1:-1], segments[-1]
-    if len(segments) == 1:
+def _compile(parsed: list[list[_Class]], with_classes: Callable[[list[_Class]], _Fragment]) -> Matcher:
+    """Builds the matcher for a parsed pattern. `with_classes` compiles the fragments that are not literal."""
+    fragments = [_literal(classes) or with_classes(classes) for classes in parsed]
+    first, between, last = fragments[0], fragments[1:-1], fragments[-1]
+    if len(fragments) == 1:
         return lambda text: len(text) == first.length and first.matches_at(text, 0)
-    length_min = max(1, sum(segment.length for segment in segments))
+    length_min = max(1, sum(fragment.length for fragment in fragments))
 
     def match(text: bytes) -> bool:
         if len(text) < length_min:
@@ -124,18 +125,18 @@ def _compile(parsed: list[list[_Class]], with_classes: Callable[[list[_Class]], 
         if not (first.matches_at(text, 0) and last.matches_at(text, end)):
             return False
         position = first.length
-        for segment in between:
-            position = segment.find(text, position, end)
+        for fragment in between:
+            position = fragment.find(text, position, end)
             if position < 0:
                 return False
-            position += segment.length
+            position += fragment.length
         return True
 
     return match
 
 
 class _Literal:
-    """A segment that matches one string."""
+    """A fragment that matches one string."""
 
     __slots__ = ("_string", "length")
 
@@ -151,7 +152,7 @@ class _Literal:
 
 
 def _literal(classes: list[_Class]) -> _Literal | None:
-    """Returns a literal segment if each class has exactly one member, otherwise None."""
+    """Returns a literal fragment if each class has exactly one member, otherwise None."""
     try:
         return _Literal(bytes(map(_only_members().__getitem__, classes)))
     except KeyError:
@@ -159,7 +160,7 @@ def _literal(classes: list[_Class]) -> _Literal | None:
 
 
 class _Regex:
-    """A non-literal segment of a short pattern, matched with a regular expression."""
+    """A non-literal fragment of a short pattern, matched with a regular expression."""
 
     __slots__ = ("_regex", "length")
 
@@ -183,7 +184,7 @@ def _regex_of(members: _Class) -> bytes:
 
 
 class _ShiftAnd:
-    """A non-literal segment of a long pattern.
+    """A non-literal fragment of a long pattern.
 
     It is searched with the bit-parallel algorithm of Baeza-Yates and Gonnet ("A New Approach to Text Searching", 1992),
     which reads each byte of the text once.
@@ -214,16 +215,16 @@ class _ShiftAnd:
 # --- parsing ---
 
 
-def _parse(pattern: bytes, ignore_case: bool, segments: list[list[_Class]]) -> Iterator[int]:
-    """Parses `pattern` into `segments` incrementally. After each step, yields how many classes it has added.
+def _parse(pattern: bytes, ignore_case: bool, fragments: list[list[_Class]]) -> Iterator[int]:
+    """Parses `pattern` into `fragments` incrementally. After each step, yields how many classes it has added.
 
-    Classes are appended to the last segment, and each sequence of stars starts a new segment.
+    Classes are appended to the last fragment, and each sequence of stars starts a new fragment.
     """
     class_of, position = _byte_classes(ignore_case).__getitem__, 0
     while token := _TOKEN.match(pattern, position):
         first, position = pattern[position], token.end()
         if first == _STAR:
-            segments.append([])
+            fragments.append([])
             continue
         if first == _QUESTION:
             classes = [_ANY] * len(token[0])
@@ -232,7 +233,7 @@ def _parse(pattern: bytes, ignore_case: bool, segments: list[list[_Class]]) -> I
             classes = [_class_of(bits ^ _ALL_BITS if token[0] == b"[^" else bits)]
         else:
             classes = list(map(class_of, token[0][-1:] if first == _ESCAPE else token[0]))
-        segments[-1] += classes
+        fragments[-1] += classes
         yield len(classes)
 
 

@@ -1,6 +1,6 @@
 """The scan and random-member logic that hashes, sets and sorted sets share.
 
-`kind` is the class that implements the command's data type. A *member* is also a hash's field.
+The members of a hash are its fields.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Helpers for list, set, sorted set and hash commands: they emit keyspace events and store results (SUNIONSTORE).
 
-These four types are the *collections*. `kind` is the class that implements one of them, and `event` is the name of a
-keyspace notification, such as `lpop`.
+`event` is the name of a keyspace notification, such as `lpop`.
 """
 
 from __future__ import annotations

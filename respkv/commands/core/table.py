@@ -1,12 +1,12 @@
 """The command table. Each command is declared once, by a decorator on the function that implements it.
 
-A *data* command is a deterministic function of one shard's data, `fn(db, args, ctx) -> Reply`. `db` is the shard's part
-of the selected database, `args` is the command with its name, and `ctx` holds the maximum string size, a random
-generator and the script runner. The function performs no I/O, and uses only `db.now_ms` (the shard's clock) for the
-time and `ctx.rng` for randomness. It reports invalid input by raising `RespError` before its first write to `db`.
+A data command is a deterministic function of one shard's data, `fn(db, args, ctx) -> Reply`. `db` is the shard's part
+of the selected database, and `ctx` holds the maximum string size, a random generator and the script runner. The
+function performs no I/O, and uses only `db.now_ms` for the time and `ctx.rng` for randomness. It reports invalid input
+by raising `RespError` before its first write to `db`.
 
-A *server* command (PING, CLIENT, INFO ...) is declared with `kind="server"`, and the server defines its signature.
-`Spec` holds the metadata that Redis reports in COMMAND INFO and COMMAND DOCS, so that clients locate keys as in Redis.
+A server command is declared with `kind="server"`, and the server defines its signature. `Spec` holds the metadata that
+Redis reports in COMMAND INFO and COMMAND DOCS, so that clients locate keys as in Redis.
 
 A *command family* is a `functools.partial` of `command` with the fields that related commands share, such as the hash
 reads or the subcommands of CLIENT. It is defined in the module of its members. Each member passes its arity and its own

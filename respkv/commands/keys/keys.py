@@ -1,9 +1,4 @@
-"""The generic key commands: existence, deletion, expiry and iteration, and the removal of expired and evicted keys.
-
-Expiry times are in ms on the shard's clock, `db.now_ms`, which for a write is the timestamp of its Raft log entry. That
-clock never goes backwards, so it can be ahead of Unix time, by `db.ahead_ms`. `base_ms` is the origin of a time
-argument or reply on that clock: `db.now_ms` for a TTL, `db.ahead_ms` for a Unix time.
-"""
+"""The generic key commands: existence, deletion, expiry and iteration, and the removal of expired and evicted keys."""
 
 from __future__ import annotations
 
@@ -27,8 +22,7 @@ from respkv.reply import OK, Reply, Simple
 def expire_keys(db: Db, keys: list[bytes]) -> int:
     """Removes the `keys` that have expired at `db.now_ms`, and returns their number.
 
-    A hash with expiring fields has a *timer*, a hidden key that expires when one of its fields does. For a timer, the
-    expired fields of its hash are removed instead.
+    For a timer, the expired fields of its hash are removed instead.
 
     The shard's leader chose `keys` earlier. One that has been written since, and is no longer expired, is kept.
     """

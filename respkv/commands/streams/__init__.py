@@ -1,1 +1,4 @@
-"""Stream and consumer group commands."""
+"""Stream and consumer group commands.
+
+A *pending entry* has been delivered to a consumer group, but not yet acknowledged.
+"""

@@ -1,7 +1,4 @@
-"""XCLAIM, XAUTOCLAIM and XNACK, which change the consumer that owns a pending stream entry.
-
-An entry is *pending* in a consumer group if it has been delivered but not yet acknowledged.
-"""
+"""XCLAIM, XAUTOCLAIM and XNACK, which change the consumer that owns a pending stream entry."""
 
 from __future__ import annotations
 

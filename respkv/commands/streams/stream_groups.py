@@ -1,9 +1,8 @@
 """The consumer group commands: XREADGROUP, XACK, XPENDING and XGROUP.
 
-Stream entry IDs are passed in a 16-byte big-endian form, which compares in ID order. An entry is *pending* in a group
-if it has been delivered but not yet acknowledged. A `Pending` holds its ID, consumer, last delivery time and delivery
-count. A `Reading` holds the parsed arguments of XREADGROUP. A `Meter` adds up the size of a reply, and raises
-RespError, a Redis error reply, at the size limit.
+Stream entry IDs are passed in a 16-byte big-endian form, which compares in ID order. A `Pending` holds a pending
+entry's ID, consumer, last delivery time and delivery count. A `Reading` holds the parsed arguments of XREADGROUP. A
+`Meter` adds up the size of a reply, and raises RespError at the size limit.
 """
 
 from __future__ import annotations

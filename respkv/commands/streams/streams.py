@@ -68,9 +68,9 @@ class _Trim(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         length_max: the number of entries to keep (MAXLEN), or None for MINID.
         least_id: the lowest ID to keep (MINID).
-        is_approximate: `~` is given, so entries are removed only in whole *nodes*: blocks of `stream-node-max-entries`
-            entries that emulate Redis's radix tree nodes.
-        limit: with `~`, the most entries to remove (LIMIT). 0 means no limit, and None means `_NODES_MAX` nodes.
+        is_approximate: `~` is given, so entries are removed only in whole *stream nodes*: blocks of
+            `stream-node-max-entries` entries that emulate Redis's radix tree nodes.
+        limit: with `~`, the most entries to remove (LIMIT). 0 means no limit, and None means `_NODES_MAX` stream nodes.
         references: the policy for entries that consumer groups still reference: KEEPREF, DELREF, ACKED or empty.
     """
 
@@ -88,7 +88,7 @@ class _Trim(msgspec.Struct, frozen=True, gc=False):
             return 0
         if self.is_approximate:
             excess = min(excess, (_NODES_MAX * node_entries if self.limit is None else self.limit) or excess)
-            if excess < length:  # assumes that a node starts at every `node_entries`-th entry ever added
+            if excess < length:  # assumes that every `node_entries`-th entry ever added starts a stream node
                 removed_before = stream.entries_added - length
                 excess -= (removed_before + excess) % (node_entries or length)
         if self.references == b"ACKED":

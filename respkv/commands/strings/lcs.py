@@ -1,10 +1,10 @@
 """Computes the longest common subsequence (LCS) of two strings, by bit-parallel dynamic programming.
 
-The *table* holds the LCS length of each pair of prefixes, with one row per prefix of the shorter string. Adjacent cells
-differ by at most one, so a row is a bit string: bit k is 0 if byte k of the longer string lengthens the LCS. Each row
-follows from the previous one by a few big-integer operations (Hyyrö, "Bit-Parallel LCS-length Computation Revisited",
-2004), so 10^8 cells take well under a second. `matches` backtracks through the stored rows with the same tie-breaking
-as Redis, because the LCS is not unique and clients compare results.
+The *LCS table* holds the LCS length of each pair of prefixes, with one row per prefix of the shorter string. Adjacent
+cells differ by at most one, so a row is a bit string: bit k is 0 if byte k of the longer string lengthens the LCS. Each
+row follows from the previous one by a few big-integer operations (Hyyrö, "Bit-Parallel LCS-length Computation
+Revisited", 2004), so 10^8 cells take well under a second. `matches` backtracks through the stored rows with the same
+tie-breaking as Redis, because the LCS is not unique and clients compare results.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Encodes positions on Earth as 52-bit geohashes, as Redis does, so that nearby points tend to have close values.
 
 A geohash interleaves 26 bits each of longitude and latitude, starting with the highest bit of the longitude. Its first
-2n bits identify one of the 4**n equal cells of the grid at *level* n, whose columns divide the longitudes and whose
-rows divide the latitudes. Latitudes are limited to 85.05 degrees, as in the Web Mercator projection. A *score* is a
-geohash stored as the score of a sorted set member.
+2n bits identify one of the 4**n equal cells of the grid at *geohash level* n, whose columns divide the longitudes and
+whose rows divide the latitudes. Latitudes are limited to 85.05 degrees, as in the Web Mercator projection. A geohash is
+stored as the score of a sorted set member.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The sorted set range commands: by index, by score, or lexicographic if all scores are equal.
 
-Every kind of range is converted to a half-open range of ranks. A member's *name* is its string, as opposed to its
-score.
+Every kind of range is converted to a half-open range of ranks. A *member name* is the member's string, as opposed to
+its score.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Union, intersection and difference of sorted sets.
 
-A *source* is the value at one input key: a sorted set, or a plain set, whose members have the score 1.
+A `Source` is the value at one input key: a sorted set, or a plain set, whose members have the score 1.
 """
 
 from __future__ import annotations
