@@ -1,12 +1,10 @@
 """The lifecycle of a node process: it gives a `NodeCore` real sockets, threads and timers, and starts and stops it.
 
-The `NodeCore` holds the node's shard replicas and its Redis server, and opens no socket itself.
-
-Startup locks and reads the journal (the Raft logs of all shards), opens each shard's storage, joins the Raft groups,
-and listens for peers and then for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`)
-stops listening, transfers leadership, completes the commands in flight, and closes everything in reverse order. After
-an error that leaves the state untrustworthy (a failed fdatasync, an exception while applying a Raft entry) the process
-exits immediately with status 1.
+Startup locks and reads the journal, opens each shard's storage, joins the Raft groups, and listens for peers and then
+for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`) stops listening, transfers
+leadership, completes the commands in flight, and closes everything in reverse order. After an error that leaves the
+state untrustworthy (a failed fdatasync, an exception while applying a Raft entry) the process exits immediately with
+status 1.
 """
 
 from __future__ import annotations
@@ -73,8 +71,7 @@ def agreement(config: Config) -> str:
 class Node:
     """One node process, standalone or in a cluster.
 
-    `joined` is the cluster map (the record of nodes and replicas) that the node has just received by joining a cluster,
-    if any.
+    `joined` is the cluster map that the node has just received by joining a cluster, if any.
 
     Attributes:
         core: the node's replicas and server; exists once `start` has opened the data directory.

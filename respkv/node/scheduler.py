@@ -1,9 +1,9 @@
 """Runs a node's work for one event loop iteration: execute, replicate, sync, reply.
 
 Any event that concerns a replica marks it dirty. `Scheduler.run` lets each dirty replica propose, send and apply, then
-sends one batch of messages per peer, writes the journal (the Raft logs of all shards) once, and sends the replies that
-are complete. If the disk is fast it also syncs the journal inline (on the event loop) and sends what was waiting for
-that sync: Raft acknowledgements, and the replies to writes that need no other node.
+sends one batch of messages per peer, writes the journal once, and sends the replies that are complete. If the disk is
+fast it also syncs the journal inline (on the event loop) and sends what was waiting for that sync: Raft
+acknowledgements, and the replies to writes that need no other node.
 """
 
 from __future__ import annotations

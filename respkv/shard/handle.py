@@ -18,9 +18,7 @@ The handle creates these components and connects them. None of them calls the ha
 | `BlockedClients`  | holds this node's clients that wait in BLPOP and similar commands |
 | `LocalState`      | selects the state machine that serves reads                       |
 
-A batch is a group of client commands that is proposed or forwarded as a unit; the *open* batch is the one that still
-collects commands. The batches of one node enter the Raft log in the order in which they were created. The *lease* is
-the period in which a leader may serve reads without contacting a majority.
+The batches of one node enter the Raft log in the order in which they were created.
 """
 
 from __future__ import annotations

@@ -1,19 +1,25 @@
 """Makes commands, transactions and scripts atomic across shards, with a batched two-phase commit.
 
-Each shard is a Raft group. A *run* is a leader's execution of the commands for one Raft log entry. Cross-shard
-transactions are sent to shard 0 like any other write, so shard 0's leader is the *coordinator*. A run of shard 0 that
-uses other shards is a *round*, and the leaders of those shards are its *participants*. Rounds follow one another, so
-they cannot deadlock.
+Cross-shard transactions are sent to shard 0 like any other write, so shard 0's leader is the coordinator. Each of its
+executions that uses other shards is a round, with the leaders of those shards as participants. Rounds follow one
+another, so they cannot deadlock.
 
-1. The coordinator sends each participant the commands for its keys. The participant executes them in one run, which
-   stays open between requests.
-2. After the last request, the participant *prepares*: it commits an entry that stores the run's writes as an *intent*.
-3. When all have prepared, the coordinator proposes its own run's entry, which also records the round's id for each
-   participant. That entry is the commit point, and clients are answered when it commits.
-4. Each participant *settles*: it commits an entry that applies or drops the intent, and removes it.
+1. The coordinator sends each participant the commands for its keys. They form one execution there, which stays open
+   between requests.
+2. After the last request, the participant prepares: it commits an entry that stores its writes as an intent.
+3. When all have prepared, the coordinator proposes its own entry, which also holds the decision (the round's id) for
+   each participant. That entry is the commit point, and clients are answered when it commits.
+4. Each participant settles: it commits an entry that applies or drops the intent, and removes it.
 
 A participant that hears no outcome asks shard 0 for the last round that committed with it.
 `docs/internals/cross-shard.md` lists the rules that make this safe.
+
+From its first request to a participant until that has settled, a round *holds* the shard: the shard's other writes
+wait, as do reads of the keys in the intent. Timeouts are counted in *ticks* of the node's timer, so that a stall of the
+local process does not count as the peer's silence.
+
+Raising `Ended` aborts a transaction with an error reply. A `Deferred` is a function that returns a command's reply once
+that has arrived.
 
 | module        | responsibility                                                                |
 | ------------- | ----------------------------------------------------------------------------- |

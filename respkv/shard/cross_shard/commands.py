@@ -6,8 +6,8 @@ command runs unchanged on the shard of its destination key, with temporary copie
 A command must return the same errors as when all its keys are on one shard. Arguments are therefore validated by
 executing the command, or a part of it, on a shard on which it can have no effect.
 
-A `Deferred` is a function that returns a command's reply once that has arrived. `spec` is the command's metadata from
-the command table. To abort the transaction that a command belongs to, the functions here raise `Ended`.
+`spec` is the command's metadata from
+the command table.
 """
 
 from __future__ import annotations

@@ -1,19 +1,12 @@
 """Begins, commits and aborts the rounds of shard 0's leader, and tracks which shards can take part in them.
 
-A *round* is the two-phase commit of the cross-shard transactions in one *run*, which is the execution of the commands
-for one Raft log entry of shard 0. Shard 0's leader is its *coordinator*, and the leaders of the other shards in a round
-are its *participants*. Shard 0's other writes wait until the round ends. So that a failed shard does not delay them
-again and again, it is marked as unavailable until it answers a probe. Transactions that need it are refused without
-being executed, and the node that the client is connected to resubmits them.
-
-A participant *prepares* by storing its writes durably without applying them. The coordinator then adds a *decision* to
-commit (the round's id, stored once per participant) to its own log entry.
+Shard 0's other writes wait until a round ends. So that a failed shard does not delay them again and again, it is marked
+as unavailable until it answers a probe. Transactions that need it are refused without being executed, and the node that
+the client is connected to resubmits them.
 
 A shard may be unreachable only because the link to its leader has failed. A coordinator that cannot reach a shard for
 `UNREACHABLE_TICKS` ticks of the node's timer therefore transfers shard 0's leadership, because another replica may
 still reach that shard.
-
-Raising `Ended` aborts a transaction with an error reply.
 """
 
 from __future__ import annotations
@@ -67,7 +60,7 @@ class TransactionCoordinator:
     returns whether a node is this one or is connected to it.
 
     Attributes:
-        states: the transactions of the current run, by position. Those of earlier runs remain until they are replaced.
+        states: the transactions of the current execution, by position. Earlier ones remain until they are replaced.
     """
 
     def __init__(
@@ -80,7 +73,7 @@ class TransactionCoordinator:
         self._send = send
         self._is_reachable = is_reachable
         self._stats = stats
-        self._round: Round | None = None  # of the current run
+        self._round: Round | None = None  # of the current execution
         self._slot_epochs: dict[int, int] = {}  # by shard, as of the start of the round's first transaction
         self._decided: Round | None = None  # its entry may have been proposed, and has not been applied
         self._decided_in = -1  # the term
@@ -90,12 +83,12 @@ class TransactionCoordinator:
         self._ticks = 0
         self._may_transfer_at = 0
 
-    # -- called by the run
+    # -- called by the execution
 
     def begin_transaction(self) -> None:
         """Must be called when a transaction takes the slot table by which it will route all its commands.
 
-        The node may adopt a newer map while the run is suspended. The round keeps the older slot epochs, so that the
+        The node may adopt a newer map during the execution. The round keeps the older slot epochs, so that the
         participants whose slots have changed refuse it.
         """
         if self._round is None:
@@ -133,7 +126,7 @@ class TransactionCoordinator:
         return leader[0]
 
     def submit(self, db: Db, shard: int, args: list[bytes], position: int) -> Deferred:
-        """Buffers a command for `shard`, for the transaction at index `position` among the run's commands.
+        """Buffers a command for `shard`, for the transaction at index `position` among the execution's commands.
 
         Returns a function that gives the command's reply after the next `wait` or `prepare`. Raises `Ended` if the
         shard is unavailable.
@@ -161,7 +154,7 @@ class TransactionCoordinator:
             raise Ended(RespError(full.error.text))
 
     def wait(self) -> None:
-        """Suspends the run until every submitted command has its reply. Raises `Ended` if the round is aborted."""
+        """Suspends the execution until all submitted commands have replies. Raises `Ended` if the round is aborted."""
         if self._round is not None:
             self._round.wait()
 
@@ -171,7 +164,7 @@ class TransactionCoordinator:
             self._round.prepare()
 
     def decide(self, db: Db) -> None:
-        """Adds the decision to commit the prepared round, if any, to the run's writes.
+        """Adds the decision to commit the prepared round, if any, to the execution's writes.
 
         A shard's previous decision may be overwritten, because that shard applies it before it prepares again.
         """
@@ -192,7 +185,7 @@ class TransactionCoordinator:
         log.debug("decision_committed", shard=COORDINATOR_SHARD)
 
     def discard(self) -> None:
-        """Aborts the current round, because its run was discarded before its log entry was proposed.
+        """Aborts the current round, because its execution was discarded before its log entry was proposed.
 
         If `decide` was already called, the participants are not told; they ask shard 0 for the outcome.
         """

@@ -1,4 +1,4 @@
-"""Holds the snapshots of a *cut*: the data of all shards at one point in time, for `respkv export`.
+"""Holds the snapshots of a cut, for `respkv export`.
 
 A cut is taken by a cross-shard transaction, in which each shard's leader takes a snapshot of its applied state. The
 transaction is a two-phase commit that locks every shard: none applies a write between its snapshot and the

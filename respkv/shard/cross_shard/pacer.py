@@ -1,11 +1,8 @@
-"""Delays the next cross-shard round (one two-phase commit) until the participants of the previous one have settled it.
+"""Delays the next cross-shard round until the participants of the previous one have settled it.
 
-Shard 0's leader coordinates the rounds, and each round commits a batch of transactions. The *participants* are the
-leaders of its other shards. One has *settled* the round when it has applied the round's writes and released its locks.
-
-A round that began earlier would only wait for those locks, and could accept no further transactions meanwhile. The next
-transactions of the clients that the previous round has just answered would arrive too late for it, so concurrent
-clients would alternate between two half-full rounds.
+A round that began earlier would only wait for the participants' locks, and could accept no further transactions
+meanwhile. The next transactions of the clients that the previous round has just answered would arrive too late for it,
+so concurrent clients would alternate between two half-full rounds.
 
 The delay is only an optimization. It applies only if a transaction is already waiting, so never to a single client.
 """

@@ -1,16 +1,12 @@
 """Executes, prepares and settles the cross-shard rounds of one shard, on its leader.
 
-A *round* is one two-phase commit, whose *coordinator* is shard 0's leader. It sends the round's commands in one or more
-*requests*. A *run* is this leader's execution of the round's commands. To *prepare* is to commit a Raft log entry that
-stores the round's writes as an *intent*. To *settle* is to commit an entry that applies or drops the intent and removes
-it.
+The coordinator sends a round's commands in one or more requests, which this leader handles in a single execution.
 
-From a round's first command until it is settled, the shard proposes no other writes, so nothing that the round has read
-or written can change. The round then *holds* the shard. Reads continue, except those of keys in the intent, which are
-locked. Between two rounds, the shard proposes one entry for the writes that have waited.
+While the round holds the shard, the shard proposes no other writes, so nothing that the round has read or written can
+change. Reads continue, except those of keys in the intent, which are locked. Between two rounds, the shard proposes one
+entry for the writes that have waited.
 
-A *slow command* runs for so long that it is suspended periodically to let the event loop run. Timeouts are counted in
-*ticks* of the node's timer.
+A *slow command* runs for so long that it is suspended periodically to let the event loop run.
 """
 
 from __future__ import annotations
@@ -95,10 +91,10 @@ class _Part:
         slot_epoch: as in `Execute`.
         request: the request that has not been executed yet.
         executed: the number of commands executed so far.
-        unchecked: the number of command arguments processed since the run last had a chance to yield to the event loop.
+        unchecked: the number of command arguments processed since the last chance to yield to the event loop.
         is_large: the round's commands or writes are so large that processing them may block the event loop.
         last_replies: the encoded replies to the last request, which are held back until the shard is prepared.
-        result: the run's writes, events and statistics; None if an earlier leader executed the round.
+        result: the execution's writes, events and statistics; None if an earlier leader executed the round.
         is_committed: the outcome, or None while it is unknown.
         silent_ticks, patience: the ticks since the coordinator's last message, and the limit at which a round that is
             not yet prepared is abandoned.
@@ -295,9 +291,9 @@ class Participant:
             log.debug("prepare_proposed", shard=self._shard)
 
     def serve(self, local: LocalShard) -> None:
-        """Executes the requests of the current round up to its last one, and suspends the run between them.
+        """Executes the requests of the current round up to its last one, and suspends the execution between them.
 
-        The run calls this with `local`, which executes commands on this shard.
+        The execution calls this with `local`, which executes commands on this shard.
         """
         part, meter = self._part, Meter(self._tunables)
         assert part is not None
@@ -317,7 +313,7 @@ class Participant:
             self._send(part.coordinator, Executed(self._shard, part.round, codec.encode(replies)))
 
     def _next_request(self, part: _Part) -> _Request:
-        """Suspends the run until a request arrives. Raises `Ended` if the round ends first."""
+        """Suspends the execution until a request arrives. Raises `Ended` if the round ends first."""
         while part.request is None and part.is_committed is None:
             self._machine.suspender.wait()
         request, part.request = part.request, None
@@ -358,7 +354,7 @@ class Participant:
         self._fail(part, shard_unavailable() if is_replicated else errors.corrupt_value(str(corruption)))
 
     def _fail(self, part: _Part, error: RespError) -> None:
-        """Leaves a round whose run has been discarded."""
+        """Leaves a round whose execution has been discarded."""
         self._end(part)
         if error == shard_unavailable():
             self._decline(part.coordinator, part.round)

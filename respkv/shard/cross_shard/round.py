@@ -1,13 +1,8 @@
 """One round on the coordinator: the two-phase commit of the cross-shard transactions in one log entry of shard 0.
 
-The *coordinator* is shard 0's leader, and the leaders of the other shards are the *participants*. Commands for another
-shard are buffered, and sent only when a reply is needed. Transactions whose commands do not depend on each other's
-replies therefore share a single request per shard. While it waits for responses, the entry's execution is suspended. A
-*position* identifies a transaction by its index among the commands of that entry. A participant *prepares* by storing
-its writes durably without applying them. From its first request until it has acted on the outcome, the round *holds*
-its shard, which accepts no other writes.
-
-Timeouts are counted in *ticks* of the node's timer.
+Commands for another shard are buffered, and sent only when a reply is needed. Transactions whose commands do not depend
+on each other's replies therefore share a single request per shard. While it waits for responses, the entry's execution
+is suspended. `position` identifies a transaction by its index among the commands of that entry.
 """
 
 from __future__ import annotations

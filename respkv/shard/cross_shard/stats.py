@@ -1,8 +1,4 @@
-"""A node's counters for cross-shard transactions. A *round* is one two-phase commit, of any number of transactions.
-
-Shard 0's leader is the *coordinator* of every round. The other shards in a round are its *participants*. The round
-*holds* them until it ends: their other writes wait, as do reads of the keys that it writes.
-"""
+"""A node's counters for cross-shard transactions."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
-"""*Steps*: internal commands that a cross-shard command executes on a single shard, besides ordinary commands.
+"""*Command steps*: the internal operations that a cross-shard command executes on a single shard.
 
-A step is sent to its shard as an *operation*: the argument list that `step_args` builds. The keys in a step belong to
-the database in which it executes. A *copy* is a temporary duplicate of another shard's key. It exists on this shard
-only while one command runs, so that the command needs no cross-shard implementation of its own.
+A step is sent to its shard as the argument list that `step_args` builds. The keys in a step belong to the database in
+which it executes. A *key copy* is a temporary duplicate of another shard's key. It exists on this shard only while one
+command runs, so that the command needs no cross-shard implementation of its own.
 
-A step that *counts no lookups* leaves `keyspace_hits` and `keyspace_misses` unchanged. Raising `Ended` aborts the
-transaction with an error reply.
+A step that *counts no lookups* leaves `keyspace_hits` and `keyspace_misses` unchanged.
 """
 
 from __future__ import annotations

@@ -1,11 +1,6 @@
 """Executes one transaction on any keys: it sends each command to the shards that own its keys, and joins the replies.
 
-A single command or script is a transaction of one command. The transaction executes on shard 0's leader, which is the
-*coordinator* of the two-phase commit that makes it atomic.
-
-Raising `Ended` aborts the transaction with an error reply.
-
-A `Deferred` is a function that returns a command's reply once that has arrived.
+A single command or script is a transaction of one command. The transaction executes on the coordinator.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Computes the checksum of a range of a replica's buckets at an exact log index, while later entries are applied.
 
-Buckets are the storage engine's numbered groups of keys, which are mostly hash slots.
-
 The checksum is the sum, over all stored keys, of the SHA-1 of `key length, type, expiry, key, value`. It includes
-internal keys (parts of large collections, scripts, functions and cluster-wide state) and expired keys that no log entry
+internal keys (pages of large collections, scripts, functions and cluster-wide state) and expired keys that no log entry
 has deleted yet, so it depends neither on clocks nor on the layout of files. It is computed from a *frozen view*: a
 point-in-time snapshot of the buckets.
 """

@@ -1,9 +1,9 @@
-"""Background maintenance of a replica's files, in rounds about once a second.
+"""Background maintenance of a replica's files, in passes about once a second.
 
-The journal is the write-ahead log, in segment files, that holds the Raft logs of all shards on the node. A round syncs
-the storage engine if enough was written, enough time has passed, or the journal needs trimming. It then trims the
-shard's Raft log up to the *synced index*, the last entry whose writes are durable in the data files, verifies the data
-files if a follower needs them as a snapshot, and runs the engine's own maintenance (Bitcask hint files and merges).
+A pass syncs the storage engine if enough was written, enough time has passed, or the journal needs trimming. It then
+trims the shard's Raft log up to the *synced index*, the last entry whose writes are durable in the data files, verifies
+the data files if a follower needs them as a snapshot, and runs the engine's own maintenance (Bitcask hint files and
+merges).
 
 Trimming normally leaves a tail of `journal-keep-bytes` for followers. If few writes are arriving and that tail keeps an
 old segment from being deleted, the entries that all members of the shard have are trimmed too.
@@ -52,7 +52,7 @@ class ReplicaMaintenance:
         self.verify_requested = False
         self.engine = engine
         self.group = group
-        self.round: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None
         self._config = config
         self._journal = journal
         self._worker = worker
@@ -80,16 +80,16 @@ class ReplicaMaintenance:
         self._verified_at = float("-inf")
 
     def start(self) -> None:
-        """Starts a round unless one is in progress."""
-        if self.round is None or self.round.done():
-            self.round = asyncio.get_running_loop().create_task(self._run_round())
+        """Starts a pass unless one is in progress."""
+        if self.task is None or self.task.done():
+            self.task = asyncio.get_running_loop().create_task(self._run_pass())
 
     def stop(self) -> None:
-        if self.round is not None:
-            self.round.cancel()
-            self.round = None
+        if self.task is not None:
+            self.task.cancel()
+            self.task = None
 
-    async def _run_round(self) -> None:
+    async def _run_pass(self) -> None:
         engine = self.engine
         engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_PASSES >= engine.segment_bytes
         self._seen_bytes = engine.written_bytes
@@ -102,7 +102,7 @@ class ReplicaMaintenance:
                 await self._verify(engine)
             for task in engine.maintain():
                 if self.verify_requested:
-                    break  # the next round resumes it
+                    break  # the next pass resumes it
                 await self._step(engine, task)
         except Damaged as corruption:
             if engine is self.engine:

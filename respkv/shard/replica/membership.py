@@ -1,13 +1,13 @@
-"""Moves a shard's Raft configuration towards the *target*: the replicas that the cluster's topology assigns to it.
+"""Moves a shard's Raft configuration towards its target.
 
-The leader takes one *step* at a time, which is a configuration entry or a leadership transfer
+The leader takes one action at a time, which is a configuration entry or a leadership transfer
 (`respkv.raft.reconfiguration`). It also sends an `Invitation` message to each member that may lack a replica, which
 makes its node create one. It stops sending entries to a member as soon as it appends the member's removal, so a replica
 learns of its removal only from a `Dismissal` message. A replica that hears from no leader asks for a `Dismissal` by
 *introducing* itself: it sends its peers its voter status, which says whether it may vote or has lost state.
 
-Nothing here sends a message or writes an entry while the topology has epoch (version number) 1, that is, before the
-cluster's first membership change. See `docs/internals/membership.md`.
+Nothing here sends a message or writes an entry while the topology has epoch 1, that is, before the cluster's first
+membership change. See `docs/internals/membership.md`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Decides on which node a shard's leader should be.
 
-By default that is the shard's first replica, the *preferred* one, which spreads leaders over the nodes. If nearly all
+By default that is the shard's first replica, its preferred leader, which spreads leaders over the nodes. If nearly all
 commands for the shard arrive through another node, each costs a network round trip, so leadership moves there and
 returns when that load ends. Cluster-aware clients connect to the leader wherever it is; their commands count for the
 first replica.

@@ -1,12 +1,11 @@
 """Recovery from corrupt or missing files: the replica quarantines them, starts empty, and is refilled by the others.
 
-- A corrupt or missing journal (the write-ahead log with the node's Raft logs) makes all replicas on the node
-  *strangers* to their shards: they have lost their log, term and vote. After a membership change only the journal says
-  which replicas the node held, so the node starts without any and waits until the leaders ask it to create them again
-  (`respkv.node.replica_set`).
-- Data files that are corrupt, missing or older than the oldest entry in the journal make that replica a *learner*: it
-  accepts entries, but does not vote until it has caught up. If corruption is found while running, the replica discards
-  its data as soon as another replica leads, or immediately if the corruption prevents an entry from being applied.
+- A corrupt or missing journal makes all replicas on the node strangers: they have lost their log, term and vote. After
+  a membership change only the journal says which replicas the node held, so the node starts without any and waits for
+  the leaders' invitations (`respkv.node.replica_set`).
+- Data files that are corrupt, missing or older than the oldest entry in the journal make that replica a learner. If
+  corruption is found while running, the replica discards its data as soon as another replica leads, or immediately if
+  the corruption prevents an entry from being applied.
 
 `respkv.raft.rejoin` explains these states, and why no acknowledged write is lost. A shard with only one replica cannot
 be refilled; the node then refuses to start and reports the file and offset.

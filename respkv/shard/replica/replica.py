@@ -1,11 +1,4 @@
-"""`Replica` assembles a shard's replica on one node: its storage engine, state machine, Raft group and command
-pipeline.
-
-In this package, `store` manages the data directory, `maintenance` syncs and compacts it, `snapshots` sends it to
-lagging followers, `membership` changes the shard's members, `leader_transfer` moves its leadership, and `repair`
-describes the recovery from corruption. A corrupt replica is *reset*: it discards its data, and the leader *refills* it
-from the log or a snapshot.
-"""
+"""Assembles a shard's replica on one node: its storage engine, state machine, Raft group and command pipeline."""
 
 from __future__ import annotations
 
@@ -63,10 +56,10 @@ log = structlog.get_logger()
 
 
 class Replica:
-    """Owns all of a node's state for one shard, except the journal: the write-ahead log that the node's replicas share.
+    """Owns all of a node's state for one shard, except the journal, which the node's replicas share.
 
     Args:
-        shard, epoch: the shard in the node's current topology, and that topology's version number. In epoch 1,
+        shard, epoch: the shard in the node's current topology, and that topology's epoch. In epoch 1,
             `shard.replicas` are the initial members; later they are only the desired members (see `follow`).
         unix_ms: returns the time of day, by which keys expire. None reads the wall clock of `clock`.
         invitation: the leader's request to create this replica, if it has not existed before.

@@ -9,15 +9,15 @@ Once the topology has been changed online, the stored cluster map has the shards
 | nothing                            | the configured number, or else 1                                          |
 
 The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`; `agreed` is false while the number is
-unconfirmed. Before the cluster upgrades to a newer protocol and format version, the directory is *marked*:
-`{"shards": 0, "agreed": true, "count": 3, "version": 2}`. A `shards` of 0 stops earlier versions at startup. They would
-otherwise quarantine as corrupt a journal (the node's Raft logs) that they do not understand.
+unconfirmed. Before the cluster upgrades to a newer protocol and format version, the directory is *marked*: `{"shards":
+0, "agreed": true, "count": 3, "version": 2}`. A `shards` of 0 stops earlier versions at startup. They would otherwise
+quarantine as corrupt a journal that they do not understand.
 
 In a cluster of several nodes, the default of 1 shard is a *guess*: the cluster may already exist with another number,
 and this node may have lost its disk. While the guess is unconfirmed, the node's replicas neither vote nor acknowledge
-entries. A majority of the other nodes with the same cluster map (the record of nodes and shards) confirms it. If a peer
-has another number, this node restarts with that number. It may keep its journal, because the nodes that hold a given
-shard do not depend on the number of shards.
+entries. A majority of the other nodes with the same cluster map confirms it. If a peer has another number, this node
+restarts with that number. It may keep its journal, because the nodes that hold a given shard do not depend on the
+number of shards.
 """
 
 from __future__ import annotations

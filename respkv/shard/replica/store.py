@@ -1,8 +1,4 @@
-"""The data directory of one replica: opening it, reconciling it with the journal, and replacing its contents.
-
-The journal is the write-ahead log that holds the Raft logs of all shards on a node. An *engine* is a storage engine,
-opened on a directory. The leader *refills* an empty replica from its log or with a snapshot.
-"""
+"""The data directory of one replica: opening it, reconciling it with the journal, and replacing its contents."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The interface through which a shard's executor reaches `respkv.shard.cross_shard`, which is built on top of it.
-
-The *executor* executes commands on one shard's keys. A *run* is the leader's execution of the commands for one log
-entry. Shard 0's leader is the *coordinator* of the two-phase commit that makes a cross-shard transaction atomic. An
-*internal operation* is a command that only the server can send to a shard.
-"""
+"""The interface through which a shard's executor reaches `respkv.shard.cross_shard`, which is built on top of it."""
 
 from __future__ import annotations
 
@@ -32,7 +27,7 @@ class LocalShard(NamedTuple):
 
 
 class EarlierCommandFailed(Ended):
-    """The command at `position` of the current run has failed on another shard, possibly after later ones began."""
+    """The execution's command at `position` has failed on another shard, possibly after later ones began."""
 
     def __init__(self, position: int, reply: RespError) -> None:
         super().__init__(reply)
@@ -43,10 +38,10 @@ class CrossShardHooks(Protocol):
     """Executes, on one shard, the internal operations that make up cross-shard transactions."""
 
     def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
-        """Executes a cross-shard transaction, which is command `position` of a run.
+        """Executes a cross-shard transaction, which is command `position` of an execution.
 
-        If other shards have yet to reply, returns None, and `finish_run` supplies the reply. Returns an error outside a
-        run, where `position` is None, and on any shard but shard 0.
+        If other shards have yet to reply, returns None, and `finish_run` supplies the reply. Returns an error outside
+        an execution, where `position` is None, and on any shard but shard 0.
         """
 
     def run_step(self, local: LocalShard, args: list[bytes], db: Db) -> Reply:
@@ -56,11 +51,11 @@ class CrossShardHooks(Protocol):
         """Executes the commands that the coordinator of a two-phase commit sends to this shard."""
 
     def finish_run(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
-        """Called after a run's last command. Waits for the other shards, if the run has used any.
+        """Called after an execution's last command. Waits for the other shards, if the execution has used any.
 
-        Their results complete `replies`, and the decision to commit is added to the run's writes.
-        `admit(position, size)` returns whether the run's command at `position` may have a large reply of `size` bytes.
+        Their results complete `replies`, and the decision to commit is added to the execution's writes.
+        `admit(position, size)` returns whether the command at `position` may have a large reply of `size` bytes.
         """
 
     def discard_run(self) -> None:
-        """Called when a run is discarded without a log entry. Never yields to the event loop."""
+        """Called when an execution is discarded without a log entry. Never yields to the event loop."""

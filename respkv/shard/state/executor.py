@@ -1,11 +1,4 @@
-"""Executes commands: on the leader those for the next Raft entry, and on any replica those that only read.
-
-A run is one execution of the commands for an entry. It produces replies and *records* (writes in the storage format),
-and leaves the *applied state*, the data as of the last applied entry, unchanged. If its entry is not committed, the run
-has no effect. A slow run is *suspended* between loop iterations, so that other clients are served. Parameters named
-`runs` are something else: the segments (`Run`) in which a batch holds its commands. An *internal operation* is a
-command that only the server can send, such as the removal of expired keys.
-"""
+"""Executes commands: on the leader those for the next Raft entry, and on any replica those that only read."""
 
 from __future__ import annotations
 
@@ -67,7 +60,7 @@ _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
 
 @dataclass(eq=False)
 class CommandHitCorruption(Exception):
-    """The command at `position` of a run needs a corrupt record. The run is discarded."""
+    """The command at `position` of an execution needs a corrupt record. The execution is discarded."""
 
     position: int
     corruption: Damaged
@@ -75,7 +68,7 @@ class CommandHitCorruption(Exception):
 
 @dataclass(eq=False)
 class CommandAborted(Exception):
-    """The command at `position` of a run was aborted by the server or hit a bug. The run is discarded.
+    """The command at `position` of an execution was aborted by the server or hit a bug. The execution is discarded.
 
     `reply` is the error for the command's client.
     """
@@ -85,7 +78,7 @@ class CommandAborted(Exception):
 
 
 class ScriptFlush(NamedTuple):
-    """A FLUSHALL or FLUSHDB called by the script at `position` of a run. `user` is None for an unrestricted user."""
+    """A FLUSHALL or FLUSHDB called by the script at `position` of a batch. `user` is None for an unrestricted user."""
 
     position: int
     command: str
@@ -95,7 +88,7 @@ class ScriptFlush(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Result:
-    """The result of a run. Everything except the replies takes effect when the run's entry is applied."""
+    """The result of an execution. Everything except the replies takes effect when the execution's entry is applied."""
 
     replies: list[Any] = field(default_factory=list)
     changes: Changes = field(init=False)  # the records for the entry
@@ -103,7 +96,7 @@ class Result:
     hits: int = 0  # keyspace hits
     misses: int = 0
     slow: list[tuple[int, list[bytes], float]] = field(default_factory=list)  # (position, command, seconds)
-    served: list[Served] = field(default_factory=list)  # the blocked clients that the run served
+    served: list[Served] = field(default_factory=list)  # the blocked clients that the execution served
     script_flushes: list[ScriptFlush] = field(default_factory=list)  # to be logged
 
 
@@ -131,7 +124,7 @@ class Executor:
         self._wait_queues = wait_queues
         self._settings = settings
         self._lookups = lookups
-        self._counts: LookupCounts | Result = lookups  # during a run, lookups count only once its entry is applied
+        self._counts: LookupCounts | Result = lookups  # an execution's lookups count once its entry is applied
         self._is_untouched: Callable[[Watched], bool] = self._is_unchanged_since_watch
         self._admit: Admit | None = None
         self._handlers: dict[bytes, Callable[[list[bytes], Db], Reply]] = {  # one for each row of `OPERATIONS`
@@ -173,7 +166,7 @@ class Executor:
         Args:
             body: the values of the large SETs in `runs`, in chunks.
             is_untouched: returns whether a watched key is unchanged. It replaces the usual check for WATCH.
-            may_stop: once the run has taken `slow_run_s`, it stops after the n-th command if `may_stop(n)` is true.
+            may_stop: after `slow_run_s`, the execution stops after the n-th command if `may_stop(n)` is true.
             admit: `admit(position, size)` returns whether the command at `position` may have a large reply.
 
         Raises:
@@ -234,7 +227,7 @@ class Executor:
             _raise_failure(fault, runs, suspects[-1])
 
     def discard_run(self) -> None:
-        """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
+        """Undoes what the current or last execution changed in memory, because it gets no log entry. Never suspends."""
         self.scripts.invalidate()
         self._db.discard_transaction()
         self._wait_queues.roll_back()
@@ -265,7 +258,7 @@ class Executor:
     def _run_all(
         self, commands: list[list[bytes]], result: Result, until: float, may_stop: Callable[[int], bool]
     ) -> bool:
-        """Executes `commands` and adds their replies to `result`. Returns whether the run stops early.
+        """Executes `commands` and adds their replies to `result`. Returns whether the execution stops early.
 
         After the time `until`, it stops as soon as `may_stop` allows, and may be suspended until then.
         """
@@ -314,7 +307,7 @@ class Executor:
     def run_bounded(self, args: list[bytes], db: Db | None = None) -> Reply:
         """Executes a command under the reply size limit.
 
-        If the reply of a write exceeds the limit, raises `Ended`, which aborts the command and discards the run.
+        If the reply of a write exceeds the limit, raises `Ended`, which aborts the command and discards the execution.
         """
         return bounded(args, self.run_command(args, db), self._db.tunables)
 
@@ -461,8 +454,8 @@ class Executor:
 def _adding_items() -> frozenset[Spec]:
     """Returns the commands that add their arguments to the collection at their first key.
 
-    The size of their arguments is counted against the run's memory limit as they execute, because a script can call
-    them any number of times and their records are built only when the run ends.
+    The size of their arguments is counted against the execution's memory limit as they execute, because a script can
+    call them any number of times and their records are built only when the execution ends.
     """
     groups = ("list", "set", "sorted-set", "hash", "stream", "geo")
     return frozenset(spec for spec in COMMANDS.values() if spec.group in groups and "denyoom" in spec.flags)
@@ -481,7 +474,7 @@ def _raise_failure(fault: BaseException, runs: Iterable[Run], position: int) -> 
 
     A fault that no command caused, such as an I/O error, is raised unchanged.
 
-    The new exception is not kept in a variable: that reference cycle would keep the run's replies in memory.
+    The new exception is not kept in a variable: that reference cycle would keep the execution's replies in memory.
     """
     if isinstance(fault, Damaged):
         raise CommandHitCorruption(position, fault) from fault

@@ -1,7 +1,6 @@
 """Tracks which state machine of a shard applies log entries on this node, and which one serves reads.
 
-The two differ only while a *run*, the leader's execution of the commands for one log entry, is slow and has been
-suspended between loop iterations.
+The two differ only while a slow execution is suspended.
 """
 
 from __future__ import annotations
@@ -38,8 +37,8 @@ class LocalState:
 
     Attributes:
         writer: the machine that executes commands and applies entries.
-        reader: the machine that serves reads. It is `writer`, except while a run is suspended. Changes made meanwhile
-            by `observe`, `track_usage` and `set_encodings` do not affect that run.
+        reader: the machine that serves reads. It is `writer`, except while an execution is suspended. Changes made
+            meanwhile by `observe`, `track_usage` and `set_encodings` do not affect that execution.
         get_plain, get_cached: the fast paths for GET, with and without disk access.
         slot_epoch: the slot epoch that the replica has applied, or None without a replica.
     """
@@ -85,7 +84,7 @@ class LocalState:
 
     def _configure(self, machine: Machine) -> None:
         observer, usage = self._observer, self._usage
-        if observer is not None and machine is not self.writer:  # the original holds the suspended run's events
+        if observer is not None and machine is not self.writer:  # the original holds the suspended execution's events
             observer = copy(observer)
             observer.clear()
         machine.db.observer, machine.db.usage, machine.db.encodings = observer, usage, self._encodings

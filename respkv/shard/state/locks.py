@@ -1,10 +1,9 @@
 """The locks of a shard that has prepared a cross-shard transaction and does not know its outcome yet.
 
-Such a shard stores an `Intent`: the writes to apply if the transaction commits. Other shards may have applied their
-part already, so a read of a key in the intent must wait until the intent is resolved. An intent that
-flushes a database or hands over slots locks all keys.
+Such a shard stores an intent. Other shards may have applied their part already, so a read of a key in the intent must
+wait until the round is settled. An intent that flushes a database or hands over slots locks all keys.
 
-A *stored key* is a client's key with its database prefix. `ChangeInFlight` tells the caller to repeat a read later.
+`ChangeInFlight` tells the caller to repeat a read later.
 """
 
 from __future__ import annotations

@@ -4,10 +4,8 @@
 - `apply` appends the records of a committed entry, in log order. Any exception from it is fatal to the node.
 - `read` and `answer` serve a command from the applied state. The caller must ensure that this state is current.
 
-A *record* is the storage encoding of one write, and `columns` holds the records of one Raft log entry. A *run* is the
-leader's execution of the commands for one entry; a slow run is suspended between event loop iterations. The *observer*
-collects key changes for keyspace notifications and client-side caching. The *shard's clock* is the Unix time by which
-its keys expire; it never goes backwards.
+`columns` holds the records of one Raft log entry. `db.observer` collects key changes for keyspace notifications and
+client-side caching.
 """
 
 from __future__ import annotations
@@ -105,9 +103,9 @@ class Machine:
         return machine
 
     def reader(self) -> Machine:
-        """Returns a second state machine on the same data, which serves reads while a run of this one is suspended.
+        """Returns a second state machine on the same data, to serve reads while this one's execution is suspended.
 
-        It is reused with its caches, because a run is suspended whenever it waits for another shard.
+        It is reused with its caches, because an execution is suspended whenever it waits for another shard.
         """
         reader = self._reader
         if reader is None:
@@ -139,10 +137,10 @@ class Machine:
     def apply(self, index: int, term: int, now_ms: int, columns: Columns, result: Result | None = None) -> None:
         """Appends the records of entry `index`, at the time `now_ms` or the latest applied time if that is later.
 
-        `result` is the outcome of the entry's run, and is given only if this node executed it, as the leader of `term`.
+        `result` is given only if this node executed the entry's commands, as the leader of `term`.
         """
         now_ms = max(self.engine.clock_ms, now_ms)
-        if columns.keys == _ONLY_INTENT and result is None:  # keeps the pages that the prepared run has changed
+        if columns.keys == _ONLY_INTENT and result is None:  # keeps the pages that the prepared execution has changed
             self.engine.append(index, term, now_ms, columns)
             self._read_at = _NEVER
             self.locks.refresh()
@@ -233,7 +231,7 @@ class Machine:
             self._slot_record_applied()
         if not all(key.startswith((INTENT_KEY, SLOT_RECORD_KEY)) for key in keys):
             self._reader = None
-            if result is None or INTENT_KEY in keys:  # the caches were not updated by the last run
+            if result is None or INTENT_KEY in keys:  # the caches were not updated by the last execution
                 self.scripts.invalidate()
         if INTENT_KEY in keys:
             self.locks.refresh()
@@ -348,7 +346,7 @@ class Machine:
     def update_read_time(self) -> None:
         """Updates the time against which the keyspace `db` checks expiry, for code that reads `db` directly.
 
-        Inside a run, as for INFO in a script, the run's timestamp stays in effect.
+        Inside an execution, as for INFO in a script, the execution's timestamp stays in effect.
         """
         if self.db.batch is None:
             self.db.now_ms = self.time.now_ms()

@@ -1,7 +1,7 @@
 """Executes the internal operations of slot migration (`respkv.shard.protocol.migration`) on a shard's leader.
 
 They write directly to the entry's batch, so they raise no keyspace events, invalidate no client caches and wake no
-blocked clients. Raising `Ended` aborts the handover on all shards. The rule numbers refer to `respkv.shard.migration`.
+blocked clients. Raising `Ended` aborts the handover on all shards.
 """
 
 from __future__ import annotations
@@ -64,32 +64,32 @@ class OutgoingCopy(Protocol):
 
 
 def _is_superseded(record: SlotRecord, attempt: CopyAttempt) -> bool:
-    """Rule 1: an attempt that was superseded, cancelled or handed over is never opened again."""
+    """An attempt that was superseded, cancelled or handed over is never opened again."""
     return attempt < record.attempt
 
 
 def _may_open(record: SlotRecord) -> bool:
-    """Rule 2: an attempt begins with empty slots."""
+    """An attempt begins with empty slots."""
     return not record.dropping
 
 
 def _is_open(record: SlotRecord, attempt: CopyAttempt) -> bool:
-    """Rule 3: only the open attempt stages keys and is handed over."""
+    """Only the open attempt stages keys and is handed over."""
     return bool(record.importing) and record.attempt == attempt
 
 
 def _is_duplicate(record: SlotRecord, number: int) -> bool:
-    """Rule 4: a part is written only once."""
+    """A part is written only once."""
     return number < record.part_count
 
 
 def _lacks_parts(record: SlotRecord, count: int) -> bool:
-    """Rule 5: a part, or the handover, needs all `count` earlier parts."""
+    """A part, or the handover, needs all `count` earlier parts."""
     return record.part_count < count
 
 
 def _lacks_databases(record: SlotRecord) -> bool:
-    """Rule 8: the handover waits until the databases that were flushed on the target have been copied again."""
+    """The handover waits until the databases that were flushed on the target have been copied again."""
     return bool(record.flushed)
 
 
@@ -103,17 +103,17 @@ def _stage_reply(record: SlotRecord, part: Stage, bucket: int) -> Reply:
 
 
 def _cancels(record: SlotRecord, migration: int) -> bool:
-    """Rule 16: a cancellation does not affect later migrations."""
+    """A cancellation does not affect later migrations."""
     return record.attempt.migration <= migration
 
 
 def _is_dropping(record: SlotRecord, key: bytes) -> bool:
-    """Rule 17: a key is deleted only if its slot is being dropped when the request executes."""
+    """A key is deleted only if its slot is being dropped when the request executes."""
     return slot_of_stored(key) in record.dropping
 
 
 def _is_same_drop(record: SlotRecord, drop_id: int) -> bool:
-    """Rule 18: a drop is finished only by a scan that began after its last slots were added."""
+    """A drop is finished only by a scan that began after its last slots were added."""
     return record.drop_id == drop_id
 
 

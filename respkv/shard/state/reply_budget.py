@@ -1,8 +1,8 @@
 """Enforces the reply size limit (`respkv.reply_limit`) on commands that a shard executes.
 
 A refused command is not applied. A read gets an error as its reply. For anything that may have written (a pop, a
-transaction, a script) `Ended` is raised: the leader rolls back the *batch* (all commands executed together), and
-executes it again with the error in place of that command.
+transaction, a script) `Ended` is raised: the leader rolls back the batch, and executes it again with the error in place
+of that command.
 """
 
 from __future__ import annotations

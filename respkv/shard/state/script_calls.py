@@ -1,9 +1,7 @@
 """Implements `redis.call`: checks which commands and keys a script may use, executes them, and reports their errors.
 
-Raising `Ended` aborts the script with an error reply. A *data command* is one that a shard executes on its keys; a
-*server command*, such as PUBLISH, is executed by the node. A *tentative* script is tried on the shard of its declared
-keys; if it needs another shard, it is aborted, and the client's node resubmits it to the coordinator of cross-shard
-transactions.
+Raising `Ended` aborts the script with an error reply. A *tentative* script is tried on the shard of its declared keys;
+if it needs another shard, it is aborted, and the client's node resubmits it to the coordinator.
 """
 
 from __future__ import annotations

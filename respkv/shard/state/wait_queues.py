@@ -3,8 +3,7 @@
 A client's node sends the command as a `Block` operation. If there is nothing to return, the leader adds a waiter to the
 queue of each key. Directly after a command, transaction or script that adds data to a key, the leader executes the
 commands in its queue in arrival order, while the key has data. Their writes and replies are in the same Raft log entry
-as the write that woke them, so all of it is atomic. A client whose command has completed is *served*. A *run* is the
-leader's execution of the commands for one entry.
+as the write that woke them, so all of it is atomic.
 
 A key has one queue for each distinct `Condition` (what a command needs from the key), such as one per consumer group.
 The queues are merged in arrival order, and the rest of a queue is skipped as soon as its first waiter cannot be served.
@@ -81,19 +80,19 @@ class WaitQueues:
         self._waiters: dict[Name, Waiter] = {}
         self.known_from = applied
         self._served: dict[Name, tuple[int, bytes]] = {}  # entry index and encoded reply; oldest first
-        self._now_served: dict[Name, Any] = {}  # by the current run
-        self._undo_log: list[tuple[Waiter, bool]] = []  # undo log of the last run; True: added, False: removed
+        self._now_served: dict[Name, Any] = {}  # by the current execution
+        self._undo_log: list[tuple[Waiter, bool]] = []  # undo log of the last execution; True: added, False: removed
 
-    # -- during a run
+    # -- during an execution
 
     def roll_back(self) -> None:
-        """Undoes the changes of the last run, unless its entry was applied."""
+        """Undoes the changes of the last execution, unless its entry was applied."""
         for waiter, added in reversed(self._undo_log):
             (self._dequeue if added else self._enqueue)(waiter)
         self.applied()
 
     def applied(self) -> None:
-        """Discards the undo log once the last run's entry is applied."""
+        """Discards the undo log once the last execution's entry is applied."""
         self._undo_log = []
 
     def block(
@@ -195,7 +194,7 @@ class WaitQueues:
                 heappush(heads, queues[condition][0])
 
     def take_served(self) -> list[Served]:
-        """Returns the clients that the run has served, and resets the list. Call it at the end of the run."""
+        """Returns the clients that the execution has served, and resets the list. Call it after the last command."""
         served, self._now_served = self._now_served, {}
         return list(served.items())
 
@@ -205,7 +204,7 @@ class WaitQueues:
             insort(self.of_key.setdefault(key, {}).setdefault(condition, []), waiter)
 
     def _remove(self, waiter: Waiter) -> None:
-        """Removes a waiter during a run, and records that in the undo log."""
+        """Removes a waiter during an execution, and records that in the undo log."""
         self._dequeue(waiter)
         self._undo_log.append((waiter, False))
 
@@ -221,7 +220,7 @@ class WaitQueues:
             if not queues:
                 del self.of_key[key]
 
-    # -- outside a run
+    # -- outside an execution
 
     def note(self, index: int, name: Name, reply: bytes) -> None:
         """Records that entry `index` has served a client. `reply` is its encoded reply, or empty if too large."""

@@ -70,7 +70,7 @@ def write(replica: Replica, frames: int) -> None:
 
 
 def run_round(replica: Replica) -> None:
-    asyncio.run(replica.maintenance._run_round())
+    asyncio.run(replica.maintenance._run_pass())
 
 
 def test_a_round_syncs_once_the_byte_threshold_is_reached(replica: Replica) -> None:
