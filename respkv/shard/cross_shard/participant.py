@@ -255,7 +255,7 @@ class Participant:
             self._decline(part.coordinator, part.round)
             return
         self._part, part.phase, part.began_at = part, Phase.EXECUTING, self._now()
-        self._role.begin_run(partial(self._run, part, self._machine.next_timestamp_ms()))
+        self._role.begin_execution(partial(self._run, part, self._machine.next_timestamp_ms()))
         log.debug("round_begun", shard=self._shard)
 
     def _matches_slot_epoch(self, part: _Part) -> bool:

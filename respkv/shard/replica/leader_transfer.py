@@ -94,7 +94,7 @@ class LeaderTransfers:
         """
         target = self._successor(to)
         if target is not None:
-            self._role.abandon_run()
+            self._role.abandon_execution()
             self._group.transfer(target)
         return target is not None
 

@@ -416,7 +416,7 @@ class Replica:
         self._close_engine(discard=discard)
 
     def _close_engine(self, *, discard: bool = False) -> None:
-        self.leader_role.abandon_run()
+        self.leader_role.abandon_execution()
         self.handle.applier.abort()  # no descriptor may be closed while it is written to
         with self.maintenance.files:
             if discard:
