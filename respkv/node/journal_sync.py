@@ -1,8 +1,5 @@
 """The `appendfsync` policy: when the journal is synced, and when written entries count as durable.
 
-The journal is the write-ahead log that holds the Raft logs of all the node's shards. Each write to it is one numbered
-*frame*, and a *rollover* starts its next segment file.
-
 | `appendfsync` | the journal is synced                                     | an entry counts as durable |
 | ------------- | --------------------------------------------------------- | -------------------------- |
 | `always`      | after every write to it                                   | once it is synced          |
@@ -10,9 +7,9 @@ The journal is the write-ahead log that holds the Raft logs of all the node's sh
 | `no`          | within a second of a rollover, so that segments are freed | once it is written         |
 
 During a membership change the policy is `always`: a replica that leaves must not be the last one with a synced copy.
-That holds while the cluster map (the replicated record of nodes and replicas) shows a change in progress, and also
-while a shard's own Raft log shows one. The map alone is not enough: it may arrive late, and it does not change when a
-leader replaces a voter that has lost its journal.
+That holds while the cluster map shows a change in progress, and also while a shard's own Raft log shows one. The map
+alone is not enough: it may arrive late, and it does not change when a leader replaces a voter that has lost its
+journal.
 """
 
 from __future__ import annotations
