@@ -132,7 +132,7 @@ class MapStore:
 
         Returns false if the disk is full. Raises OSError.
         """
-        if not self.is_marked and self._attempt(self._mark):
+        if not self.is_marked and self._try_write(self._mark):
             self.is_marked = self._store(StoredMap(map=self.current, is_new=self.is_new))
         return self.is_marked
 
@@ -146,9 +146,9 @@ class MapStore:
             self._store(StoredMap(map=self.current))
 
     def _store(self, stored: StoredMap) -> bool:
-        return read(self._directory) == stored or self._attempt(lambda: write(self._directory, stored, self._disk))
+        return read(self._directory) == stored or self._try_write(lambda: write(self._directory, stored, self._disk))
 
-    def _attempt(self, action: Callable[[], None]) -> bool:
+    def _try_write(self, action: Callable[[], None]) -> bool:
         try:
             action()
         except OSError as error:

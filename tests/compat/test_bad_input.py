@@ -509,8 +509,8 @@ def introduction(absent: NodeProcess, topology: Topology) -> list[Any]:
     stored = manifest.read(absent.directory)
     assert stored is not None
     claim = Claim(
-        state=State.MEMBER, cluster=stored.cluster, directory=stored.directory, incarnation="", runs=stored.runs,
-        restored_from="", contents="", applied={}, is_empty=False, is_replacement=False, your_run=None,
+        state=State.MEMBER, cluster=stored.cluster, directory=stored.directory, incarnation="", starts=stored.starts,
+        restored_from="", contents="", applied={}, is_empty=False, is_replacement=False, your_start=None,
         your_incarnation=None,
     )  # fmt: skip
     pack = msgspec.msgpack.encode

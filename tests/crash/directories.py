@@ -43,7 +43,7 @@ def wait_identified(cluster: TestCluster) -> None:
     def is_identified() -> bool:
         stored = [manifest.read(node.directory) for node in cluster.nodes]
         found = [each for each in stored if each and each.cluster]
-        is_recorded = all(list(each.confirmed.values()) == [max(each.runs)] * 2 for each in found)
+        is_recorded = all(list(each.confirmed.values()) == [max(each.starts)] * 2 for each in found)
         return len(found) == 3 and len({each.cluster for each in found}) == 1 and is_recorded
 
     wait_until(is_identified, "the nodes know each other")

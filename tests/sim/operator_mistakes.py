@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def _has_data(node: SimNode) -> bool:
-    has_manifest = bool(node.core.vetting.manifest.runs)  # a full disk may have prevented writing it
+    has_manifest = bool(node.core.vetting.manifest.starts)  # a full disk may have prevented writing it
     return has_manifest and any(replica.group.log.durable > 1 for replica in node.replicas.values())
 
 
@@ -53,7 +53,7 @@ def backup(world: World, rng: random.Random) -> None:
     """Copies a node's files in the documented way. This is not a mistake, but `stale_restore` needs it."""
     for node in _candidates(world, rng)[:1]:
         stored = node.core.vetting.manifest
-        node.backup = (stored.directory, max(stored.runs), _stopped_image(node))
+        node.backup = (stored.directory, max(stored.starts), _stopped_image(node))
         node.start()
 
 

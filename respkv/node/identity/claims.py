@@ -65,7 +65,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         cluster, directory: the random ids of the cluster and of this directory.
-        runs: the directory's recent start tokens, by number.
+        starts: the directory's recent start tokens, by number.
         restored_from: if the cluster was restored by copying one directory to all nodes, the `contents` of that copy.
         incarnation: the random id of the journal.
         contents: a digest of the directory id and of each Raft log's last index and term; equal for copies of one
@@ -74,36 +74,35 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         last_indexes: by shard, the last Raft log index of each replica that has lost no data.
         is_empty: no Raft log has an entry yet.
         is_replacement: the directory started empty or was restored, and the peer has not recorded it yet.
-        your_run, your_incarnation: the peer's node start and journal id, as the sender last recorded them; None if
-            unknown.
+        your_start, your_incarnation: the peer's node start and incarnation as the sender last recorded them, or None.
     """
 
     state: State
     cluster: str
     directory: str
     incarnation: str
-    runs: dict[int, str]
+    starts: dict[int, str] = msgspec.field(name="runs")
     restored_from: str
     contents: str
     applied: dict[int, Applied]
     last_indexes: dict[int, int] = {}
     is_empty: bool
     is_replacement: bool
-    your_run: NodeStart | None
+    your_start: NodeStart | None = msgspec.field(name="your_run")
     your_incarnation: str | None
 
     @property
     def participates(self) -> bool:
         return self.state in {State.MEMBER, State.JOINING}
 
-    def includes(self, run: NodeStart) -> bool:
-        """Whether `run` is among the node starts of the directory that this claim describes.
+    def includes(self, start: NodeStart) -> bool:
+        """Whether `start` is among the node starts of the directory that this claim describes.
 
         A node start is discarded once every peer has recorded a later one, so one that is older than all that are
         listed counts too.
         """
-        is_forgotten = run.number < min(self.runs, default=0)
-        return run.directory == self.directory and (is_forgotten or self.runs.get(run.number) == run.token)
+        is_forgotten = start.number < min(self.starts, default=0)
+        return start.directory == self.directory and (is_forgotten or self.starts.get(start.number) == start.token)
 
 
 def fork(one: Claim, other: Claim) -> str | None:
@@ -123,18 +122,18 @@ def outdated(claim: Claim, witness: Claim) -> str | None:
 
     `witness` is a peer's claim, which says what that peer last recorded about the same node.
     """
-    run = witness.your_run
-    if run is not None and run.directory == claim.directory:
-        if not claim.includes(run):
+    start = witness.your_start
+    if start is not None and start.directory == claim.directory:
+        if not claim.includes(start):
             return "is an old copy: the node has run since the copy was made"
-        lacking = [shard for shard, index in run.acknowledged.items() if claim.last_indexes.get(shard, index) < index]
+        lacking = [shard for shard, index in start.acknowledged.items() if claim.last_indexes.get(shard, index) < index]
         return f"is an old copy: it lacks entries of shard {min(lacking)} that the node had synced" if lacking else None
     if claim.is_replacement:
         return None
     # An earlier version records only the journal's id, from which the id of an adopted directory is taken.
     is_known = (
         witness.your_incarnation in {None, claim.incarnation}
-        if run is None
+        if start is None
         else witness.your_incarnation == claim.directory
     )
     return None if is_known else "is not the directory that the node last ran with"

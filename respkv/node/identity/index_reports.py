@@ -52,17 +52,17 @@ class PeerIndexes:
 
     def remember(self, name: str, directory: str, indexes: dict[int, int]) -> None:
         """Keeps the log indexes of node `name` in memory, if the manifest records `directory` as its directory id."""
-        run = self._store.current.seen.get(name)
-        if run and run.directory == directory:
-            self._unstored[name] = replace(run, acknowledged=indexes)
+        start = self._store.current.seen.get(name)
+        if start and start.directory == directory:
+            self._unstored[name] = replace(start, acknowledged=indexes)
 
     def store(self, name: str) -> None:
         """Writes the last report of node `name` to the manifest. Raises OSError."""
         manifest = self._store.current
-        reported, run = self._unstored.pop(name, None), manifest.seen.get(name)
-        if reported and run and run.directory == reported.directory:
-            run = replace(run, acknowledged=reported.acknowledged)
-            self._store.store(replace(manifest, seen=manifest.seen | {name: run}))
+        reported, start = self._unstored.pop(name, None), manifest.seen.get(name)
+        if reported and start and start.directory == reported.directory:
+            start = replace(start, acknowledged=reported.acknowledged)
+            self._store.store(replace(manifest, seen=manifest.seen | {name: start}))
 
     def store_disconnected(self, connected: Container[str]) -> None:
         """Stores the last reports of the nodes that are not in `connected`. Raises OSError."""

@@ -66,7 +66,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         cluster, directory: the random ids of the cluster (empty until the nodes agree on one) and of this directory.
         node, members, placement: the owner's id, the ids of all nodes, and the replicas of each shard.
         location: the directory's path and inode (`location_of`), which distinguish the original from a copy.
-        runs: this node's start tokens by number, back to the oldest that a peer may have recorded.
+        starts: this node's start tokens by number, back to the oldest that a peer may have recorded.
         seen: the latest start of each peer.
         confirmed: for each peer, the latest start of this node that it is known to have recorded.
         replaces: the directory started empty or was restored, so peers may remember another one for this node.
@@ -84,7 +84,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     placement: tuple[tuple[str, ...], ...]
     directory: str
     location: str = ""
-    runs: dict[int, str] = {}
+    starts: dict[int, str] = msgspec.field(default_factory=dict, name="runs")
     seen: dict[str, NodeStart] = {}
     confirmed: dict[str, int] = {}
     replaces: bool = False
@@ -171,7 +171,7 @@ def following(manifest: Manifest, cluster_map: ClusterMap) -> Manifest:
     return replace(
         assigned(manifest, cluster_map.topology, manifest.node),
         cluster=cluster_map.cluster or manifest.cluster,
-        seen={name: run for name, run in manifest.seen.items() if name in members},
+        seen={name: start for name, start in manifest.seen.items() if name in members},
         confirmed={name: number for name, number in manifest.confirmed.items() if name in members},
     )
 

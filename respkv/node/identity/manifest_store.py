@@ -71,15 +71,15 @@ class ManifestStore:
             if not is_out_of_space(error):
                 raise
 
-    def begin_run(self, stored: Manifest, peers: Sequence[str]) -> None:
+    def add_start(self, stored: Manifest, peers: Sequence[str]) -> None:
         """Adds a node start to the manifest `stored` and writes it.
 
         An old one is dropped once all the nodes in `peers` have recorded a later one.
         """
-        oldest = min((stored.confirmed.get(name, 0) for name in peers), default=max(stored.runs, default=0))
-        runs = {number: token for number, token in stored.runs.items() if number >= oldest}
-        runs[max(stored.runs, default=0) + 1] = manifest.new_id()
-        self.store(replace(stored, runs=runs, location=manifest.location_of(self.directory)))
+        oldest = min((stored.confirmed.get(name, 0) for name in peers), default=max(stored.starts, default=0))
+        starts = {number: token for number, token in stored.starts.items() if number >= oldest}
+        starts[max(stored.starts, default=0) + 1] = manifest.new_id()
+        self.store(replace(stored, starts=starts, location=manifest.location_of(self.directory)))
 
     def record(self, name: str, theirs: Claim | None) -> None:
         """Stores the latest start of peer `name`, and which of this node's starts that peer has stored.
@@ -90,12 +90,12 @@ class ManifestStore:
         if theirs is not None:
             # An empty replacement has promised nothing yet, so the directory that it replaces may still return.
             known = stored.seen.get(name)
-            if theirs.runs and not (theirs.is_empty and known and known.directory != theirs.directory):
+            if theirs.starts and not (theirs.is_empty and known and known.directory != theirs.directory):
                 indexes = known.acknowledged if known and known.directory == theirs.directory else {}
-                run = NodeStart(theirs.directory, *max(theirs.runs.items()), indexes)
-                stored = replace(stored, seen=stored.seen | {name: run})
-            if theirs.your_run is not None and theirs.your_run.directory == stored.directory:
-                stored = replace(stored, confirmed=stored.confirmed | {name: theirs.your_run.number})
+                start = NodeStart(theirs.directory, *max(theirs.starts.items()), indexes)
+                stored = replace(stored, seen=stored.seen | {name: start})
+            if theirs.your_start is not None and theirs.your_start.directory == stored.directory:
+                stored = replace(stored, confirmed=stored.confirmed | {name: theirs.your_start.number})
         self.store(stored)
 
     def forget_owner(self, node: str) -> None:

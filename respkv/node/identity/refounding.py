@@ -86,8 +86,8 @@ def has_refounded(founder: Claim, witness: Claim) -> bool:
 
 def _remembers_another(witness: Claim, directory: str) -> bool:
     """Whether `witness` is from a node with data that knows the claim's receiver by another id than `directory`."""
-    run = witness.your_run
-    return bool(witness.cluster) and not witness.is_empty and run is not None and run.directory != directory
+    start = witness.your_start
+    return bool(witness.cluster) and not witness.is_empty and start is not None and start.directory != directory
 
 
 def stop(directory: Path, own: Manifest, peer: str, cluster: str, disk: Disk) -> NoReturn:

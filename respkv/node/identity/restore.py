@@ -68,9 +68,9 @@ class Restore:
         contents = stored.restored_from
         ready = [claim for claim in theirs if claim.contents == contents and claim.state is not State.COPY]
         finished = [claim for claim in theirs if claim.participates and claim.restored_from == contents]
-        if len(ready) == len(self._others) or any(claim.your_run is None for claim in finished):
+        if len(ready) == len(self._others) or any(claim.your_start is None for claim in finished):
             restored = replace(stored, directory=manifest.new_id(), restoring=False, replaces=True, joined=True)
-            self._store.begin_run(replace(restored, runs={}, seen={}, confirmed={}), self._others)
+            self._store.add_start(replace(restored, starts={}, seen={}, confirmed={}), self._others)
             log.info("directory_restored", dir=str(self._store.directory))
         elif len(theirs) == len(self._others) and any(claim.contents != contents for claim in theirs):
             remedy = manifest.remedy_for(stored)

@@ -155,7 +155,7 @@ class Vetting:
         self._refuse_backup_of_moved_shard()
         if self._accepts_loss:
             log.warning("data_loss_accepted", dir=str(directory), shards=sorted(groups))
-            found = replace(found, directory=manifest.new_id(), replaces=True, runs={}, confirmed={})
+            found = replace(found, directory=manifest.new_id(), replaces=True, starts={}, confirmed={})
         self._is_at_risk = self._may_replace_data()
         needs_map = self._accepts_loss and bool(self._others)
         self.is_suspended = (self._is_at_risk or needs_map) and bool(groups)
@@ -174,7 +174,7 @@ class Vetting:
             self._store.forget_owner(self._node)
         else:
             found = replace(found, cluster=found.cluster or cluster_id.generate(found, self._unix_ms()), joined=True)
-        self._store.begin_run(found, self._others)
+        self._store.add_start(found, self._others)
 
     @property
     def manifest(self) -> Manifest:
@@ -344,7 +344,7 @@ class Vetting:
     def stopping(self) -> None:
         """Records a node start before a graceful stop, so that any earlier disk snapshot is detected as stale."""
         if self._others and self.state is State.MEMBER:
-            self._store.begin_run(self.manifest, self._others)
+            self._store.add_start(self.manifest, self._others)
             self._present()
 
     def tick(self) -> None:
@@ -427,14 +427,14 @@ class Vetting:
             cluster=stored.cluster,
             directory=stored.directory,
             incarnation=self._identity.incarnation,
-            runs=stored.runs,
+            starts=stored.starts,
             restored_from=stored.restored_from,
             contents=stored.restored_from if stored.restoring else peer.contents,
             applied=peer.applied,
             last_indexes=peer.last_indexes,
             is_empty=self._is_empty(),
             is_replacement=stored.replaces and name not in stored.confirmed,
-            your_run=stored.seen.get(name),
+            your_start=stored.seen.get(name),
             # After a restore the journal remembers the peers of the node that it was copied from.
             your_incarnation=None if stored.restored_from else next(filter(None, incarnations), None),
         )
@@ -457,7 +457,7 @@ class Vetting:
             if theirs.cluster or not theirs.is_empty:
                 self._conflict(name, "the peer's directory is not of the recovered cluster", may_be_local_fault=False)
             return False
-        if self._is_at_risk and theirs.your_run is not None and theirs.your_run.directory != mine.directory:
+        if self._is_at_risk and theirs.your_start is not None and theirs.your_start.directory != mine.directory:
             raise WrongDirectory(
                 f"{self._directory} is empty, but node {name} remembers another directory of this node. Check that"
                 f" the disk is mounted and that `dir` is correct. {self._remedy}"
@@ -470,7 +470,7 @@ class Vetting:
         elif reason := claims.fork(mine, theirs):
             self._conflict(name, reason, may_be_local_fault=True)
         elif reason := claims.outdated(mine, theirs):
-            if theirs.your_run is not None and theirs.your_run.directory == mine.directory:
+            if theirs.your_start is not None and theirs.your_start.directory == mine.directory:
                 raise WrongDirectory(f"{self._directory} {reason}, according to node {name}. {self._remedy}")
             # The peer has never seen this directory, so it may be the one that is in the wrong cluster.
             self._conflict(name, f"this node's directory {reason}", may_be_local_fault=True)

@@ -16,7 +16,7 @@ from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.ring import SHARDS_MAX
 from respkv.cluster.topology import Shard, Topology
 from respkv.control.planning.planner import Refused
-from respkv.node.recovery.slot_owners import Reconciled, SlotPlan, claims, latest_topology, reconcile
+from respkv.node.recovery.slot_owners import Reconciled, SlotPlan, complete_slots, latest_topology, reconcile
 from respkv.node.recovery.slot_state import slots_in
 from respkv.node.recovery.survey import Survivor
 
@@ -120,7 +120,7 @@ def _candidates(shard: Shard, survivors: Sequence[Survivor], known: Sequence[Top
     holders = [
         (each, each.contents.replicas[shard.id].slots) for each in survivors if shard.id in each.contents.replicas
     ]
-    return [each for each, slots in holders if slots.acquiring or claims(shard.id, slots, known)] or survivors
+    return [each for each, slots in holders if slots.acquiring or complete_slots(shard.id, slots, known)] or survivors
 
 
 def _passed_over(
@@ -132,7 +132,7 @@ def _passed_over(
         known_topologies(survivors),
     )
     discarded = [
-        (each.node, shard, len(empty & claims(shard, replica.slots, known)))
+        (each.node, shard, len(empty & complete_slots(shard, replica.slots, known)))
         for each in survivors
         for shard, replica in each.contents.replicas.items()
         if empty and topology.shards[shard].replicas[:1] != (each.node,)

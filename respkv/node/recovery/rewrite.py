@@ -82,7 +82,7 @@ def read_pending(directory: Path) -> Pending | None:
 def is_unused_since_recovery(directory: Path) -> bool:
     """Returns whether no node has started in the directory since `finish` rewrote it."""
     stored, cached = manifest.read(directory), map_store.read(directory)
-    return stored is not None and cached is not None and bool(cached.map.former_clusters) and not stored.runs
+    return stored is not None and cached is not None and bool(cached.map.former_clusters) and not stored.starts
 
 
 def begin(directory: Path, pending: Pending, disk: Disk) -> None:

@@ -97,11 +97,11 @@ def _claimants(topology: Topology, replicas: Mapping[int, SlotSummary], known: S
     for shard, summary in by_age:
         claimant |= dict.fromkeys(slots_in(summary.acquiring), shard)
     for shard, summary in by_age:
-        claimant |= dict.fromkeys(claims(shard, summary, (topology, *known)), shard)
+        claimant |= dict.fromkeys(complete_slots(shard, summary, (topology, *known)), shard)
     return claimant
 
 
-def claims(shard: int, summary: SlotSummary, known: Sequence[Topology]) -> set[int]:
+def complete_slots(shard: int, summary: SlotSummary, known: Sequence[Topology]) -> set[int]:
     """Returns the slots that a replica owned. Without a map of its slot epoch, only those with keys are known."""
     by_epoch = {each.shards[shard].slot_epoch: each for each in reversed(known) if shard < len(each.shards)}
     if summary.epoch in by_epoch:

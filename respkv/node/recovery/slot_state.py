@@ -30,7 +30,7 @@ from respkv.storage.batch import CLEAR_FIELD, Batch, Columns
 from respkv.storage.engine import Engine, Reader
 from respkv.storage.opening import open_engine
 
-_SEGMENT_BYTES: Final = 64 << 10  # opening extends the active data file to this size; no configured size is smaller
+_DATA_FILE_BYTES: Final = 64 << 10  # opening extends the active data file to this size; no configured size is smaller
 _DELETIONS_PER_ENTRY: Final = 4096
 
 Ranges = tuple[tuple[int, int], ...]
@@ -113,7 +113,7 @@ def open_data(path: Path) -> Iterator[Engine]:
     with contextlib.ExitStack() as stack:
         if not path.exists():
             path = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        yield stack.enter_context(contextlib.closing(open_engine(path, **LAYOUT, segment_bytes=_SEGMENT_BYTES)))
+        yield stack.enter_context(contextlib.closing(open_engine(path, **LAYOUT, segment_bytes=_DATA_FILE_BYTES)))
 
 
 class SlotState:

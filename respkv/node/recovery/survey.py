@@ -95,8 +95,8 @@ def survey(directory: Path, config: Config) -> Survivor:
         raise WrongDirectory("its manifest is missing; pass the node's configuration file instead of the directory")
     known = identity.read(directory / "journal") or identity.Incarnations("", {})
     committed: dict[int, int] = {}
-    for run in stored.seen.values() if stored is not None else ():
-        committed |= {shard: max(index, committed.get(shard, 0)) for shard, index in run.acknowledged.items()}
+    for start in stored.seen.values() if stored is not None else ():
+        committed |= {shard: max(index, committed.get(shard, 0)) for shard, index in start.acknowledged.items()}
     return Survivor(
         node=node,
         cluster=cluster_map.cluster or (stored.cluster if stored is not None else ""),

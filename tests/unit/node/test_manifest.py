@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -152,14 +153,20 @@ def test_without_a_manifest_the_shard_directories_supply_the_cluster_id(tmp_path
 
 def claim(**fields: Any) -> Claim:
     usual = Claim(
-        state=State.MEMBER, cluster="", directory="d", incarnation="d", runs={4: "four", 5: "five"}, restored_from="",
-        contents="", applied={}, is_empty=False, is_replacement=False, your_run=None, your_incarnation=None,
+        state=State.MEMBER, cluster="", directory="d", incarnation="d", starts={4: "four", 5: "five"}, restored_from="",
+        contents="", applied={}, is_empty=False, is_replacement=False, your_start=None, your_incarnation=None,
     )  # fmt: skip
     return replace(usual, **fields)
 
 
+def test_node_starts_are_encoded_under_the_names_that_earlier_releases_use() -> None:
+    stored = manifest.Manifest(node="a", members=(), placement=(), directory="d")
+    assert "runs" in msgspec.to_builtins(stored)
+    assert {"runs", "your_run"} <= msgspec.to_builtins(claim()).keys()
+
+
 @pytest.mark.parametrize(
-    ("run", "is_current"),
+    ("start", "is_current"),
     [
         (NodeStart("d", 5, "five"), True),
         (NodeStart("d", 4, "four"), True),
@@ -169,20 +176,20 @@ def claim(**fields: Any) -> Claim:
         (NodeStart("replacement", 1, "one"), False),
     ],
 )
-def test_a_directory_is_current_if_it_has_had_the_run_that_a_peer_remembers(run: NodeStart, is_current: bool) -> None:
-    assert (claims.outdated(claim(), claim(your_run=run)) is None) is is_current
+def test_a_directory_is_current_if_it_has_the_start_that_a_peer_remembers(start: NodeStart, is_current: bool) -> None:
+    assert (claims.outdated(claim(), claim(your_start=start)) is None) is is_current
 
 
 @pytest.mark.parametrize(("last_indexes", "is_current"), [({0: 7}, True), ({0: 6}, False), ({}, True)])
 def test_a_directory_must_hold_what_its_node_reported_as_synced(last_indexes: dict[int, int], is_current: bool) -> None:
-    witness = claim(your_run=NodeStart("d", 5, "five", {0: 7}))
+    witness = claim(your_start=NodeStart("d", 5, "five", {0: 7}))
     assert (claims.outdated(claim(last_indexes=last_indexes), witness) is None) is is_current
 
 
 def test_a_replacement_and_a_journal_that_a_released_version_rebuilt_are_accepted() -> None:
     earlier = NodeStart("earlier", 9, "nine")
-    assert claims.outdated(claim(is_replacement=True), claim(your_run=earlier)) is None
-    assert claims.outdated(claim(), claim(your_run=earlier, your_incarnation="d")) is None
+    assert claims.outdated(claim(is_replacement=True), claim(your_start=earlier)) is None
+    assert claims.outdated(claim(), claim(your_start=earlier, your_incarnation="d")) is None
 
 
 def outline(*entries: tuple[int, bytes], trimmed: int = 1) -> Applied:
