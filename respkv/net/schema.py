@@ -12,7 +12,7 @@ about 1 us per message, plus less than 0.1 us per Raft log entry in it; an event
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, ClassVar, Final, TypeVar
 
 import msgspec
 from msgspec.structs import astuple
@@ -34,14 +34,23 @@ class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fa
     """The base of messages that travel as the array `[kind, shard, field...]`. The tag of each subclass is its kind.
 
     Nodes of an earlier version close the link on an unknown kind or an extra field, so the encoding of a released
-    message must never change.
+    message must never change. `since_version` is the first cluster version whose nodes know the kind. `shard` is 0 in a
+    message that concerns no shard.
     """
+
+    since_version: ClassVar[int] = 1
 
     shard: Count
 
     def wire(self) -> tuple[Any, ...]:
         """Returns the message as the tuple `(kind, shard, field...)`, which is encoded and sent to the peer."""
         return (self.__struct_config__.tag, *astuple(self))
+
+
+class MessageV2(Message):
+    """The base of messages that only nodes of cluster version 2 know."""
+
+    since_version = 2
 
 
 _M = TypeVar("_M", bound=Message)

@@ -27,24 +27,19 @@ from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.config.example import may_bootstrap
 from respkv.config.live import Live
-from respkv.control.membership import reports
-from respkv.control.membership.changes import Changes
-from respkv.control.migration import messages as gate_messages
-from respkv.control.verification import messages as verification_messages
-from respkv.control.verification.verifier import Verifier
 from respkv.fileio.disk import Disk, make_directory
 from respkv.net.schema import BadMessage
 from respkv.node import engines, standalone, startup
+from respkv.node.alerts import MajorityLog, PreparedLog
 from respkv.node.gossip import MapGossip
 from respkv.node.identity import manifest
 from respkv.node.identity.vetting import Vetting
 from respkv.node.idle_journal import IdleJournal
 from respkv.node.journal_sync import JournalSync, SyncDone, Syncer
-from respkv.node.majority_log import MajorityLog
-from respkv.node.prepared_log import PreparedLog
 from respkv.node.replica_set import ReplicaSet
 from respkv.node.scheduler import Scheduler
 from respkv.peers.handlers import HandlerRegistry
+from respkv.peers.messenger import Messenger
 from respkv.peers.peers import Peers
 from respkv.raft import validation as raft_messages
 from respkv.raft.follower import LogDivergence
@@ -52,15 +47,8 @@ from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.messages import INTRODUCE
 from respkv.server.auth import users
-from respkv.server.events import flushes, peer_messages
-from respkv.server.host import acks, endpoints
 from respkv.server.host.process import NodeControl
-from respkv.server.limits import eviction
-from respkv.server.limits.degradation import Degradation
-from respkv.server.limits.disk_space import DiskSpaceMonitor
-from respkv.server.sentinel import selection
-from respkv.server.server import Server
-from respkv.shard.cross_shard import messages as cross_shard_messages
+from respkv.server.server import NodeParts, Server
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.replica import shard_count
@@ -72,7 +60,7 @@ from respkv.system.threads import Worker
 from respkv.tunables import Tunables
 
 TICK_S: Final = 0.025
-SLOW_TICK_EVERY: Final = 4  # Raft runs on every tick, everything else on every fourth
+SLOW_TICK_EVERY: Final = 4  # Raft runs on every tick, the server and the handles on every fourth
 MAINTENANCE_S: Final = 0.5
 
 
@@ -191,7 +179,6 @@ class NodeCore:
         self.replica_set = self._make_replica_set(directory.identity)
         environment.disk.sync_dir(config.dir)  # makes the journal's and the replicas' directory entries durable
         self.replicas, self.handles = self.replica_set.replicas, self.replica_set.handles
-        self._headroom = DiskSpaceMonitor(live, environment.disk, self.handles)
         groups = self.replica_set.groups
         self.journal_sync = JournalSync(live, self.journal, groups, environment.make_syncer)
         self._idle_journal = IdleJournal(
@@ -213,8 +200,9 @@ class NodeCore:
         self.peers.gate = self._gossip = self._make_gossip()
         self.maps.watch(self.peers.use)
         self.maps.watch(self._shard_count.use)
+        self._handlers = HandlerRegistry(self.handles)
         self.server = self._make_server(directory.identity)
-        self._handlers = self._register_handlers()
+        self._register_handlers()
         self.scheduler.attach(self.server, self.peers, self.journal, self.journal_sync.syncer.end_iteration)
         self._follow_membership()
         self.server.shared_users.start()
@@ -284,6 +272,7 @@ class NodeCore:
             self.vetting,
             self.peers,
             clock=environment.clock,
+            tunables=environment.tunables,
             stop=environment.stop,
             restart=environment.restart,
             fatal=environment.fatal,
@@ -292,74 +281,31 @@ class NodeCore:
 
     def _make_server(self, identity: Identity) -> Server:
         environment = self._environment
-        server = Server(
-            self.live,
-            self.maps,
-            self.config.node,
-            self.handles,
-            list(self.replicas.values()),
-            self.journal,
-            self.peers,
-            wake=self.scheduler.schedule,
+        parts = NodeParts(
+            maps=self.maps,
+            handles=self.handles,
+            replicas=self.replicas,
+            journal=self.journal,
+            incarnation=identity.incarnation,
+            peers=self.peers,
+            messenger=Messenger(self.config.node, self.peers, self._handlers),
             control=NodeControl(stop=environment.stop, sync_journal=self.journal_sync.request),
+            wake=self.scheduler.schedule,
+            worker=environment.worker,
+            disk=environment.disk,
             clock=environment.clock,
             tunables=environment.tunables,
-        )
-        shared_users = users.SharedUsers(
-            server.access,
-            self.handles[users.SHARD],
-            self.replicas.get(users.SHARD),
-            self.peers,
-            self.config.dir / "users",
-            environment.worker,
-            environment.disk,
-        )
-        self._degradation = Degradation(
-            self.config.node, self.replicas, self._headroom, server.evictor, environment.clock
-        )
-        changes = Changes(
-            self.config,
-            self.maps,
-            self.handles,
-            self.journal,
-            self.peers,
-            replicas=lambda: self.replicas,
+            unix_ms=self.time_of_day.now_ms,
             cluster_id=lambda: self.vetting.manifest.cluster,
             new_id=manifest.new_id,
-            incarnation=identity.incarnation,
-            add_shortages=self._degradation.extend_report,
-            sync_journal=self.journal_sync.request,
-            clock=environment.clock,
-            unix_ms=self.time_of_day.now_ms,
         )
-        verifier = Verifier(
-            self.live,
-            self.handles,
-            self.replicas,
-            self.peers,
-            worker=environment.worker,
-            clock=environment.clock,
-            unix_ms=self.time_of_day.now_ms,
-        )
-        server.attach(shared_users, changes, verifier)
-        return server
+        return Server(self.live, parts)
 
-    def _register_handlers(self) -> HandlerRegistry:
-        server, handlers = self.server, HandlerRegistry(self.handles)
-        handlers.register(raft_messages.SHAPES, self._to_replica)
-        handlers.register(shard_messages.SHAPES, self._to_shard_handle)
-        handlers.register(cross_shard_messages.SHAPES, server.cross_shard.receive)
-        handlers.register(acks.SHAPES, server.acks.receive)
-        handlers.register(users.SHAPES, server.shared_users.receive)
-        handlers.register(reports.SHAPES, server.changes.receive)
-        handlers.register(gate_messages.SHAPES, server.migrations.receive)
-        handlers.register(peer_messages.SHAPES, server.peer_messages.receive)
-        handlers.register(flushes.SHAPES, server.script_flushes.receive)
-        handlers.register(eviction.SHAPES, server.evictor.receive)
-        handlers.register(endpoints.SHAPES, server.endpoints.receive)
-        handlers.register(selection.SHAPES, server.sentinel.receive)
-        handlers.register(verification_messages.SHAPES, server.verifier.receive)
-        return handlers
+    def _register_handlers(self) -> None:
+        self._handlers.register(raft_messages.SHAPES, self._to_replica)
+        self._handlers.register(shard_messages.SHAPES, self._to_shard_handle)
+        for service in self.server.services:
+            self._handlers.add(service)
 
     # -- peer messages
 
@@ -416,20 +362,14 @@ class NodeCore:
     def _link_up(self, peer: str) -> None:
         engines.check_peer(self.live.config, peer, self.peers.version_of(peer))
         self._shard_count.confirm(peer)
-        self.peers.send(peer, self.server.endpoints.message())
         self.replica_set.link_up(peer)
-        self.server.link_up(peer)
-        self.server.notifier.link_up(peer)
-        self.server.shared_users.link_up(peer)
-        self.server.changes.link_up(peer)
-        self.server.verifier.link_up(peer)
-        self.server.sentinel.refresh()
+        for service in self.server.services:
+            service.link_up(peer)
 
     def _link_down(self, peer: str) -> None:
-        self.server.link_down(peer)
+        for service in self.server.services:
+            service.link_down(peer)
         self.replica_set.link_down(peer)
-        self.server.shared_users.link_down(peer)
-        self.server.changes.link_down(peer)
 
     def _correct_shard_count(self, fingerprint: str) -> None:
         if not self._is_restarting and self._shard_count.correct(fingerprint):
@@ -444,14 +384,11 @@ class NodeCore:
         if not (self._shard_count.is_open or self.vetting.is_suspended):
             for replica in self.replicas.values():
                 replica.tick()
-        self.server.verifier.tick()
+        for service in self.server.services:
+            if self._ticks % round(service.tick_interval_s / TICK_S) == 0:
+                service.tick()
         if self._ticks % SLOW_TICK_EVERY == 0:
-            self._headroom.poll()
             self.server.tick()
-            self.server.shared_users.tick()
-            self.server.changes.tick()
-            self._degradation.tick(self.server.changes.view())
-            self.server.readiness.tick()
             for handle in self.handles:
                 handle.tick()
         self._ticks += 1

@@ -10,7 +10,6 @@ status 1.
 from __future__ import annotations
 
 import asyncio
-import functools
 import gc
 import itertools
 import os
@@ -98,7 +97,7 @@ class Node:
         self._clock = clock
         self._tunables = tunables
         self._loop = asyncio.get_running_loop()
-        self._disk = FdReserveDisk()
+        self._disk = FdReserveDisk(self._on_reserve_used)
         self._stopping = asyncio.Event()
         self._is_reachable = False  # peers or clients may have connected
         self._listeners = ClientListeners(self._loop, self.live, self._accept)
@@ -133,7 +132,6 @@ class Node:
             from respkv.server.metrics import endpoint
 
             self._stop_metrics = await endpoint.serve(server.metric_sources, self._fsync_seconds)
-        self._disk.on_use = functools.partial(self._loop.call_soon_threadsafe, self._share_descriptors)
         self._is_reachable = True
         await core.peers.start(config.bind_addresses, config.peer_port)
         await self._join_or_refuse()

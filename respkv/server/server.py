@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import structlog
 
-from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
+from respkv.address import HostPort
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
+from respkv.cluster.reports import Report
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.control.membership.changes import Changes
@@ -17,9 +19,13 @@ from respkv.control.migration.service import Migrations
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning.migration import moved_slots
 from respkv.control.verification.verifier import Verifier
+from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.encodings import LIMITS, Encodings
 from respkv.keyspace.hash_slot import slot_of
+from respkv.peers.capabilities import Capabilities
+from respkv.peers.messenger import Messenger
 from respkv.peers.peers import Peers
+from respkv.peers.service import Service
 from respkv.raft.journal import Journal
 from respkv.resp.limits import Limits
 from respkv.server.auth import users
@@ -58,6 +64,8 @@ from respkv.server.host.endpoints import Endpoints
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits
+from respkv.server.limits.degradation import Degradation
+from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.fairness import TimeSlices
 from respkv.server.limits.pause import Pause
@@ -68,112 +76,111 @@ from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.service import Sentinel
+from respkv.server.session.session import Session
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
+from respkv.system.threads import Worker
 from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
 
+@dataclass(frozen=True, kw_only=True)
+class NodeParts:
+    """What the server uses of its node.
+
+    Attributes:
+        handles: by shard number. The node extends the list before it calls `Server.follow`.
+        replicas: by shard number; updated in place.
+        wake: schedules a loop iteration.
+        unix_ms: returns the cluster's estimate of Unix time.
+        cluster_id: returns the cluster id in the manifest, or "".
+        new_id: returns a random cluster id.
+    """
+
+    maps: MapStore
+    handles: Sequence[ShardHandle]
+    replicas: Mapping[int, Replica]
+    journal: Journal
+    incarnation: str
+    peers: Peers
+    messenger: Messenger
+    control: NodeControl
+    wake: Callable[[], None]
+    worker: Worker
+    disk: Disk
+    clock: Clock
+    tunables: Tunables
+    unix_ms: Callable[[], int]
+    cluster_id: Callable[[], str]
+    new_id: Callable[[], str]
+
+
 class Server:
     """Owns the components that all connections of a node share. No component imports this class.
 
-    `handles` holds, for each shard, the object to which its commands are submitted; the caller extends it before
-    `follow`. `wake` schedules an event loop iteration. Call `attach` after construction. Raises UsersError if the ACL
-    users are invalid, and ConfigError if the configuration is invalid.
+    Raises UsersError if the ACL users are invalid, and ConfigError if the configuration is invalid.
 
     Attributes:
+        services: the node's peer services, in the order in which they receive each event.
         fault: handles an unexpected exception in a client's commands.
     """
 
-    shared_users: SharedUsers
-    changes: Changes
-    migrations: Migrations
-    verifier: Verifier
-    metric_sources: MetricSources
-
-    def __init__(
-        self,
-        config: Live,
-        maps: MapStore,
-        node: str,
-        handles: Sequence[ShardHandle],
-        replicas: Sequence[Replica],
-        journal: Journal,
-        peers: Peers,
-        *,
-        wake: Callable[[], None],
-        control: NodeControl,
-        clock: Clock,
-        tunables: Tunables,
-    ) -> None:
+    def __init__(self, config: Live, node: NodeParts) -> None:
         self.config = config
-        self.maps = maps
-        topology = maps.current.topology
-        self.node = node
-        self.handles = handles
-        self.replicas = LocalReplicas(replicas)
-        self.journal = journal
-        self.peers = peers
-        self.control = control
-        self.clock = clock
-        self._tunables = tunables
-        self._wake = wake
+        self.node = config.config.node
+        self.maps, self.handles, self.journal, self.peers = node.maps, node.handles, node.journal, node.peers
+        self.replicas = LocalReplicas(node.replicas.values())
+        self.control = node.control
+        self.clock = clock = node.clock
+        self.messenger = node.messenger
+        self._tunables = node.tunables
         self.fault: Callable[[Connection, Exception], None] = drop_connection
         self.process = ProcessInfo(clock)
         self.snapshots = BackupSnapshots()
         self.debug_flags = DebugFlags()
-        self._peer_versions: dict[str, int] = {}  # the cluster version that each peer supported when last connected
         self.stats = Stats(clock)
         self.migration_stats = MigrationStats()
         self.timekeeper = Timekeeper(self.stats, clock)
-        self.endpoints = Endpoints(topology, node, self._broadcast)
-        self.router = SlotRouter(
-            topology, node, self.handles, peers.links, self.endpoints.moved, self._has_transactions
-        )
-        self.cluster_view = ViewRouter(self.router)
-        self.cross_shard = CrossShard(node, self.handles, self.router.ownership, peers.send, self.router.is_reachable)
-        self.acks = Acks(node, self.handles, peers.send, tunables)
-        self.evictor = Evictor(node, self.handles, self.replicas, self._broadcast, self.timekeeper.latency.note, clock)
-        self._build_clients(wake)
+        self._build_routing()
+        self._build_clients(node.wake)
         self._build_events()
-        self._build_dispatch(wake)
-        self.sentinel = Sentinel(
-            config,
-            maps=self.maps,
-            router=self.router,
-            endpoints=self.endpoints,
-            peers=peers,
-            readiness=self.readiness,
-            access=self.access,
-            data_clients=self.clients,
-            clock=clock,
-        )
+        self._build_dispatch(node.wake)
+        self._build_control(node)
+        self.services = self._list_services()
+        self.metric_sources = self._metric_sources()
+        self.handlers.bind(self._handler_components())
         for handle in self.handles:
             self._set_hooks(handle)
-        self._known_shards = len(handles)
+        self._known_shards = len(self.handles)
         config.watch(self._configure)
 
-    def attach(self, shared_users: SharedUsers, changes: Changes, verifier: Verifier) -> None:
-        """Adds the components that are built outside this class, and binds the command handlers to all components."""
-        self.shared_users, self.changes, self.verifier = shared_users, changes, verifier
-        self.migrations = Migrations(
-            self.node,
-            self.maps,
-            self.handles,
-            self.peers,
-            changes=changes,
-            gate=self.gate,
-            transactions=self.cross_shard.coordinator,
-            stats=self.migration_stats,
-            wake=self._wake,
-            clock=self.clock,
-            tunables=self._tunables,
-        )
-        self.metric_sources = MetricSources(
+    def _list_services(self) -> list[Service]:
+        return [
+            self.messenger,
+            self.capabilities,
+            self.endpoints,
+            self.acks,
+            self.peer_messages,
+            self.messaging,
+            self.cross_shard,
+            self.migrations,
+            self.feed,
+            self.notifier,
+            self.script_flushes,
+            self.pause,
+            self.sentinel,
+            self.evictor,
+            self.shared_users,
+            self.changes,
+            self.verifier,
+        ]
+
+    def _metric_sources(self) -> MetricSources:
+        return MetricSources(
             access=self.access,
             acks=self.acks,
             changes=self.changes,
@@ -199,15 +206,12 @@ class Server:
             node=self.node,
             process=self.process,
         )
-        self.handlers.bind(self._handler_components())
 
     def _handler_components(self) -> dict[type, object]:
         """Returns the components that a command handler may declare as parameters, by class."""
-        return {
+        return {type(service): service for service in self.services} | {
             Access: self.access,
-            Acks: self.acks,
             BackupSnapshots: self.snapshots,
-            Changes: self.changes,
             Channels: self.channels,
             ClientRegistry: self.clients,
             Clock: self.clock,
@@ -215,30 +219,35 @@ class Server:
             CrossShardRoute: self.cross_shard_route,
             Cuts: self.cross_shard.cuts,
             DebugFlags: self.debug_flags,
-            Endpoints: self.endpoints,
-            Feed: self.feed,
             Hooks: self.hooks,
             Journal: self.journal,
             Live: self.config,
             LocalReplicas: self.replicas,
             MapStore: self.maps,
-            Messaging: self.messaging,
             MetricSources: self.metric_sources,
             Monitors: self.monitors,
             NodeControl: self.control,
             Outbox: self.outbox,
-            Pause: self.pause,
             Peers: self.peers,
             ProcessInfo: self.process,
             RenamedCommands: self.renamed,
-            SharedUsers: self.shared_users,
             SlotRouter: self.router,
             Stats: self.stats,
             Timekeeper: self.timekeeper,
             Tracking: self.tracking,
             Tunables: self._tunables,
-            Verifier: self.verifier,
         }
+
+    def _build_routing(self) -> None:
+        topology, handles, messenger = self.maps.current.topology, self.handles, self.messenger
+        self.capabilities = Capabilities(self.maps, messenger)
+        self.endpoints = Endpoints(topology, messenger, self._sentinel_master)
+        self.router = router = SlotRouter(
+            topology, self.node, handles, self.peers.links, self.endpoints.moved, self.capabilities.expects_transactions
+        )
+        self.cluster_view = ViewRouter(router)
+        self.cross_shard = CrossShard(handles, lambda: router.ownership, messenger, router.is_reachable)
+        self.acks = Acks(handles, messenger, self._tunables)
 
     def _build_clients(self, wake: Callable[[], None]) -> None:
         self.limits = Limits()
@@ -256,15 +265,25 @@ class Server:
         clients, handles = self.clients, self.handles
         self.channels = Channels(self.outbox.push)
         self.access.subscriptions_of = self.channels.subscriptions_of
-        self.peer_messages = messages = PeerMessages(self.peers, self.clock, self._tunables)
+        self.peer_messages = messages = PeerMessages(self.messenger, self.clock, self._tunables)
         self.messaging = Messaging(self.channels, messages)
         run_id = self.process.run_id
         self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
-        self.feed = Feed(self.node, handles, messages, self.tracking, self.clock, self._tunables)
+        self.feed = Feed(
+            self.node,
+            handles,
+            messages,
+            self.tracking,
+            self.clock,
+            self._tunables,
+            on_subscription=self._update_subscription,
+        )
         misses = partial(clients.set_slow_path, slow_path.MISS_EVENTS)
-        self.notifier = Notifier(handles, self.channels, messages, self.feed, misses, self.cluster_view.is_replica_of)
+        self.notifier = Notifier(
+            handles, self.channels, self.messenger, messages, self.feed, misses, self.cluster_view.is_replica_of
+        )
         self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED), self.clock)
-        self.script_flushes = ScriptFlushLog(self.node, handles, self.peers)
+        self.script_flushes = ScriptFlushLog(handles, self.messenger)
         self.pause = Pause(messages, self._pause_changed, self.clock)
         clients.on_unsubscribe.append(self._unsubscribe)
         clients.on_remove.append(self.pause.forget)
@@ -282,7 +301,7 @@ class Server:
         self.shares = TimeSlices(wake)
         self.handlers = Handlers(self.timekeeper)
         self.cross_shard_route = CrossShardRoute(
-            self.router, self.cross_shard, self.gate, self._is_version_2, self.clock
+            self.router, self.cross_shard, self.gate, self.capabilities.has_transactions, self.clock
         )
         general = GeneralRoute(
             cross_shard=self.cross_shard_route,
@@ -299,6 +318,79 @@ class Server:
         )
         batched = BatchedRoute(self.router, self.cross_shard_route, self.timekeeper, self.renamed)
         self.runner = CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
+
+    def _build_control(self, node: NodeParts) -> None:
+        config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock
+        self.evictor = Evictor(handles, self.replicas, messenger, self.timekeeper.latency.note, clock)
+        self.disk_space = DiskSpaceMonitor(config, node.disk, handles)
+        self.degradation = Degradation(self.node, node.replicas, self.disk_space, self.evictor, clock)
+        self.shared_users = SharedUsers(
+            self.access,
+            handles[users.SHARD],
+            node.replicas.get(users.SHARD),
+            messenger,
+            config.config.dir / "users",
+            node.worker,
+            node.disk,
+        )
+        self.changes = Changes(
+            config.config,
+            maps,
+            handles,
+            node.journal,
+            messenger,
+            replicas=node.replicas,
+            cluster_id=node.cluster_id,
+            new_id=node.new_id,
+            incarnation=node.incarnation,
+            extend_report=self._extend_report,
+            on_progress=self._wake_migrations,
+            sync_journal=node.control.sync_journal,
+            clock=clock,
+            unix_ms=node.unix_ms,
+        )
+        self.migrations: Migrations = Migrations(
+            maps,
+            handles,
+            messenger,
+            changes=self.changes,
+            gate=self.gate,
+            transactions=self.cross_shard.coordinator,
+            stats=self.migration_stats,
+            wake=node.wake,
+            clock=clock,
+            tunables=node.tunables,
+        )
+        self.verifier = Verifier(
+            config, handles, node.replicas, messenger, worker=node.worker, clock=clock, unix_ms=node.unix_ms
+        )
+        self.sentinel: Sentinel = Sentinel(
+            config,
+            maps=maps,
+            router=self.router,
+            endpoints=self.endpoints,
+            messenger=messenger,
+            readiness=self.readiness,
+            access=self.access,
+            data_clients=self.clients,
+            clock=clock,
+        )
+
+    # -- calls from a component to one that is built after it
+
+    def _sentinel_master(self, client: Session) -> HostPort | None:
+        return self.sentinel.replica_of(client)
+
+    def _update_subscription(self) -> None:
+        self.notifier.update_subscription()
+
+    def _extend_report(self, report: Report) -> Report:
+        return self.migrations.extend_report(self.degradation.extend_report(report))
+
+    def _wake_migrations(self) -> None:
+        self.migrations.wake_if_active()
+
+    # -- configuration
 
     def _configure(self, config: Config) -> None:
         self.limits.max_bulk_bytes = config.proto_max_bulk_bytes
@@ -337,7 +429,7 @@ class Server:
         replica.machine.settings.cross_shard = self.cross_shard.hooks_for(replica.handle.shard)
         replica.machine.settings.slow_s = self.timekeeper.slow_s
         replica.machine.settings.busy_s = config.busy_reply_threshold_ms / 1000
-        replica.machine.settings.is_cluster_upgraded = self._is_cluster_upgraded
+        replica.machine.settings.is_cluster_upgraded = self.capabilities.may_split_slots
         replica.store.config = config
         replica.engine.merge_dead_ratio = config.merge_dead_ratio
 
@@ -351,24 +443,17 @@ class Server:
             self.handles[shard.id].route(shard.slot_epoch)
             self.handles[shard.id].leadership.is_shard_removed = shard.is_removed
         router.follow(topology)
-        self.cross_shard.follow(router.ownership)
-        self.feed.follow(router.ownership.owning)
         self.tracking.follow(router.shard_of_slot, len(self.handles))
-        self.verifier.follow(shard.id for shard in topology.live_shards)
-        self.endpoints.follow(topology)
         self.readiness.follow(cluster_map)
         added, self._known_shards = self.handles[self._known_shards :], len(self.handles)
         for handle in added:
             self._set_hooks(handle)
-            self.notifier.add_shard(handle)
-            self.script_flushes.add_shard(handle)
+        for service in self.services:
+            service.follow(cluster_map)
         if added or owners != len(router.owning_handles):
             self._configure(self.config.config)
-        if cluster_map.has_changed:
-            self.shared_users.keep_file()
         if moved:
             self._on_slots_moved(moved)
-        self.migrations.follow(cluster_map)
 
     def _on_slots_moved(self, slots: frozenset[int]) -> None:
         """Updates the clients that wait for keys or shard channels of slots that now belong to another shard."""
@@ -447,60 +532,18 @@ class Server:
     def _on_fault(self, connection: Connection, error: Exception) -> None:
         self.fault(connection, error)
 
-    # -- peers
-
-    def link_up(self, peer: str) -> None:
-        """Handles a new link to a peer."""
-        self._peer_versions[peer] = self.peers.version_of(peer)
-        self.migrations.link_changed(peer)
-
-    def _is_cluster_upgraded(self) -> bool:
-        """Whether all nodes are known to support cluster version 2 of the peer protocol and the disk formats."""
-        cluster_map = self.maps.current
-        versions = (self._peer_versions.get(node.id, 0) for node in cluster_map.topology.nodes if node.id != self.node)
-        return max(cluster_map.version, min(versions, default=MEMBERSHIP_VERSION)) >= MEMBERSHIP_VERSION
-
-    def _is_version_2(self) -> bool:
-        return self.maps.current.version >= MEMBERSHIP_VERSION
-
-    def _has_transactions(self) -> bool:
-        """Whether cross-shard transactions are allowed, or are about to be.
-
-        They need cluster version 2 of the peer protocol and the disk formats. A new cluster switches to that version
-        automatically once all of its nodes are connected.
-        """
-        if self._is_version_2():
-            return True
-        return self.maps.is_new and all(map(self.router.is_reachable, self.maps.current.node_ids))
-
-    def link_down(self, peer: str) -> None:
-        """Handles the loss of the link to a peer."""
-        self.peer_messages.link_down(peer)
-        self.cross_shard.link_down(peer)
-        self.migrations.link_changed(peer)
-        self.feed.link_down(peer)
-        self.notifier.link_down(peer)
-        self.sentinel.link_down(peer)
-
-    def _broadcast(self, message: Any) -> None:
-        for peer in list(self.peers.links):
-            self.peers.send(peer, message)
-
     # -- periodic work
 
     def tick(self) -> None:
-        """Runs timeouts, heartbeats, eviction and key expiry. The node calls this about ten times per second."""
-        self.peer_messages.tick()
-        self.cross_shard.tick()
-        self.migrations.tick()
+        """Enforces the limits and removes expired keys. The node calls this about ten times per second."""
+        self.disk_space.poll()
         self.cluster_view.observe()
-        self.feed.tick()
-        self.pause.tick()
-        self.sentinel.tick()
         if not self.debug_flags.cron_paused:
             self.evictor.poll()
             self.tracking.evict()
             self.remove_expired()
+        self.degradation.tick(self.changes.view())
+        self.readiness.tick()
 
     def remove_expired(self) -> None:
         """Proposes the removal of expired keys in the shards that this node leads, except during CLIENT PAUSE."""

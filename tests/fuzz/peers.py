@@ -23,6 +23,7 @@ from respkv.peers.link import Link
 from respkv.peers.messages import HELLO, LEAVING, LEFT, PING
 from respkv.peers.peers import Peers
 from respkv.raft import messages as raft
+from respkv.raft import validation as raft_validation
 from respkv.raft.chunking import LAST as LAST_PIECE
 from respkv.raft.chunking import PIECE
 from respkv.raft.follower import LogDivergence
@@ -60,6 +61,7 @@ from tests.support.clock import ManualTime, stopped_clock
 from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import lone_replica, small_config
 from tests.support.one_leader import old_entry
+from tests.support.peer_services import FakePeers
 
 SECRET = b"secret"
 FRAGMENTS = (FRAGMENT, FRAGMENT | LAST, FRAGMENT | RAW, FRAGMENT | RAW | LAST)
@@ -377,24 +379,31 @@ class Listener:
 class EventComponents:
     """The peer-facing parts of a node's server, with one client that subscribes to and tracks everything."""
 
-    def __init__(self, replica: Replica, send: Any) -> None:
+    def __init__(self, replica: Replica, peers: FakePeers) -> None:
         clock, tunables = replica.handle.clock, replica.handle.tunables
-        peers: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=send, waiting_bytes=lambda _: 0)
         session = Session(cluster_view=False, user=User(b"default"), authenticated=True)
         connection: Any = Listener(session)
         outbox: Any = SimpleNamespace(push=lambda client, data: None)
-        self.peer_messages = peer_messages.PeerMessages(peers, clock, tunables)
+        self.peer_messages = peer_messages.PeerMessages(peers.messenger, clock, tunables)
         channels = Channels(outbox.push)
         channels.subscribe(connection, PATTERN, b"*")
         channels.subscribe(connection, CHANNEL, b"c")
         self.tracking = Tracking({session.id: connection}, outbox, [0] * 16384, 1, "life")
         self.tracking.turn_on(Tracker(connection, b"mark"), [b""])
         self.messaging = Messaging(channels, self.peer_messages)
-        self.feed = Feed("n1", [replica.handle], self.peer_messages, self.tracking, clock, tunables)
-        self.notifier = Notifier([replica.handle], channels, self.peer_messages, self.feed, lambda _: None)
+        self.feed = Feed(
+            "n1", [replica.handle], self.peer_messages, self.tracking, clock, tunables, on_subscription=self._subscribe
+        )
+        self.notifier = Notifier(
+            [replica.handle], channels, peers.messenger, self.peer_messages, self.feed, lambda _: None, lambda _: False
+        )
         self.notifier.configure("KEAmn")
         self.pause = Pause(self.peer_messages, lambda _: None, clock)
         self.feed.begin()
+        peers.add(self.peer_messages, self.messaging, self.feed, self.notifier, self.pause)
+
+    def _subscribe(self) -> None:
+        self.notifier.update_subscription()
 
     def run_iteration(self) -> None:
         self.tracking.end_iteration()
@@ -419,52 +428,38 @@ def event_message(rng: Random) -> list[Any]:
     )
 
 
-class FuzzedNode:
+class FuzzedNode(FakePeers):
     """A replica with its components, and the message validation that `respkv.node.node` performs."""
 
     def __init__(self, path: Path, voter_status: VoterStatus) -> None:
+        super().__init__("n1", *PEERS)
         config, disk = small_config(path, read_cache_bytes=0), FaultDisk()
         self.time = ManualTime()
         clock = self.time.clock
         self.journal = Journal.open(path / "journal", [0], segment_bytes=1 << 16, disk=disk, clock=clock)
-        self.sent: list[Any] = []
         self.replica = lone_replica(
-            config, self.journal, ("n1", *PEERS), send=self._send, worker=InlineWorker(), fatal=_fatal, clock=clock
+            config, self.journal, ("n1", *PEERS), send=self.send, worker=InlineWorker(), fatal=_fatal, clock=clock
         )
-        self.acks = Acks("n1", [self.replica.handle], self._send, self.replica.handle.tunables)
-        self.evictor = Evictor("n1", [self.replica.handle], [self.replica], lambda _: None, lambda *_: None, clock)
+        self.acks = Acks([self.replica.handle], self.messenger, self.replica.handle.tunables)
+        self.evictor = Evictor([self.replica.handle], [self.replica], self.messenger, lambda *_: None, clock)
         nodes = [Node(name, "127.0.0.1", 1, 2, 3) for name in ("n1", *PEERS)]
-        self.endpoints = Endpoints(Topology.build(nodes, 1, len(nodes)), "n1", lambda _: None)
-        links: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=self._send)
-        roll: Any = (self.replica.handle, self.replica, links, path / "users", InlineWorker(), disk)
+        self.endpoints = Endpoints(Topology.build(nodes, 1, len(nodes)), self.messenger, lambda _: None)
+        roll: Any = (self.replica.handle, self.replica, self.messenger, path / "users", InlineWorker(), disk)
         self.shared_users = SharedUsers(Access(Live(config), {}, clock), *roll)
         self.shared_users.start()
-        self.components = EventComponents(self.replica, self._send)
+        self.components = EventComponents(self.replica, self)
+        self.add(self.acks, self.evictor, self.endpoints, self.shared_users)
+        self.handlers.register(raft_validation.SHAPES, self.replica.receive)
+        self.handlers.register(messages.SHAPES, self.replica.handle.receive)
         self.replica.group.log.set_voter_status(voter_status)
         self.run_iteration()
         for peer in PEERS:
             self.replica.link_up(peer)
 
-    def _send(self, peer: str, sent: Any) -> bool:
+    def send(self, peer: str, sent: Any) -> bool:
         encode(tuple(sent))  # every outgoing message must be encodable
         self.sent.append(sent)
         return True
-
-    def deliver(self, peer: str, received: Any) -> None:
-        if received[0] <= raft.REPLICA_KIND_MAX:
-            self.replica.receive(peer, received)
-        elif received[0] == SHARD_FULL:
-            self.evictor.receive(peer, received)
-        elif received[0] == ANNOUNCE:
-            self.endpoints.receive(peer, received)
-        elif received[0] in {USERS_RECORD, USERS_ACK}:
-            self.shared_users.receive(peer, received)
-        elif received[0] >= peer_messages.PUBLISH:
-            self.components.peer_messages.receive(peer, received)
-        elif received[0] >= ACKS_REQUEST:
-            self.acks.receive(peer, received)
-        else:
-            self.replica.handle.receive(peer, received)
 
     def run_iteration(self) -> None:
         self.replica.pump()
@@ -525,12 +520,12 @@ def _elect(node: FuzzedNode) -> None:
     for _ in range(40):
         time.advance(0.1)
         node.replica.tick()
-    node.deliver("n2", [raft.PREVOTED, 0, group.term + 1, True])
+    node.handlers.dispatch("n2", [raft.PREVOTED, 0, group.term + 1, True])
     node.run_iteration()
-    node.deliver("n2", [raft.VOTED, 0, group.term])
+    node.handlers.dispatch("n2", [raft.VOTED, 0, group.term])
     node.run_iteration()
     for peer in PEERS:
-        node.deliver(peer, [raft.ACK, 0, group.term, group.log.last_index + 1, True, False, time.now])
+        node.handlers.dispatch(peer, [raft.ACK, 0, group.term, group.log.last_index + 1, True, False, time.now])
     node.run_iteration()
 
 
@@ -540,7 +535,9 @@ def _exchange_messages(rng: Random, node: FuzzedNode) -> None:
         _elect(node)
         assert group.readable or group.log.voter_status is not VoterStatus.VOTER
     else:
-        node.deliver("n2", [raft.APPEND, 0, group.term + 1, 0, group.log.last_index, group.log[-1][2], time.now, []])
+        node.handlers.dispatch(
+            "n2", [raft.APPEND, 0, group.term + 1, 0, group.log.last_index, group.log[-1][2], time.now, []]
+        )
     for _ in range(rng.randrange(1, 20)):
         time.advance(rng.choice((0.0, 0.01, 0.01, 0.3, 0.6)))
         node.replica.tick()
@@ -558,7 +555,7 @@ def _exchange_messages(rng: Random, node: FuzzedNode) -> None:
             continue  # handled by the link and the node; see `frames_after_the_handshake`
         before = (group.term, group.commit, group.log.last_index)
         try:
-            node.deliver(rng.choice(PEERS), sent)
+            node.handlers.dispatch(rng.choice(PEERS), sent)
         except BadMessage:
             assert (group.term, group.commit, group.log.last_index) == before
         node.run_iteration()

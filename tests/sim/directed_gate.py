@@ -80,7 +80,7 @@ def failover_with_the_gates_closed(controls: Migrations) -> None:
     world = controls.world
     controls.copy()
     controls.kill_coordinator_during_handover()
-    controls.is_delayed = lambda _target, message: message[0] in reports.SHAPES
+    controls.is_delayed = lambda _target, message: message[0] in (reports.REPORT, reports.MARK_REQUEST)
     write = controls.send("b", "SET s{m} 1")
     controls.wait(lambda: world.leader_of(0), "shard 0 has a new leader")
     world.run(0.5)

@@ -326,7 +326,9 @@ def _fail_over_during_the_handover(controls: Migrations, tag: str, command: str)
     world.run(GATE_TIMEOUT_S)
     for name in "bc":
         controls.slow_disk(name, 0.1)
-    controls.is_delayed = lambda target, message: target == "c" and message[0] in (PREVOTE, *reports.SHAPES)
+    controls.is_delayed = lambda target, message: (
+        target == "c" and message[0] in (PREVOTE, reports.REPORT, reports.MARK_REQUEST)
+    )
     unsent = [command]
 
     def on_elected(_node: SimNode) -> None:

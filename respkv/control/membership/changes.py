@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 import structlog
 from msgspec.structs import replace
@@ -32,20 +32,19 @@ from respkv.cluster.reports import ClusterView, Report, ShardReport
 from respkv.cluster.topology import Node
 from respkv.config import Config
 from respkv.control.membership.record import Conflict, MapRecord, WriteOutcome
-from respkv.control.membership.reports import Reports
+from respkv.control.membership.reports import MarkRequest, ReportMessage, Reports
 from respkv.control.planning import migration, planner, steps
 from respkv.control.planning.planner import Decision, Plan, Refused, Request
 from respkv.control.status import ClusterStatus, status_of
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.raft.journal import Journal
 from respkv.raft.rejoin import is_voting
 from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
+from respkv.shard.replica.membership import MemberProgress
+from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
-
-if TYPE_CHECKING:
-    from respkv.peers.peers import Peers
-    from respkv.shard.replica.membership import MemberProgress
-    from respkv.shard.replica.replica import Replica
 
 log = structlog.get_logger()
 
@@ -84,20 +83,19 @@ class _Job:
     waiting_for: str = _UNPUBLISHED
 
 
-class Changes:
+class Changes(Service):
     """Plans and commits this node's membership requests, and coordinates changes while it leads shard 0.
 
     Args:
-        replicas: returns the node's current replicas by shard.
+        replicas: the node's replicas by shard, which the caller updates in place.
         cluster_id: returns the cluster id stored in the node's data directory, or "".
         new_id: returns a random cluster id.
         incarnation: the random id of the node's journal.
-        add_shortages: adds the resources that the node is short of to its report.
-
-    Attributes:
-        extend_report: adds the state of the running slot migration to this node's report.
+        extend_report: adds the node's shortages and the state of the running migration to its report.
         on_progress: called after an event that the next `tick` would act on.
     """
+
+    messages = (ReportMessage, MarkRequest)
 
     def __init__(
         self,
@@ -105,29 +103,30 @@ class Changes:
         maps: MapStore,
         handles: Sequence[ShardHandle],
         journal: Journal,
-        peers: Peers,
+        messenger: Messenger,
         *,
-        replicas: Callable[[], Mapping[int, Replica]],
+        replicas: Mapping[int, Replica],
         cluster_id: Callable[[], str],
         new_id: Callable[[], str],
         incarnation: str,
-        add_shortages: Callable[[Report], Report],
+        extend_report: Callable[[Report], Report],
+        on_progress: Callable[[], None],
         sync_journal: Callable[[], None],
         clock: Clock,
         unix_ms: Callable[[], int],
     ) -> None:
-        self.extend_report: Callable[[Report], Report] = lambda report: report
-        self.on_progress: Callable[[], None] = lambda: None
         self._config = config
         self._maps = maps
         self._handles = handles
         self._replicas = replicas
         self._new_id = new_id
         self._incarnation = incarnation
-        self._add_shortages = add_shortages
+        self._extend_report = extend_report
+        self._on_progress = on_progress
+        self._send = messenger.send
         self._now = clock.now
         self._record = MapRecord(maps, handles, journal, cluster_id, sync_journal)
-        self._reports = Reports(config.node, peers, unix_ms, maps.mark)
+        self._reports = Reports(messenger, unix_ms)
         self._shard_reports: tuple[ShardReport, ...] = ()
         self._reported_state: object = None
         self._jobs: list[_Job] = []
@@ -136,7 +135,6 @@ class Changes:
         self._retry_at = float("-inf")
         self._waiting_log_at = clock.now() + WAITING_LOG_INTERVAL_S
         self._logged = maps.current
-        maps.watch(self._log_map)
 
     # -- requests
 
@@ -170,7 +168,7 @@ class Changes:
         The metrics thread calls this too, so it must only read, and copy the dicts that it iterates over.
         """
         view = self._reports.view()
-        known = {shard: replica.group.configuration for shard, replica in dict(self._replicas()).items()}
+        known = {shard: replica.group.configuration for shard, replica in dict(self._replicas).items()}
         members = {shard: (tuple(each.voters), tuple(each.non_voters)) for shard, each in known.items() if each.voters}
 
         def leader_hint(shard: int) -> str | None:
@@ -193,7 +191,7 @@ class Changes:
     def publish(self, committed: ClusterMap) -> None:
         """Makes a committed map take effect at the next `tick`. The caller must know that it is durable."""
         self._durable = committed
-        self.on_progress()
+        self._on_progress()
 
     def _state(self) -> tuple[ClusterMap, ClusterView]:
         view = self._reports.view()
@@ -257,7 +255,7 @@ class Changes:
             return ""
         unmarked = [node for node in view.versions if not view.reports.get(node, Report()).is_marked]
         for node in unmarked:
-            self._reports.request_mark(node)
+            self._send(node, MarkRequest(0))
         return f"{', '.join(unmarked)} must record the new version on disk; check the disk space" if unmarked else ""
 
     def _confirmed(self, job: _Job, outcome: int | RespError) -> None:
@@ -292,20 +290,22 @@ class Changes:
     def link_down(self, peer: str) -> None:
         self._reports.link_changed(peer)
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
-        self._reports.receive(peer, wire)
+    def receive(self, sender: str, message: ReportMessage | MarkRequest) -> None:
+        if isinstance(message, MarkRequest):
+            self._maps.mark()
+        else:
+            self._reports.receive(sender, message)
         if self._handles[0].leads:
-            self.on_progress()
+            self._on_progress()
 
     def tick(self) -> None:
-        """Sends this node's report, advances requests and runs the coordinator. Call it about ten times per second."""
+        """Sends this node's report, advances requests and runs the coordinator."""
         durable, self._durable = self._durable, None
         if durable is not None:
             self._maps.offer(durable)
-        replica = self._replicas().get(0)
+        replica = self._replicas.get(0)
         self._record.poll(replica)
-        self._reports.publish(self.extend_report(self._add_shortages(self._own_report())))
+        self._reports.publish(self._extend_report(self._own_report()))
         view = self._reports.view()
         is_coordinator = replica is not None and replica.group.readable
         if is_coordinator:
@@ -340,7 +340,7 @@ class Changes:
     def _led_shards(self) -> tuple[ShardReport, ...]:
         """Returns the Raft membership of each shard that this node leads. It is cached while no change is running."""
         current = self._maps.current
-        led = [replica for replica in self._replicas().values() if replica.group.readable]
+        led = [replica for replica in self._replicas.values() if replica.group.readable]
         state = (
             current.revision,
             [(each.group.shard, each.group.term, each.group.committed_configuration_index) for each in led],
@@ -378,7 +378,8 @@ class Changes:
         self._is_coordinating = True
         self.submit(request, done)
 
-    def _log_map(self, current: ClusterMap) -> None:
+    def follow(self, current: ClusterMap) -> None:
+        """Logs what has changed."""
         before, self._logged = self._logged, current
         self._waiting_log_at = self._now() + WAITING_LOG_INTERVAL_S
         if current.version > before.version:

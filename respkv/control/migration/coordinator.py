@@ -1,4 +1,4 @@
-"""Decides when a migration is handed over. It runs on shard 0's leader, the *coordinator*.
+"""Decides when a migration is handed over. It runs on the coordinator.
 
 Once the source reports that its copy has caught up, the coordinator closes the gate (`respkv.server.clients.gate`) on
 all connected nodes, waits for their confirmations, executes the handover and publishes the new cluster map, which opens
@@ -10,7 +10,7 @@ the outcome as soon as it has applied an entry of its own term.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -22,11 +22,12 @@ from respkv.cluster.map import ClusterMap, Migration
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import ClusterView
 from respkv.control.membership.changes import Changes
-from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send, affected_shards
+from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, affected_shards
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning import steps
 from respkv.control.planning.migration import after_handover, source_report
 from respkv.keyspace.system import SystemRecord
+from respkv.peers.messenger import Announced, Messenger
 from respkv.reply import RespError
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.handle import ShardHandle
@@ -74,7 +75,6 @@ class HandoverCoordinator:
 
     Args:
         transactions: the coordinator of cross-shard transactions.
-        nodes: returns this node and its connected peers.
         wake: schedules a call of `advance`.
 
     Attributes:
@@ -89,8 +89,7 @@ class HandoverCoordinator:
         transactions: TransactionCoordinator,
         stats: MigrationStats,
         *,
-        nodes: Callable[[], Collection[str]],
-        send: Send,
+        messenger: Messenger,
         wake: Callable[[], None],
         clock: Clock,
         tunables: Tunables,
@@ -101,53 +100,53 @@ class HandoverCoordinator:
         self._changes = changes
         self._transactions = transactions
         self._stats = stats
-        self._nodes = nodes
-        self._send = send
+        self._messenger = messenger
         self._wake = wake
         self._now = clock.now
-        self._attempt: _GateClosure | None = None
-        self._attempts = 0
+        self._closure: _GateClosure | None = None
+        self._closures = 0
         self._limit_s = self._first_limit_s = tunables.handover_first_limit_s
         self._retry_at = float("-inf")
-        self._sent: dict[str, CloseGate | OpenGate] = {}
+        self._gates: Announced[CloseGate | OpenGate] = Announced(messenger)
 
     def advance(self) -> None:
         """Takes the next step, if any, and tells each node whether its gate should be closed."""
-        attempt, migration, group = self._attempt, self._maps.current.copying, self._home.group
-        if attempt is not None and attempt.is_in_flight:
-            self._announce(attempt.request)
+        closure, migration, group = self._closure, self._maps.current.copying, self._home.group
+        if closure is not None and closure.is_in_flight:
+            self._announce(closure.request)
             return
         if migration is None or group is None or not group.readable or self._changes.is_map_pending:
-            self._attempt, self.problem, self._limit_s, self._retry_at = None, "", self._first_limit_s, float("-inf")
+            self._closure, self.problem, self._limit_s, self._retry_at = None, "", self._first_limit_s, float("-inf")
+            self._gates.withdraw()
             return
-        if attempt is None or not self._is_current(attempt, group.term):
-            self._attempt = self._plan(migration, group.term) if self._now() >= self._retry_at else None
-        if self._attempt is not None:
-            self._continue(self._attempt)
-        self._announce(OpenGate(0, group.term) if self._attempt is None else self._attempt.request)
+        if closure is None or not self._is_current(closure, group.term):
+            self._closure = self._plan(migration, group.term) if self._now() >= self._retry_at else None
+        if self._closure is not None:
+            self._continue(self._closure)
+        self._announce(OpenGate(0, group.term) if self._closure is None else self._closure.request)
 
     def on_drained(self, node: str, message: GateDrained) -> None:
-        if self._attempt is not None and message.number == self._attempt.request.number:
-            self._attempt.drained.add(node)
+        if self._closure is not None and message.number == self._closure.request.number:
+            self._closure.drained.add(node)
             self._wake()
 
     def link_changed(self, peer: str) -> None:
-        """Forgets what was exchanged over the previous link to `peer`, whose process may have restarted."""
-        self._sent.pop(peer, None)
-        if self._attempt is not None:
-            self._attempt.drained.discard(peer)
+        """Forgets the confirmation that arrived over the previous link to `peer`, whose process may have restarted."""
+        if self._closure is not None:
+            self._closure.drained.discard(peer)
 
     def _announce(self, message: CloseGate | OpenGate) -> None:
-        for node in self._nodes():
-            if self._sent.get(node) != message:
-                self._sent[node] = message
-                self._send(node, message)
+        if self._gates.set(message):
+            self._messenger.send(self._messenger.node, message)
 
-    def _is_current(self, attempt: _GateClosure, term: int) -> bool:
-        return attempt.request.term == term and attempt.handover.known_revision == self._maps.current.revision
+    def _nodes(self) -> set[str]:
+        return {self._messenger.node, *self._messenger.peers}
+
+    def _is_current(self, closure: _GateClosure, term: int) -> bool:
+        return closure.request.term == term and closure.handover.known_revision == self._maps.current.revision
 
     def _plan(self, migration: Migration, term: int) -> _GateClosure | None:
-        """Returns a new attempt if the handover is likely to succeed at once. The gates are still open meanwhile."""
+        """Returns a new closure if the handover is likely to succeed at once. The gates are still open meanwhile."""
         current, view = self._maps.current, self._changes.view()
         report = source_report(migration, view)
         if report is None or not report.is_ready or steps.blocked_by(current, view):
@@ -158,49 +157,49 @@ class HandoverCoordinator:
         successor = replace(after_handover(current, migration.id, report.keys), revision=current.revision + 1)
         record = SystemRecord(successor.revision, successor.to_bytes())
         handover = Handover(move_of(migration), successor.topology.epoch, current.revision, record)
-        self._attempts += 1
-        request = CloseGate(0, term, self._attempts, migration.id, self._limit_s + self._home.timeout_s)
+        self._closures += 1
+        request = CloseGate(0, term, self._closures, migration.id, self._limit_s + self._home.timeout_s)
         log.info("gates_closing", migration=migration.id, limit_ms=round(self._limit_s * 1000))
         return _GateClosure(request, handover, successor, report.keys, self._now() + self._limit_s)
 
-    def _continue(self, attempt: _GateClosure) -> None:
+    def _continue(self, closure: _GateClosure) -> None:
         """Executes the handover if all gates are drained, or gives up at the deadline.
 
         A confirmation also shows that the node has the migration in its map, and so syncs every write to disk.
         """
-        missing, now = sorted(set(self._nodes()) - attempt.drained), self._now()
-        if not missing and now >= attempt.retry_at:
-            attempt.is_in_flight = True
-            log.info("handover_started", migration=attempt.request.migration)
-            hand_over(self._transactions, attempt.handover, partial(self._on_outcome, attempt))
-        elif missing and now >= attempt.deadline:
-            self._postpone(attempt, f"commands are still in flight on {', '.join(missing)}")
+        missing, now = sorted(self._nodes() - closure.drained), self._now()
+        if not missing and now >= closure.retry_at:
+            closure.is_in_flight = True
+            log.info("handover_started", migration=closure.request.migration)
+            hand_over(self._transactions, closure.handover, partial(self._on_outcome, closure))
+        elif missing and now >= closure.deadline:
+            self._postpone(closure, f"commands are still in flight on {', '.join(missing)}")
 
-    def _on_outcome(self, attempt: _GateClosure, error: RespError | None) -> None:
+    def _on_outcome(self, closure: _GateClosure, error: RespError | None) -> None:
         """Handles the handover's outcome. It is unknown only if this node has lost the leadership of shard 0."""
-        attempt.is_in_flight = False
+        closure.is_in_flight = False
         if error is None:
-            self._publish(attempt)
-        elif error == not_caught_up() and self._now() < attempt.deadline:
-            attempt.retry_at = self._now() + CATCH_UP_S
+            self._publish(closure)
+        elif error == not_caught_up() and self._now() < closure.deadline:
+            closure.retry_at = self._now() + CATCH_UP_S
         else:
-            self._postpone(attempt, error.text.partition(" ")[2])
+            self._postpone(closure, error.text.partition(" ")[2])
         self._wake()
 
-    def _publish(self, attempt: _GateClosure) -> None:
-        self._attempt, stats = None, self._stats
+    def _publish(self, closure: _GateClosure) -> None:
+        self._closure, stats = None, self._stats
         stats.handovers += 1
-        stats.slots_moved += len(attempt.handover.move.slots)
-        stats.keys_moved += attempt.keys
-        log.info("handover_committed", migration=attempt.request.migration, keys=attempt.keys)
-        self._changes.publish(attempt.successor)
+        stats.slots_moved += len(closure.handover.move.slots)
+        stats.keys_moved += closure.keys
+        log.info("handover_committed", migration=closure.request.migration, keys=closure.keys)
+        self._changes.publish(closure.successor)
 
-    def _postpone(self, attempt: _GateClosure, reason: str) -> None:
-        self._attempt, self.problem = None, reason
+    def _postpone(self, closure: _GateClosure, reason: str) -> None:
+        self._closure, self.problem = None, reason
         self._stats.handover_retries += 1
         self._retry_at = self._now() + BACKOFF_FACTOR * self._limit_s
         self._limit_s = min(2 * self._limit_s, max(self._home.timeout_s, self._first_limit_s))
-        log.info("handover_postponed", migration=attempt.request.migration, reason=reason)
+        log.info("handover_postponed", migration=closure.request.migration, reason=reason)
 
 
 def _busy_shard(migration: Migration, view: ClusterView) -> int | None:

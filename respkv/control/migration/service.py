@@ -7,7 +7,7 @@ timeouts. Each event that completes a step schedules the next one for the next e
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 from msgspec.structs import replace
@@ -17,19 +17,17 @@ from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ShardReport
 from respkv.control.membership.changes import Changes
 from respkv.control.migration.coordinator import HandoverCoordinator, move_of
-from respkv.control.migration.messages import SHAPES, CloseGate, GateDrained, OpenGate, Send
+from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning import steps
 from respkv.keyspace.slots import slot_set
-from respkv.net.schema import Message, parse_message
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.mover import Mover, Phase
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
-
-if TYPE_CHECKING:
-    from respkv.peers.peers import Peers
 
 log = structlog.get_logger()
 
@@ -57,11 +55,10 @@ class LocalGate(Protocol):
     def review(self) -> None: ...
 
 
-class Migrations:
-    """Does the part of the node `node` in slot migrations.
+class Migrations(Service):
+    """Does this node's part in slot migrations.
 
     Args:
-        handles: this node's interface to each shard. The caller extends it before `follow`.
         transactions: the coordinator of cross-shard transactions.
         wake: schedules an event loop iteration.
 
@@ -69,12 +66,13 @@ class Migrations:
         is_active: the caller must call `begin_iteration` and `end_iteration` in each event loop iteration.
     """
 
+    messages = (CloseGate, OpenGate, GateDrained)
+
     def __init__(
         self,
-        node: str,
         maps: MapStore,
         handles: Sequence[ShardHandle],
-        peers: Peers,
+        messenger: Messenger,
         *,
         changes: Changes,
         gate: LocalGate,
@@ -85,10 +83,9 @@ class Migrations:
         tunables: Tunables,
     ) -> None:
         self.is_active = False
-        self._node = node
         self._maps = maps
         self._handles = handles
-        self._peers = peers
+        self._send = messenger.send
         self._changes = changes
         self._gate = gate
         self._wake_loop = wake
@@ -98,8 +95,7 @@ class Migrations:
             changes,
             transactions,
             stats,
-            nodes=lambda: (*peers.links, node),
-            send=self._send,
+            messenger=messenger,
             wake=self._wake,
             clock=clock,
             tunables=tunables,
@@ -112,7 +108,6 @@ class Migrations:
         self._is_due = False
         self._progress: object = None
         self._logged_phase: tuple[int, Phase] | None = None
-        changes.extend_report, changes.on_progress = self._extend_report, self._wake_if_active
 
     # -- the cluster map
 
@@ -158,19 +153,19 @@ class Migrations:
     # -- scheduling
 
     def tick(self) -> None:
-        """Drives retries and timeouts. Call it about ten times per second."""
         self._ticks += 1
         if self._ticks % _COUNT_KEYS_TICKS == 0:
             self._keys = None
         for mover in self._movers:
             mover.tick()
-        self._wake_if_active()
+        self.wake_if_active()
 
     def _wake(self) -> None:
         self._is_due = self.is_active = True
         self._wake_loop()
 
-    def _wake_if_active(self) -> None:
+    def wake_if_active(self) -> None:
+        """Schedules the next step, if slots are being moved."""
         if self.is_active:
             self._wake()
 
@@ -219,7 +214,8 @@ class Migrations:
 
     # -- reports
 
-    def _extend_report(self, report: Report) -> Report:
+    def extend_report(self, report: Report) -> Report:
+        """Adds the state of the running migration to this node's report."""
         if self._migration is None:
             return report
         shards = tuple(self._extend_shard_report(each, self._migration) for each in report.shards)
@@ -247,24 +243,15 @@ class Migrations:
 
     # -- peers
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
-        self._deliver(peer, parse_message(wire, SHAPES))
-        self._wake_loop()
-
-    def link_changed(self, peer: str) -> None:
-        """Handles a link to `peer` that has come up or gone down."""
-        self._coordinator.link_changed(peer)
-        self._wake_if_active()
-
-    def _send(self, node: str, message: Message) -> None:
-        if node == self._node:
-            self._deliver(node, message)
-        else:
-            self._peers.send(node, message.wire())
-
-    def _deliver(self, sender: str, message: Message) -> None:
+    def receive(self, sender: str, message: CloseGate | OpenGate | GateDrained) -> None:
         if isinstance(message, GateDrained):
             self._coordinator.on_drained(sender, message)
-        elif isinstance(message, CloseGate | OpenGate):
+        else:
             self._gate.receive(sender, message)
+        self._wake_loop()
+
+    def link_up(self, peer: str) -> None:
+        self._coordinator.link_changed(peer)
+        self.wake_if_active()
+
+    link_down = link_up

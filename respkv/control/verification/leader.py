@@ -20,7 +20,7 @@ from respkv.cluster.comparison import Comparison, ComparisonReport, Mismatch
 from respkv.control.verification.messages import RESEND_S, ChecksumRequest, ChecksumResponse
 from respkv.net.schema import Message
 from respkv.shard.replica.replica import Replica
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Statistics
 
 log = structlog.get_logger()
 
@@ -41,7 +41,7 @@ class Services:
         publish: replaces a shard's report on all nodes.
     """
 
-    send: Callable[[str, Message], None]
+    send: Callable[[str, Message], object]
     unreachable: Callable[[str], str]
     publish: Callable[[int, ComparisonReport], None]
     now: Callable[[], float]
@@ -59,7 +59,7 @@ class _Step:
     responses: dict[str, ChecksumResponse] = field(default_factory=dict)
 
 
-def next_range(engine: Engine, first: int) -> range:
+def next_range(engine: Statistics, first: int) -> range:
     """Returns the next range of buckets to compare, which starts at bucket `first`.
 
     The range has at least one bucket, and ends once it holds about `RANGE_KEYS` keys or `RANGE_BYTES` bytes.

@@ -1,25 +1,21 @@
-"""The peer messages for comparing the checksums of a shard's replicas.
-
-They may be sent only to peers that support version 2 of the peer protocol, because older releases do not know them.
-A *bucket* is a numbered set of keys in the storage engine, such as one hash slot of database 0.
-"""
+"""The peer messages for comparing the checksums of a shard's replicas."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from respkv.net.schema import Count, Message
+from respkv.net.schema import Count, MessageV2
 
 CHECKSUM_REQUEST: Final = 90
 CHECKSUM_RESPONSE: Final = 91
-REPORT: Final = 92
+RESULTS: Final = 92
 START: Final = 93
 
 RESEND_S: Final = 1.0
 """Requests are idempotent and are repeated at this interval, so a lost message needs no other handling."""
 
 
-class ChecksumRequest(Message, tag=CHECKSUM_REQUEST):
+class ChecksumRequest(MessageV2, tag=CHECKSUM_REQUEST):
     """Asks a replica for the checksum of a range of buckets as of log `index`.
 
     The range starts at `first_bucket` and excludes `end_bucket`. `number` counts the leader's requests in its `term`,
@@ -35,7 +31,7 @@ class ChecksumRequest(Message, tag=CHECKSUM_REQUEST):
     is_background: bool
 
 
-class ChecksumResponse(Message, tag=CHECKSUM_RESPONSE):
+class ChecksumResponse(MessageV2, tag=CHECKSUM_RESPONSE):
     """The checksum and key count of the requested range or, if `problem` is not empty, why there are none."""
 
     term: Count
@@ -45,21 +41,13 @@ class ChecksumResponse(Message, tag=CHECKSUM_RESPONSE):
     problem: str
 
 
-class Report(Message, tag=REPORT):
+class Results(MessageV2, tag=RESULTS):
     """The progress and results of a shard's replica comparisons, as MessagePack."""
 
     report: bytes
 
 
-class Start(Message, tag=START):
+class Start(MessageV2, tag=START):
     """Asks the shard's leader to start a comparison with the id `request`. Other nodes ignore it."""
 
     request: Count
-
-
-SHAPES: Final[dict[int, type[Message]]] = {
-    CHECKSUM_REQUEST: ChecksumRequest,
-    CHECKSUM_RESPONSE: ChecksumResponse,
-    REPORT: Report,
-    START: Start,
-}

@@ -36,7 +36,7 @@ class Responder:
         self,
         replicas: Mapping[int, Replica],
         worker: Worker,
-        send: Callable[[str, Message], None],
+        send: Callable[[str, Message], object],
         now: Callable[[], float],
     ) -> None:
         self._replicas = replicas

@@ -7,27 +7,26 @@ node's messages about comparisons, and keeps the newest report of every shard.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 import msgspec
 import structlog
 
 from respkv.cluster.comparison import ComparisonReport, ComparisonStatus, Mismatch
-from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv.cluster.map import ClusterMap
 from respkv.config.live import Live
 from respkv.control.verification.leader import ComparisonLeader, Services
-from respkv.control.verification.messages import RESEND_S, SHAPES, ChecksumRequest, ChecksumResponse, Report, Start
+from respkv.control.verification.messages import RESEND_S, ChecksumRequest, ChecksumResponse, Results, Start
 from respkv.control.verification.responder import Responder
-from respkv.net.schema import Message, decode_field, parse_message
+from respkv.net.schema import Message, decode_field
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
 from respkv.system.threads import Worker
-
-if TYPE_CHECKING:
-    from respkv.peers.peers import Peers
 
 log = structlog.get_logger()
 
@@ -45,7 +44,7 @@ class _Pending:
     resend_at: float = 0.0
 
 
-class Verifier:
+class Verifier(Service):
     """Compares the replicas of the shards that this node leads, and answers the requests of other leaders.
 
     `replicas` must be updated in place when the node gains or loses one.
@@ -54,12 +53,15 @@ class Verifier:
         reports: the newest known report of each shard, by its number. Other threads may read it.
     """
 
+    messages = (ChecksumRequest, ChecksumResponse, Results, Start)
+    tick_interval_s = 0.025
+
     def __init__(
         self,
         live: Live,
         handles: Sequence[ShardHandle],
         replicas: Mapping[int, Replica],
-        peers: Peers,
+        messenger: Messenger,
         *,
         worker: Worker,
         clock: Clock,
@@ -70,19 +72,19 @@ class Verifier:
         self._node = live.config.node
         self._handles = handles
         self._replicas = replicas
-        self._peers = peers
+        self._messenger = messenger
         self._now = clock.now
         self._started_at = clock.now()
         self._services = Services(
-            send=self._send, unreachable=self._unreachable, publish=self._publish, now=clock.now, unix_ms=unix_ms
+            send=messenger.send, unreachable=self._unreachable, publish=self._publish, now=clock.now, unix_ms=unix_ms
         )
-        self._responder = Responder(replicas, worker, self._send, clock.now)
-        self._coordinators: dict[int, ComparisonLeader] = {}
+        self._responder = Responder(replicas, worker, messenger.send, clock.now)
+        self._comparisons: dict[int, ComparisonLeader] = {}
         self._pending: dict[int, _Pending] = {}
         self._problems: dict[int, str] = {}
 
-    def follow(self, shards: Iterable[int]) -> None:
-        """Sets the shards that exist, after one was added or removed."""
+    def follow(self, cluster_map: ClusterMap) -> None:
+        shards = [shard.id for shard in cluster_map.topology.live_shards]
         self.reports = {shard: self.reports.get(shard, ComparisonReport()) for shard in shards}
         self._pending = {shard: pending for shard, pending in self._pending.items() if shard in self.reports}
 
@@ -99,82 +101,73 @@ class Verifier:
         ]
 
     def tick(self) -> None:
-        """Advances all comparisons. Call it every 25 ms; each call does one time slice of checksum work."""
+        """Advances all comparisons. Each call does one time slice of checksum work."""
         interval_s = self._live.config.verify_interval_s
         may_start = self._now() - self._started_at >= min(interval_s, STARTUP_DELAY_S)
         self._follow_leadership()
         for shard, pending in list(self._pending.items()):
             self._request(shard, pending)
         self._responder.tick()
-        for coordinator in self._coordinators.values():
-            coordinator.tick(interval_s, may_start=may_start)
+        for comparison in self._comparisons.values():
+            comparison.tick(interval_s, may_start=may_start)
 
     def _follow_leadership(self) -> None:
-        for shard, coordinator in list(self._coordinators.items()):
-            replica = coordinator.replica
-            if self._replicas.get(shard) is not replica or replica.group.term != coordinator.term:
-                del self._coordinators[shard]
+        for shard, comparison in list(self._comparisons.items()):
+            replica = comparison.replica
+            if self._replicas.get(shard) is not replica or replica.group.term != comparison.term:
+                del self._comparisons[shard]
         for shard, replica in self._replicas.items():
             if not replica.group.leader or shard not in self.reports:
-                self._coordinators.pop(shard, None)
-            elif shard not in self._coordinators and replica.group.term >= self.reports[shard].term:
-                self._coordinators[shard] = ComparisonLeader(replica, self.reports[shard], self._services)
+                self._comparisons.pop(shard, None)
+            elif shard not in self._comparisons and replica.group.term >= self.reports[shard].term:
+                self._comparisons[shard] = ComparisonLeader(replica, self.reports[shard], self._services)
 
     def _request(self, shard: int, pending: _Pending) -> None:
         now, handle = self._now(), self._handles[shard]
         leader = handle.leadership.leader()
-        is_old = leader is not None and 0 < self._peers.version_of(leader[0]) < MEMBERSHIP_VERSION
+        is_old = leader is not None and self._is_old(leader[0])
         is_certain = shard in self._replicas  # without a replica, the leader is only a guess
         if now >= pending.deadline or (is_old and is_certain):
             del self._pending[shard]
             self._problems[shard] = f"its leader {leader[0]} {OLD_RELEASE}" if leader and is_old else "it has no leader"
         elif now >= pending.resend_at:
             pending.resend_at = now + RESEND_S
-            for name in (self._node, *self._peers.links):
-                self._send(name, Start(shard, pending.request))
+            for name in (self._node, *self._messenger.peers):
+                self._messenger.send(name, Start(shard, pending.request))
 
     # -- messages
 
     def link_up(self, peer: str) -> None:
         for shard, report in self.reports.items():
             if report.sequence:
-                self._send(peer, Report(shard, msgspec.msgpack.encode(report)))
+                self._messenger.send(peer, Results(shard, msgspec.msgpack.encode(report)))
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
-        self._handle(peer, parse_message(wire, SHAPES))
-
-    def _handle(self, sender: str, message: Message) -> None:
-        coordinator = self._coordinators.get(message.shard)
+    def receive(self, sender: str, message: Message) -> None:
+        comparison = self._comparisons.get(message.shard)
         match message:
             case ChecksumRequest():
                 self._responder.on_request(sender, message)
-            case ChecksumResponse() if coordinator is not None:
-                coordinator.on_response(sender, message)
-            case Start() if coordinator is not None and coordinator.replica.group.leader:
-                coordinator.on_start(message.request)
-            case Report():
+            case ChecksumResponse() if comparison is not None:
+                comparison.on_response(sender, message)
+            case Start() if comparison is not None and comparison.replica.group.leader:
+                comparison.on_start(message.request)
+            case Results():
                 if self._adopt(message.shard, decode_field(message.report, ComparisonReport)):
-                    self._coordinators.pop(message.shard, None)  # a leader continues from the newer report
+                    self._comparisons.pop(message.shard, None)  # a leader continues from the newer report
+
+    def _is_old(self, name: str) -> bool:
+        return name in self._messenger.peers and not self._messenger.can_send(name, Start)
 
     def _unreachable(self, name: str) -> str:
-        if name == self._node or self._peers.version_of(name) >= MEMBERSHIP_VERSION:
+        if self._messenger.can_send(name, ChecksumRequest):
             return ""
-        return f"it {OLD_RELEASE}" if name in self._peers.links else "it is not connected to the leader"
-
-    def _send(self, name: str, message: Message) -> None:
-        if name == self._node:
-            self._handle(name, message)
-        elif not self._unreachable(name):
-            self._peers.send(name, message.wire())
+        return f"it {OLD_RELEASE}" if self._is_old(name) else "it is not connected to the leader"
 
     # -- reports
 
     def _publish(self, shard: int, report: ComparisonReport) -> None:
         self._adopt(shard, report)
-        message = Report(shard, msgspec.msgpack.encode(report))
-        for peer in list(self._peers.links):
-            self._send(peer, message)
+        self._messenger.broadcast(Results(shard, msgspec.msgpack.encode(report)))
 
     def _adopt(self, shard: int, report: ComparisonReport) -> bool:
         """Stores `report` if it is newer than the known one, and returns whether it is."""

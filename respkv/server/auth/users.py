@@ -27,28 +27,28 @@ import contextlib
 import functools
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
 from respkv import errors
 from respkv.acl.users import Users, UsersError
+from respkv.cluster.map import ClusterMap
 from respkv.commands.core.table import Growth
 from respkv.control.system_record import SystemRecordClient
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import NONE, USERS, SystemRecord
-from respkv.net.schema import Count, Message, parse_message
+from respkv.net.schema import Count, Message
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.raft.log import VoterStatus
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users_file import read_record, write_record
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import awaited
+from respkv.shard.replica.replica import Replica
 from respkv.system.threads import Worker
-
-if TYPE_CHECKING:
-    from respkv.peers.peers import Peers
-    from respkv.shard.replica.replica import Replica
 
 log = structlog.get_logger()
 
@@ -77,10 +77,7 @@ class UsersAck(Message, tag=USERS_ACK):
     version: Count
 
 
-SHAPES: Final[dict[int, type[UsersRecord | UsersAck]]] = {USERS_RECORD: UsersRecord, USERS_ACK: UsersAck}
-
-
-class SharedUsers:
+class SharedUsers(Service):
     """Keeps this node's users in sync with the cluster.
 
     Args:
@@ -90,15 +87,23 @@ class SharedUsers:
         file: the path of the `users` file.
     """
 
+    messages = (UsersRecord, UsersAck)
+
     def __init__(
-        self, access: Access, handle: ShardHandle, replica: Replica | None, peers: Peers, file: Path, worker: Worker,
+        self,
+        access: Access,
+        handle: ShardHandle,
+        replica: Replica | None,
+        messenger: Messenger,
+        file: Path,
+        worker: Worker,
         disk: Disk,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._access = access
         self._handle = handle
         self._client = SystemRecordClient(USERS, handle)
         self._replica = replica
-        self._peers = peers
+        self._messenger = messenger
         self._file = file
         self._worker = worker
         self._disk = disk
@@ -127,10 +132,11 @@ class SharedUsers:
         if replica is not None:
             replica.on_system_record(USERS, self._on_record)
 
-    def keep_file(self) -> None:
-        """Keeps the record in the local file from now on, even with a replica. It may be called before `start`."""
-        self._needs_file = True
-        self._start_persisting()
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Keeps the record in the local file once replicas can move, even with a replica. It may precede `start`."""
+        if cluster_map.has_changed:
+            self._needs_file = True
+            self._start_persisting()
 
     @property
     def is_durable(self) -> bool:
@@ -249,7 +255,7 @@ class SharedUsers:
 
     async def _wait_for_confirmations(self, version: int) -> None:
         """Waits until this node has persisted its record and every connected peer enforces `version`."""
-        while not self.is_durable or any(self._version_of(peer) < version for peer in self._peers.links):
+        while not self.is_durable or any(self._version_of(peer) < version for peer in self._messenger.peers):
             self._progress.clear()
             await self._progress.wait()
 
@@ -281,7 +287,7 @@ class SharedUsers:
         return self._peer_versions.get(peer, -1)
 
     def _announce_to_all(self) -> None:
-        for peer in self._peers.links:
+        for peer in self._messenger.peers:
             if self._version_of(peer) < self._access.record.version:
                 self._announce(peer)
 
@@ -291,7 +297,7 @@ class SharedUsers:
             record = self._access.record
             has_record = self._version_of(peer) >= record.version
             message = UsersAck(SHARD, record.version) if has_record else UsersRecord(SHARD, *record)
-            self._peers.send(peer, message.wire())
+            self._messenger.send(peer, message)
 
     def link_up(self, peer: str) -> None:
         self._peer_versions.pop(peer, None)
@@ -301,9 +307,7 @@ class SharedUsers:
         self._peer_versions.pop(peer, None)
         self._progress.set()
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles a peer's record or confirmation. Raises BadMessage, on which the caller must close the link."""
-        message = parse_message(wire, SHAPES)
+    def receive(self, peer: str, message: UsersRecord | UsersAck) -> None:
         self._peer_versions[peer] = message.version
         self._progress.set()
         if isinstance(message, UsersRecord):
@@ -329,7 +333,7 @@ class SharedUsers:
         finally:
             self._persisting = False
         self._progress.set()
-        for peer in self._peers.links:
+        for peer in self._messenger.peers:
             self._announce(peer)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

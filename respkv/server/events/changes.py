@@ -22,6 +22,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from respkv.cluster.map import ClusterMap
+from respkv.peers.service import Service
 from respkv.server.events.peer_messages import Changed, PeerMessages
 from respkv.server.events.tracking import Tracking
 from respkv.shard.handle import ShardHandle
@@ -33,14 +35,17 @@ LINGER_S: Final = 10.0
 _Source = tuple[str, int, int]  # node, term, generation
 
 
-class Feed:
+class Feed(Service):
     """Sends key changes from the shards that this node leads, and receives them for this node's tracking clients.
+
+    `on_subscription` is called when `caches` has changed.
 
     Attributes:
         caches: whether this node is subscribed to changes.
         watchers: the other nodes that are subscribed.
-        wants_changed: called when `caches` has changed.
     """
+
+    messages = (Changed,)
 
     def __init__(
         self,
@@ -50,10 +55,12 @@ class Feed:
         tracking: Tracking,
         clock: Clock,
         tunables: Tunables,
+        *,
+        on_subscription: Callable[[], None],
     ) -> None:
         self.caches = False
         self.watchers: set[str] = set()
-        self.wants_changed: Callable[[], None] = lambda: None
+        self._on_subscription = on_subscription
         self._node = node
         self._handles = handles
         self._peer_messages = peer_messages
@@ -64,17 +71,15 @@ class Feed:
         self._generations: dict[tuple[str, int], int] = {}
         self._sources: list[_Source | None] = [None] * len(handles)
         self._received_at = [float("-inf")] * len(handles)
-        self._owning: Sequence[int] = range(len(handles))
+        self._owning: Sequence[int] = range(len(handles))  # the shards whose changes clients need
         self._ready: list[tuple[float, Callable[[], None]]] = []  # deadline and callback of each `when_ready`
         self._needed_at = float("-inf")
-        peer_messages.register(Changed, self._on_changed)
 
-    def follow(self, owning: Sequence[int]) -> None:
-        """Adopts the shards of a new cluster map. `owning` are those that own slots, whose changes clients need."""
+    def follow(self, cluster_map: ClusterMap) -> None:
         added = len(self._handles) - len(self._sources)
         self._sources += [None] * added
         self._received_at += [float("-inf")] * added
-        self._owning = owning
+        self._owning = [shard.id for shard in cluster_map.topology.owning_shards]
 
     @property
     def _has_all_sources(self) -> bool:
@@ -136,7 +141,7 @@ class Feed:
         self._needed_at = self._now()
         if not self.caches:
             self.caches = True
-            self.wants_changed()
+            self._on_subscription()
             for shard, term in self._led_shards():
                 self._note_source(shard, (self._node, term, 0))
         return self._has_all_sources
@@ -153,7 +158,7 @@ class Feed:
             self._tracking.invalidate_shard(shard)
             self._call_ready()
 
-    def _on_changed(self, peer: str, message: Changed) -> None:
+    def receive(self, peer: str, message: Changed) -> None:
         known = self._sources[message.shard]
         if self.caches and (known is None or message.term >= known[1]):
             self._note_source(message.shard, (peer, message.term, message.generation))
@@ -179,7 +184,7 @@ class Feed:
     # -- timers
 
     def tick(self) -> None:
-        """Sends heartbeats, detects silent leaders and ends an unused subscription. Call about ten times per second."""
+        """Sends heartbeats, detects silent leaders and ends an unused subscription."""
         if not self.active:
             return
         for shard, term in self._led_shards():
@@ -199,4 +204,4 @@ class Feed:
         elif now - self._needed_at > LINGER_S and not self._ready:
             self.caches = False
             self._sources = [None] * len(self._sources)
-            self.wants_changed()
+            self._on_subscription()

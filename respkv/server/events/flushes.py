@@ -14,29 +14,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Final, Literal
 
 import structlog
 
 from respkv import errors
-from respkv.cluster.map import MEMBERSHIP_VERSION
-from respkv.net.schema import Count, Message, parse_message
+from respkv.cluster.map import ClusterMap
+from respkv.net.schema import Count, MessageV2
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
 from respkv.shard.state.executor import ScriptFlush
 
-if TYPE_CHECKING:
-    from respkv.peers.peers import Peers
-
 log = structlog.get_logger()
 
 FLUSHES: Final = frozenset(("flushall", "flushdb"))
-SCRIPT_FLUSHED: Final = 94  # cluster version 2
+SCRIPT_FLUSHED: Final = 94
 
 
-class ScriptFlushed(Message, tag=SCRIPT_FLUSHED):
+class ScriptFlushed(MessageV2, tag=SCRIPT_FLUSHED):
     """Tells a node that a script that it forwarded has called FLUSHALL or FLUSHDB.
 
     `request` is the id of the forwarded batch of commands, and `position` is the script's index in it.
@@ -47,9 +46,6 @@ class ScriptFlushed(Message, tag=SCRIPT_FLUSHED):
     command: Literal["flushall", "flushdb"]
     database: Count
     user: bytes | None
-
-
-SHAPES: Final = {SCRIPT_FLUSHED: ScriptFlushed}
 
 
 def flush_logger(session: Session, command: str, database: int) -> Callable[[Reply], None]:
@@ -68,34 +64,30 @@ def flush_logger(session: Session, command: str, database: int) -> Callable[[Rep
     return log_reply
 
 
-class ScriptFlushLog:
+class ScriptFlushLog(Service):
     """Logs the flushes by scripts that execute on this node. For a forwarded script, the client's node logs them."""
 
-    def __init__(self, node: str, handles: Sequence[ShardHandle], peers: Peers) -> None:
-        self._node = node
-        self._handles = handles
-        self._peers = peers
-        for handle in handles:
-            self.add_shard(handle)
+    messages = (ScriptFlushed,)
 
-    def add_shard(self, handle: ShardHandle) -> None:
-        handle.hooks.on_script_flush = partial(_log_script_flush, handle.shard)
-        handle.hooks.on_forwarded_flush = partial(self._notify, handle.shard)
+    def __init__(self, handles: Sequence[ShardHandle], messenger: Messenger) -> None:
+        self._handles = handles
+        self._messenger = messenger
+
+    def follow(self, _cluster_map: ClusterMap) -> None:
+        for handle in self._handles:
+            handle.hooks.on_script_flush = partial(_log_script_flush, handle.shard)
+            handle.hooks.on_forwarded_flush = partial(self._notify, handle.shard)
 
     def _notify(self, shard: int, peer: str, request: int, flush: ScriptFlush) -> None:
         notice = ScriptFlushed(shard, request, *flush)  # type: ignore[arg-type]  # the command is one of `FLUSHES`
-        if self._peers.version_of(peer) < MEMBERSHIP_VERSION or not self._peers.send(peer, notice.wire()):
+        if not self._messenger.send(peer, notice):
             _log_script_flush(shard, peer, flush)
 
-    def receive(self, _peer: str, wire: Any) -> None:
-        """Logs the flush that a leader reports. Raises BadMessage.
-
-        The client's address is omitted if the forwarded request has timed out.
-        """
-        notice = parse_message(wire, SHAPES)
+    def receive(self, _peer: str, notice: ScriptFlushed) -> None:
+        """Logs the flush that a leader reports. The client's address is omitted if its request has timed out."""
         client = self._handles[notice.shard].forwarding.client_of(notice.request, notice.position)
         flush = ScriptFlush(notice.position, notice.command, notice.database, notice.user)
-        _log_script_flush(notice.shard, client if isinstance(client, Connection) else self._node, flush)
+        _log_script_flush(notice.shard, client if isinstance(client, Connection) else self._messenger.node, flush)
 
 
 def _log_script_flush(shard: int, client: Connection | str, flush: ScriptFlush) -> None:

@@ -15,9 +15,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from respkv.cluster.map import ClusterMap
 from respkv.config.events import KEYEVENT, KEYSPACE, events_mask
 from respkv.keyspace.events import MISS, Event, Observer
 from respkv.keyspace.system import client_key
+from respkv.peers.messenger import Announced, Messenger
+from respkv.peers.service import Service
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import Events, EventSubscription, PeerMessages
@@ -54,7 +57,7 @@ class ShardObserver(Observer):
         self._notifier.emit(self._handle.shard, events)
 
 
-class Notifier:
+class Notifier(Service):
     """Delivers keyspace events from the shards that this node leads to the clients of all nodes.
 
     Args:
@@ -62,31 +65,34 @@ class Notifier:
         is_replica_of: returns whether Redis Cluster clients see this node as a replica of a shard.
     """
 
+    messages = (EventSubscription, Events)
+
     def __init__(
         self,
         handles: Sequence[ShardHandle],
         channels: Channels,
+        messenger: Messenger,
         peer_messages: PeerMessages,
         feed: Feed,
         reports_misses: Callable[[bool], None],
-        is_replica_of: Callable[[int], bool] = lambda _shard: False,
+        is_replica_of: Callable[[int], bool],
     ) -> None:
         self._is_replica_of = is_replica_of
+        self._handles = handles
         self._channels = channels
+        self._subscription: Announced[EventSubscription] = Announced(messenger)
         self._peer_messages = peer_messages
         self._feed = feed
         self._reports_misses = reports_misses
         self._mask = 0
         self._peer_masks: dict[str, int] = {}
         self._observers = [(handle, ShardObserver(handle, self, feed)) for handle in handles]
-        feed.wants_changed = self._wants_changed
-        peer_messages.register(EventSubscription, self._on_subscription)
-        peer_messages.register(Events, self._on_events)
 
-    def add_shard(self, handle: ShardHandle) -> None:
-        """Starts observing a shard that was added to the cluster."""
-        self._observers.append((handle, ShardObserver(handle, self, self._feed)))
-        self._update_observers()
+    def follow(self, _cluster_map: ClusterMap) -> None:
+        """Starts observing the shards that were added to the cluster."""
+        if added := self._handles[len(self._observers) :]:
+            self._observers += [(handle, ShardObserver(handle, self, self._feed)) for handle in added]
+            self._update_observers()
 
     def configure(self, text: str) -> None:
         """Applies a new value of `notify-keyspace-events`."""
@@ -94,24 +100,20 @@ class Notifier:
         mask = mask if mask & (KEYSPACE | KEYEVENT) and mask & _CLASSES else 0
         if mask != self._mask:
             self._mask = mask
-            self._wants_changed()
+            self.update_subscription()
 
-    def _wants_changed(self) -> None:
-        for peer in self._peer_messages.peers:
-            self._send_subscription(peer)
+    def update_subscription(self) -> None:
+        """Tells the peers and the local shards which events, and whether changed keys, this node wants."""
+        self._subscription.set(EventSubscription(0, self._mask & _CLASSES, self._feed.caches))
         self._update_observers()
 
-    def _send_subscription(self, peer: str) -> None:
-        self._peer_messages.send(peer, EventSubscription(0, self._mask & _CLASSES, self._feed.caches))
-
-    def _on_subscription(self, peer: str, message: EventSubscription) -> None:
-        self._peer_masks[peer] = message.classes
-        self._feed.watched_by(peer, message.changed_keys)
-        self._update_observers()
-
-    def link_up(self, peer: str) -> None:
-        if self._mask or self._feed.caches:
-            self._send_subscription(peer)
+    def receive(self, peer: str, message: EventSubscription | Events) -> None:
+        if isinstance(message, Events):
+            self._deliver(message.events, standalone_only=not self._is_replica_of(message.shard))
+        else:
+            self._peer_masks[peer] = message.classes
+            self._feed.watched_by(peer, message.changed_keys)
+            self._update_observers()
 
     def link_down(self, peer: str) -> None:
         self._peer_masks.pop(peer, None)
@@ -136,9 +138,6 @@ class Notifier:
             matching = [event for event in events if event[0] & mask]
             if matching:
                 self._peer_messages.send(peer, Events(shard, matching))
-
-    def _on_events(self, peer: str, message: Events) -> None:
-        self._deliver(message.events, standalone_only=not self._is_replica_of(message.shard))
 
     def _deliver(self, events: list[Event], *, standalone_only: bool) -> None:
         mask, deliver = self._mask, self._channels.deliver

@@ -1,9 +1,9 @@
 """Peer messages for pub/sub, keyspace events, cache invalidation and CLIENT PAUSE.
 
-Every message has a `shard` field, which is 0 if it concerns no shard. Delivery is at most once, and in order per
-sender. A message is lost if the link (the connection to the peer) is down, and is dropped if more than `PEER_BYTES_MAX`
-are already queued for the peer (`dropped` counts these; `EventSubscription` is exempt). A `Request` goes to all
-connected peers. It completes when each has sent a `Response` or lost its link, or after a timeout, by default
+Delivery is at most once, and in order per
+sender. A message is lost if the link is down, and is dropped if more than `PEER_BYTES_MAX`
+are already queued for the peer (`dropped` counts these; the announced `EventSubscription` is exempt). A `Request` goes
+to all connected peers. It completes when each has sent a `Response` or lost its link, or after a timeout, by default
 `Tunables.peer_response_timeout_s`.
 """
 
@@ -12,17 +12,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 import structlog
 
-from respkv.net.schema import Count, Message, parse_message
+from respkv.net.schema import Count, Message
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
-
-if TYPE_CHECKING:
-    from respkv.peers.peers import Peers
 
 log = structlog.get_logger()
 
@@ -38,7 +37,6 @@ PEER_BYTES_MAX = 64 << 20
 _LOG_INTERVAL_S = 1.0
 
 _EventMask = Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)]
-_M = TypeVar("_M", bound=Message)
 
 
 class Response(Message, tag=RESPONSE):
@@ -116,17 +114,6 @@ class Changed(Message, tag=CHANGED):
     keys: list[tuple[bytes, bytes]]
 
 
-SHAPES: Final[dict[int, type[Message]]] = {
-    PUBLISH: Publish,
-    PUBSUB_QUERY: PubsubQuery,
-    RESPONSE: Response,
-    EVENT_SUBSCRIPTION: EventSubscription,
-    EVENTS: Events,
-    CHANGED: Changed,
-    PAUSE: PauseRequest,
-}
-
-
 class _PendingRequest:
     """A request to several nodes that is waiting for their responses."""
 
@@ -137,13 +124,14 @@ class _PendingRequest:
         self.responses: list[Response] = []
 
 
-class PeerMessages:
-    """Sends and receives the messages of this module over one node's peer links."""
+class PeerMessages(Service):
+    """Sends the messages of this module, and collects the responses to requests."""
 
-    def __init__(self, peers: Peers, clock: Clock, tunables: Tunables) -> None:
+    messages = (Response,)
+
+    def __init__(self, messenger: Messenger, clock: Clock, tunables: Tunables) -> None:
         self.dropped = 0
-        self._handlers: dict[type[Message], Callable[[str, Any], Response | None]] = {}
-        self._peers = peers
+        self._messenger = messenger
         self._now = clock.now
         self._timeout_s = tunables.peer_response_timeout_s
         self._request_ids = itertools.count(1)
@@ -153,21 +141,17 @@ class PeerMessages:
     @property
     def peers(self) -> Sequence[str]:
         """The names of the connected peers."""
-        return list(self._peers.links)
-
-    def register(self, message_type: type[_M], handler: Callable[[str, _M], Response | None]) -> None:
-        """Routes messages of this type to `handler(sender, message)`, which returns the response to a `Request`."""
-        self._handlers[message_type] = handler
+        return self._messenger.peers
 
     def send(self, peer: str, message: Message) -> bool:
         """Sends `message` to `peer`. Returns False if it was dropped or the link is down."""
-        if not isinstance(message, EventSubscription) and self._peers.waiting_bytes(peer) > PEER_BYTES_MAX:
+        if self._messenger.waiting_bytes(peer) > PEER_BYTES_MAX:
             self.dropped += 1
             if self._now() - self._logged_at > _LOG_INTERVAL_S:
                 self._logged_at = self._now()
                 log.warning("messages_dropped", peer=peer, dropped=self.dropped)
             return False
-        return self._peers.send(peer, message.wire())
+        return self._messenger.send(peer, message)
 
     def request_all(
         self,
@@ -188,17 +172,7 @@ class PeerMessages:
         else:
             asyncio.get_running_loop().call_soon(done, [])
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
-        message = parse_message(wire, SHAPES)
-        if isinstance(message, Response):
-            self._on_response(peer, message)
-            return
-        response = self._handlers[type(message)](peer, message)
-        if response is not None:
-            self.send(peer, response)
-
-    def _on_response(self, peer: str, response: Response) -> None:
+    def receive(self, peer: str, response: Response) -> None:
         pending = self._pending.get(response.request)
         if pending is not None and peer in pending.waiting:
             pending.responses.append(response)
@@ -220,7 +194,7 @@ class PeerMessages:
                 self._stop_waiting_for(request, pending, peer)
 
     def tick(self) -> None:
-        """Completes the requests that have timed out. Call a few times per second."""
+        """Completes the requests that have timed out."""
         now = self._now()
         for request in [request for request, pending in self._pending.items() if pending.deadline <= now]:
             self._complete(request)

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from respkv.peers.service import Service
 from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import PeerMessages, Publish, PubsubQuery, Response
 from respkv.server.session.subscriptions import CHANNEL, KINDS, SHARD_CHANNEL
@@ -21,14 +22,14 @@ COUNTS: Final = 4  # added to a subscription kind in a `PubsubQuery` to request 
 _COUNTED: Final = {COUNTS + kind: kind for kind in (CHANNEL, SHARD_CHANNEL)}
 
 
-class Messaging:
+class Messaging(Service):
     """Forwards published messages and PUBSUB queries to peers, and serves those that peers send."""
+
+    messages = (Publish, PubsubQuery)
 
     def __init__(self, channels: Channels, peer_messages: PeerMessages) -> None:
         self._channels = channels
         self._peer_messages = peer_messages
-        peer_messages.register(Publish, self._on_publish)
-        peer_messages.register(PubsubQuery, self._on_query)
 
     @property
     def has_no_peers(self) -> bool:
@@ -62,11 +63,15 @@ class Messaging:
 
         self._peer_messages.request_all(lambda request: PubsubQuery(0, request, COUNTS + kind, list(names)), add_up)
 
-    def _on_publish(self, peer: str, message: Publish) -> Response:
+    def receive(self, peer: str, message: Publish | PubsubQuery) -> None:
+        response = self._on_publish(message) if isinstance(message, Publish) else self._on_query(message)
+        self._peer_messages.send(peer, response)
+
+    def _on_publish(self, message: Publish) -> Response:
         deliveries = self._channels.deliver(message.channel, message.payload, sharded=message.sharded)
         return message.response(numbers=[deliveries])
 
-    def _on_query(self, peer: str, message: PubsubQuery) -> Response:
+    def _on_query(self, message: PubsubQuery) -> Response:
         query, names = message.query, message.names
         if query in _COUNTED:
             return message.response(numbers=self.counts(_COUNTED[query], names))

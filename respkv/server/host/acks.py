@@ -11,7 +11,9 @@ import itertools
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from respkv.net.schema import Count, Message, parse_message
+from respkv.net.schema import Count, Message
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.messages import Hint
 from respkv.tunables import Tunables
@@ -48,24 +50,17 @@ class AcksNotLeader(Message, tag=ACKS_NOT_LEADER):
     leader: Hint
 
 
-SHAPES: Final[dict[int, type[AcksRequest | AcksResponse | AcksNotLeader]]] = {
-    ACKS_REQUEST: AcksRequest,
-    ACKS_RESPONSE: AcksResponse,
-    ACKS_NOT_LEADER: AcksNotLeader,
-}
-
-
-class Acks:
+class Acks(Service):
     """Sends and serves one node's queries about follower progress. `waiting` counts the waiting clients."""
 
-    def __init__(
-        self, node: str, handles: Sequence[ShardHandle], send: Callable[[str, Any], bool], tunables: Tunables
-    ) -> None:
+    messages = (AcksRequest, AcksResponse, AcksNotLeader)
+
+    def __init__(self, handles: Sequence[ShardHandle], messenger: Messenger, tunables: Tunables) -> None:
         self.waiting = 0
         self._timeout_s = tunables.acks_timeout_s
-        self._node = node
+        self._node = messenger.node
         self._handles = handles
-        self._send = send
+        self._send = messenger.send
         self._requests = itertools.count(1)
         self._pending: dict[int, asyncio.Future[Progress | None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -120,7 +115,7 @@ class Acks:
         if leader[0] == self._node:
             return self._count(shard, index) or (index, 0)
         request = next(self._requests)
-        if not self._send(leader[0], AcksRequest(shard, request, index).wire()):
+        if not self._send(leader[0], AcksRequest(shard, request, index)):
             handle.leadership.no_leader_at(leader[0])
             return index, 0
         answer = self._pending[request] = asyncio.get_running_loop().create_future()
@@ -141,11 +136,9 @@ class Acks:
         index = min(index or last, last)
         return index, sum(last - lag >= index for lag in group.lag().values())
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles a request or a response from `peer`. Raises BadMessage, on which the caller must close the link."""
-        message = parse_message(wire, SHAPES)
+    def receive(self, peer: str, message: AcksRequest | AcksResponse | AcksNotLeader) -> None:
         if isinstance(message, AcksRequest):
-            self._send(peer, self._response_to(message).wire())
+            self._send(peer, self._response_to(message))
             return
         pending = self._pending.get(message.request)
         if pending is None or pending.done():

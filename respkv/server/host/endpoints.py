@@ -10,16 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
 from respkv import errors
 from respkv.address import HostPort
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.config.values import ANNOUNCED_LENGTH_MAX, ANNOUNCED_PATTERN
-from respkv.net.schema import Message, parse_message
+from respkv.net.schema import Message
+from respkv.peers.messenger import Announced, Messenger
+from respkv.peers.service import Service
 from respkv.reply import RespError
 from respkv.server.session.session import Session
 
@@ -29,17 +32,11 @@ _Text = Annotated[str, msgspec.Meta(max_length=ANNOUNCED_LENGTH_MAX, pattern=ANN
 
 
 class Announce(Message, tag=ANNOUNCE):
-    """The address that the sender announces to clients. Unset fields are empty or 0.
-
-    The field `shard`, which every peer message has, is unused.
-    """
+    """The address that the sender announces to clients. Unset fields are empty or 0."""
 
     ip: _Text
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     hostname: _Text
-
-
-SHAPES: Final[dict[int, type[Announce]]] = {ANNOUNCE: Announce}
 
 
 class Endpoint(NamedTuple):
@@ -66,46 +63,44 @@ class Endpoint(NamedTuple):
         return {name: text.encode() for name, text in found.items() if text and text != self.preferred}
 
 
-class Endpoints:
-    """The endpoints of all nodes, as known to this node."""
+class Endpoints(Service):
+    """The endpoints of all nodes, as known to this node.
 
-    def __init__(self, topology: Topology, node: str, broadcast: Callable[[Any], None]) -> None:
+    Attributes:
+        sentinel_master: returns the master's address for a client if the Sentinel port lists this node as a replica.
+    """
+
+    messages = (Announce,)
+
+    def __init__(
+        self, topology: Topology, messenger: Messenger, sentinel_master: Callable[[Session], HostPort | None]
+    ) -> None:
+        self.sentinel_master = sentinel_master
         self._topology = topology
-        self._node = node
-        self._broadcast = broadcast
-        # The master's address if the Sentinel port lists this node as a replica. The Sentinel service sets it.
-        self.sentinel_master: Callable[[Session], HostPort | None] = lambda _client: None
-        self._announced: dict[str, tuple[str, int, str]] = {}
+        self._node = messenger.node
+        self._own: Announced[Announce] = Announced(messenger)
+        self._addresses: dict[str, tuple[str, int, str]] = {}
         self._preferred_type = "ip"
         self._tls_port_offset: int | None = None  # TLS port minus plain cluster port, assumed equal on all nodes
         self._bind_addresses: frozenset[str] = frozenset()
 
-    def follow(self, topology: Topology) -> None:
-        """Switches to a new topology, after the cluster's nodes or their addresses have changed."""
-        self._topology = topology
+    def follow(self, cluster_map: ClusterMap) -> None:
+        self._topology = cluster_map.topology
 
     def configure(self, config: Config) -> None:
         self._preferred_type = config.preferred_endpoint
         self._tls_port_offset = config.tls_cluster_port - config.cluster_port if config.tls_cluster_port else None
         self._bind_addresses = frozenset(address.removeprefix("-") for address in config.bind_addresses)
-        own = (config.announce_ip, config.announce_port, config.announce_hostname)
-        if own != self._announced.get(self._node, ("", 0, "")):
-            self._announced[self._node] = own
-            self._broadcast(self.message())
+        own = self._addresses[self._node] = (config.announce_ip, config.announce_port, config.announce_hostname)
+        self._own.set(Announce(0, *own))
 
-    def message(self) -> tuple[Any, ...]:
-        """Returns this node's `Announce` message as a tuple, ready to be sent to a peer that has connected."""
-        return Announce(0, *self._announced.get(self._node, ("", 0, ""))).wire()
-
-    def receive(self, peer: str, wire: Any) -> None:
-        """Records a peer's announced address. Raises BadMessage, on which the caller must close the link."""
-        message = parse_message(wire, SHAPES)
-        self._announced[peer] = (message.ip, message.port, message.hostname)
+    def receive(self, peer: str, message: Announce) -> None:
+        self._addresses[peer] = (message.ip, message.port, message.hostname)
 
     def of(self, node_id: str, client: Session) -> Endpoint:
         """Returns the endpoint at which `client` can reach node `node_id`."""
         node = self._topology.node(node_id)
-        ip, announced_port, hostname = self._announced.get(node_id, ("", 0, ""))
+        ip, announced_port, hostname = self._addresses.get(node_id, ("", 0, ""))
         if not ip:
             # The bind addresses of a single node are interchangeable.
             interchangeable = len(self._topology.nodes) == 1 and node.host in self._bind_addresses

@@ -27,6 +27,7 @@ from respkv.config import Live
 from respkv.fileio.disk import Disk
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
+from respkv.storage.engine import Maintenance
 
 log = structlog.get_logger()
 
@@ -85,7 +86,7 @@ class DiskSpaceMonitor:
             self._usage_known = False
             return
         self._usage_known = True
-        engines = [handle.machine.engine for handle in self._handles if handle.machine is not None]
+        engines: list[Maintenance] = [handle.machine.engine for handle in self._handles if handle.machine is not None]
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
         restriction = restriction_for(free, config.disk_headroom_bytes)

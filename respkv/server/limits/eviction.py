@@ -21,7 +21,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.table import Growth
@@ -29,14 +30,17 @@ from respkv.config import Config
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.usage import NEVER, Frequency, Recency
 from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, enough, keys_bytes, victims
-from respkv.net.schema import Message, parse_message
+from respkv.net.schema import Message
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.reply import Reply
-from respkv.server.clients.batches import InternalBatch
 from respkv.server.host.memory import usable_bytes
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.callers import awaited
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.replica.replica import Replica
+from respkv.storage.engine import Statistics
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
 
@@ -55,9 +59,6 @@ class ShardFull(Message, tag=SHARD_FULL):
     """A leader's report of whether its shard is full, repeated every `ANNOUNCE_INTERVAL_S` while it is."""
 
     full: bool
-
-
-SHAPES: Final[dict[int, type[ShardFull]]] = {SHARD_FULL: ShardFull}
 
 
 def divide_memory(available_bytes: int, shards: Sequence[PageCache]) -> None:
@@ -118,27 +119,28 @@ def _is_migrating(replica: Replica) -> bool:
     return not replica.shard.tokens or bool(replica.machine.db.hidden)
 
 
-class Evictor:
+class Evictor(Service):
     """Enforces `maxmemory` and `max-data-bytes` on one node.
 
     `evicted` counts the keys that this node has evicted as a leader. `exceeded_s` is the time spent above a limit: in
     total, and in the current episode (0 while usage is within the limits).
     """
 
+    messages = (ShardFull,)
+
     def __init__(
         self,
-        node: str,
         handles: Sequence[ShardHandle],
         replicas: Sequence[Replica],
-        broadcast: Callable[[Any], None],
+        messenger: Messenger,
         note: Callable[[str, float], None],
         clock: Clock,
     ) -> None:
         self.evicted = 0
-        self._node = node
+        self._node = messenger.node
         self._handles = handles
         self._replicas = replicas
-        self._broadcast = broadcast
+        self._broadcast = messenger.broadcast
         self._record_latency = note
         self._now = clock.now
         self._rng = random.Random()
@@ -181,7 +183,7 @@ class Evictor:
 
     def data_bytes(self) -> int:
         """Returns the size of the live records. Without `max-data-bytes` it is an estimate, which may be too high."""
-        engines = [replica.engine for replica in self._replicas]
+        engines: list[Statistics] = [replica.engine for replica in self._replicas]
         return sum(engine.measure_data() if self._data.limit_bytes else engine.live_bytes for engine in engines)
 
     def collection_bytes(self) -> int:
@@ -270,9 +272,8 @@ class Evictor:
             keys = enough(db, keys, memory.excess_bytes, data.excess_bytes)
         if keys:
             self._evicting.add(shard)
-            removal = InternalBatch()
-            removal.completed.add_done_callback(lambda _: self._on_evicted(replica, removal.replies[0]))
-            replica.handle.write(removal, 0, [EVICT_OP, *keys])
+            removal = awaited(partial(replica.handle.submit, [EVICT_OP, *keys]))
+            removal.add_done_callback(lambda _: self._on_evicted(replica, removal.result()))
         return bool(keys)
 
     def _on_evicted(self, replica: Replica, outcome: Reply) -> None:
@@ -299,11 +300,11 @@ class Evictor:
         full = {each.shard for each in self._handles if each.admission.in_force("memory", ("node", "majority"))}
         led = {shard for shard in full if self._handles[shard].leads}
         for shard in sorted(self._announcing - full):
-            self._broadcast(ShardFull(shard, False).wire())
+            self._broadcast(ShardFull(shard, False))
         if led and (led != self._announcing or now >= self._next_announcement_at):
             self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
             for shard in sorted(led):
-                self._broadcast(ShardFull(shard, True).wire())
+                self._broadcast(ShardFull(shard, True))
         self._announcing = led
 
     def _expire_announcements(self) -> None:
@@ -311,9 +312,7 @@ class Evictor:
         oldest = self._now() - 3 * ANNOUNCE_INTERVAL_S
         self._announced_full = {shard: at for shard, at in self._announced_full.items() if at >= oldest}
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles `ShardFull` from a shard's leader. Raises BadMessage, on which the caller must close the link."""
-        message = parse_message(wire, SHAPES)
+    def receive(self, _leader: str, message: ShardFull) -> None:
         if message.full:
             self._announced_full[message.shard] = self._now()
         else:

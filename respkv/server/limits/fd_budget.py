@@ -107,8 +107,8 @@ class FdReserveDisk(Disk):
     `on_use` is called, from any thread, when a reserved descriptor is used.
     """
 
-    def __init__(self) -> None:
-        self.on_use: Callable[[], object] = lambda: None
+    def __init__(self, on_use: Callable[[], object]) -> None:
+        self._on_use = on_use
         self._spares: list[int] = []
         self.refill()
 
@@ -147,5 +147,5 @@ class FdReserveDisk(Disk):
             os.close(self._spares.pop())
         except IndexError:
             return False
-        self.on_use()
+        self._on_use()
         return True

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from respkv.commands.core.table import Spec
+from respkv.peers.service import Service
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.events.peer_messages import PauseRequest, PeerMessages, Response
@@ -23,12 +24,14 @@ _PEER_TIMEOUT_S: Final = 5.0  # generous, because the client relies on every nod
 _MAY_REPLICATE: Final = frozenset(("publish", "spublish", "pfcount"))  # not writes, but Redis may replicate them
 
 
-class Pause:
+class Pause(Service):
     """The CLIENT PAUSE state of one node.
 
     Args:
         changed: called with True when a pause begins, and with False when it ends.
     """
+
+    messages = (PauseRequest,)
 
     def __init__(self, peer_messages: PeerMessages, changed: Callable[[bool], None], clock: Clock) -> None:
         self.active = False
@@ -39,7 +42,6 @@ class Pause:
         self._ends_at = 0.0
         self.held: dict[Connection, None] = {}  # the paused connections
         self._to_recheck: dict[Connection, None] = {}  # paused connections to check again at the next tick
-        peer_messages.register(PauseRequest, self._on_pause)
 
     def begin(self, seconds: float, *, everything: bool) -> None:
         """Pauses writes, or all commands, for `seconds`. An active pause only becomes longer or stricter."""
@@ -49,7 +51,7 @@ class Pause:
         self._changed(True)
 
     def tick(self) -> None:
-        """Ends an expired pause and retries the connections marked for a recheck. Call about ten times per second."""
+        """Ends an expired pause and retries the connections marked for a recheck."""
         if self.active and self._ends_at <= self._now():
             self.end()
         to_recheck, self._to_recheck = self._to_recheck, {}
@@ -97,9 +99,9 @@ class Pause:
             lambda request: PauseRequest(0, request, milliseconds, everything), done, timeout_s=_PEER_TIMEOUT_S
         )
 
-    def _on_pause(self, peer: str, message: PauseRequest) -> Response:
+    def receive(self, peer: str, message: PauseRequest) -> None:
         if message.milliseconds:
             self.begin(message.milliseconds / 1000, everything=message.everything)
         else:
             self.end()
-        return message.response()
+        self._peer_messages.send(peer, message.response())

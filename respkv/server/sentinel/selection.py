@@ -21,9 +21,9 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from respkv.net.schema import Count, Message
+from respkv.net.schema import Count, MessageV2
 
-STATUS: Final = 70  # cluster version 2; an earlier version closes the link on it
+STATUS: Final = 70
 
 _Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 _SINCE_MAX: Final = (1 << 62) - 1  # the largest `Count`
@@ -44,7 +44,7 @@ class Candidate(NamedTuple):
     tls_port: _Port
 
 
-class Status(Message, tag=STATUS):
+class Status(MessageV2, tag=STATUS):
     """The state of a node that has a Sentinel port. It is sent to a peer on a new link and on every change.
 
     Attributes:
@@ -57,9 +57,6 @@ class Status(Message, tag=STATUS):
     is_leaving: bool
     since_ms: Count
     best: Candidate | None
-
-
-SHAPES: Final[dict[int, type[Status]]] = {STATUS: Status}
 
 
 class MasterSelection:

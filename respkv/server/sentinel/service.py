@@ -8,17 +8,14 @@ this component sends nothing and closes nothing.
 
 from __future__ import annotations
 
-from typing import Any
-
 import structlog
 
 from respkv import errors
 from respkv.acl.user import User
-from respkv.cluster.map import MEMBERSHIP_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.config.live import Live
-from respkv.net.schema import parse_message
-from respkv.peers.peers import Peers
+from respkv.peers.messenger import Announced, Messenger
+from respkv.peers.service import Service
 from respkv.reply import RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.registry import ClientRegistry
@@ -29,15 +26,17 @@ from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.commands import SentinelClient
 from respkv.server.sentinel.connection import SentinelConnection
 from respkv.server.sentinel.records import Records
-from respkv.server.sentinel.selection import SHAPES, Candidate, MasterSelection, Status
+from respkv.server.sentinel.selection import Candidate, MasterSelection, Status
 from respkv.server.session.session import Session
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
 
-class Sentinel:
+class Sentinel(Service):
     """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports."""
+
+    messages = (Status,)
 
     def __init__(
         self,
@@ -46,7 +45,7 @@ class Sentinel:
         maps: MapStore,
         router: SlotRouter,
         endpoints: Endpoints,
-        peers: Peers,
+        messenger: Messenger,
         readiness: Readiness,
         access: Access,
         data_clients: ClientRegistry,
@@ -56,7 +55,7 @@ class Sentinel:
         self._config = config
         self._maps = maps
         self._router = router
-        self._peers = peers
+        self._status: Announced[Status] = Announced(messenger)
         self._readiness = readiness
         self._access = access
         self._clock = clock
@@ -66,9 +65,8 @@ class Sentinel:
         tls_port = 0 if settings.tls_port == settings.port else settings.tls_port
         self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
         self._records = Records(settings.sentinel_master_name, router, endpoints, self._selection, clock)
-        endpoints.sentinel_master = self._records.replica_of
+        self.replica_of = self._records.replica_of
         self._connections: set[SentinelConnection] = set()
-        self._sent: dict[str, Status] = {}  # by peer: the last status sent on the current link
         self._published: object = None  # the state of the cluster when subscribers were last notified
         self._is_running = settings.sentinel_port > 0
         self._has_been_ready = self._has_closed_clients = False
@@ -97,21 +95,21 @@ class Sentinel:
 
     # -- peers
 
-    def receive(self, peer: str, wire: Any) -> None:
-        """Handles a peer's status. Raises BadMessage, on which the caller must close the link."""
-        self._selection.receive(peer, parse_message(wire, SHAPES))
+    def receive(self, peer: str, status: Status) -> None:
+        self._selection.receive(peer, status)
+        self.refresh()
+
+    def link_up(self, _peer: str) -> None:
         self.refresh()
 
     def link_down(self, peer: str) -> None:
-        """Handles the loss of the link to a peer."""
-        self._sent.pop(peer, None)
         self._selection.link_down(peer)
         self.refresh()
 
     # -- master selection
 
     def refresh(self) -> None:
-        """Selects the master again, and tells peers and subscribers what has changed. Call it on every new link."""
+        """Selects the master again, and tells peers and subscribers what has changed."""
         if self._is_running:
             is_ready = self._readiness.problem() is None
             self._update_status(is_ready=is_ready)
@@ -122,11 +120,7 @@ class Sentinel:
         is_leaving = change is not None and self._router.node in change.leaving
         is_leaving = is_leaving or self._readiness.defers_to_healthy_node
         self._selection.update(members, self._clock.unix_ms(), is_ready=is_ready, is_leaving=is_leaving)
-        status, peers = self._selection.status, self._peers
-        for peer in peers.links:
-            if self._sent.get(peer) != status and peers.version_of(peer) >= MEMBERSHIP_VERSION:
-                self._sent[peer] = status
-                peers.send(peer, status.wire())
+        self._status.set(self._selection.status)
 
     def _set_master(self, master: Candidate | None) -> None:
         if master != self._records.master:
@@ -141,10 +135,7 @@ class Sentinel:
                 connection.publish_events()
 
     def tick(self) -> None:
-        """Selects the master again, and disconnects clients of the data port (`port`) if the node is no longer ready.
-
-        The node calls this about ten times per second.
-        """
+        """Selects the master again, and disconnects the clients of `port` if the node is no longer ready."""
         if not self._is_running:
             return
         self.refresh()

@@ -13,13 +13,16 @@ from typing import Any
 import structlog
 
 from respkv import errors
+from respkv.cluster.map import ClusterMap
 from respkv.keyspace.db import Db
-from respkv.net.schema import BadMessage, Message, parse_message
+from respkv.net.schema import BadMessage
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.cuts import Cuts
-from respkv.shard.cross_shard.messages import SHAPES, SLOW_BYTES, ToCoordinator, ToParticipant
+from respkv.shard.cross_shard.messages import SLOW_BYTES, TICK_S, ToCoordinator, ToParticipant
 from respkv.shard.cross_shard.ownership import Ownership
 from respkv.shard.cross_shard.participant import Participant
 from respkv.shard.cross_shard.round import Deferred
@@ -28,7 +31,6 @@ from respkv.shard.cross_shard.steps import note_use, run_step
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, needs_coordinator
-from respkv.shard.protocol.messages import Send
 from respkv.shard.protocol.transaction import transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
 from respkv.shard.state.reply_budget import Admit, bounded
@@ -36,34 +38,37 @@ from respkv.shard.state.reply_budget import Admit, bounded
 log = structlog.get_logger()
 
 
-class CrossShard:
-    """The coordinator and the participants of the node `node`. They are idle for the shards that it does not lead.
+class CrossShard(Service):
+    """This node's coordinator and participants. They are idle for the shards that it does not lead.
 
-    `handles` has this node's interface to each shard, by shard number. `ownership` maps keys to shards, and `send`
-    sends a message to a peer. `is_reachable` returns whether a node is this one or is connected to it.
+    `ownership` returns the current owners of the slots. `is_reachable` returns whether a node is this one or is
+    connected to it.
     """
+
+    messages = (*ToParticipant.__args__, *ToCoordinator.__args__)
+    tick_interval_s = TICK_S
 
     def __init__(
         self,
-        node: str,
         handles: Sequence[ShardHandle],
-        ownership: Ownership,
-        send: Send,
+        ownership: Callable[[], Ownership],
+        messenger: Messenger,
         is_reachable: Callable[[str], bool],
     ) -> None:
-        self.stats = CrossShardStats()
-        self.cuts = Cuts(node)
-        self.coordinator = TransactionCoordinator(handles, self._send, is_reachable, self.stats)
-        self.participants: dict[int, Participant] = {}
-        self._node = node
-        self._handles = handles
-        self._send_to_peer = send
-        self._hooks: list[_ShardHooks] = []
-        self.follow(ownership)
-
-    def follow(self, ownership: Ownership) -> None:
-        """Routes later transactions by `ownership`, and creates the participants of shards that were added."""
         self.ownership = ownership
+        self.stats = CrossShardStats()
+        self.cuts = Cuts(messenger.node)
+        self.coordinator = TransactionCoordinator(handles, messenger.send, is_reachable, self.stats)
+        self.participants: dict[int, Participant] = {}
+        self._handles = handles
+        self._send = messenger.send
+        self._hooks: list[_ShardHooks] = []
+        self._add_participants()
+
+    def follow(self, _cluster_map: ClusterMap) -> None:
+        self._add_participants()
+
+    def _add_participants(self) -> None:
         home = self._handles[COORDINATOR_SHARD]
         for handle in self._handles[len(self._hooks) :]:
             self._hooks.append(_ShardHooks(self, handle.shard))
@@ -80,22 +85,12 @@ class CrossShard:
         """Whether a shard that this node leads has yet to apply its part of a round that has just committed."""
         return any(each.is_about_to_apply for each in self.participants.values())
 
-    def _send(self, node: str, message: Message) -> bool:
-        if node != self._node:
-            return self._send_to_peer(node, message.wire())
-        self._deliver(node, message)
-        return True
-
-    def receive(self, peer: str, wire: Any) -> None:
-        """Parses and handles a cross-shard message from the node `peer`. Raises BadMessage if it is invalid."""
-        self._deliver(peer, parse_message(wire, SHAPES))
-
-    def _deliver(self, peer: str, message: Message) -> None:
+    def receive(self, peer: str, message: ToParticipant | ToCoordinator) -> None:
         if message.shard not in self.participants:
             raise BadMessage(f"shard {message.shard} cannot be a participant")
         if isinstance(message, ToParticipant):
             self.participants[message.shard].receive(peer, message)
-        elif isinstance(message, ToCoordinator):
+        else:
             self.coordinator.receive(peer, message)
 
     def announce_stall(self) -> None:
@@ -112,7 +107,7 @@ class CrossShard:
             participant.link_down(peer)
 
     def tick(self) -> None:
-        """Drives keepalives and timeouts. Call it every 0.1 s (`messages.TICK_S`)."""
+        """Drives keepalives and timeouts."""
         if self.participants:
             self.coordinator.tick()
             self.cuts.tick()
@@ -143,7 +138,7 @@ class _ShardHooks:
             local.db.suspender.before_slow_step()
         if local.db.usage is not None and not local.db.usage.lfu:
             note_use(local.db, args)  # the executor records the commands of a log entry only for LFU
-        transaction = CrossShardTransaction(local, self._service.ownership, self._coordinator, position)
+        transaction = CrossShardTransaction(local, self._service.ownership(), self._coordinator, position)
         try:
             result = transaction.execute(transaction_of(args))
         except RespError as unavailable:

@@ -29,8 +29,8 @@ class Node:
         self.stats = self.service.stats
         self.messages: list[Message] = []
         self.drops: Callable[[Message], object] = lambda _message: False
-        self.deliver = self.service._deliver
-        self.service._deliver = self._intercept
+        self.deliver = self.service.receive
+        self.service.receive = self._intercept
         self.client = sim.client("a", decode_responses=True)
         self.a, self.b, self.c = map(self.key, range(3))
         slow_scripts(sim)

@@ -210,7 +210,7 @@ def test_malformed_round_messages_only_close_the_link(node: Node) -> None:
         (*Outcome(1, 7, True).wire(), "extra"),
     ):
         with pytest.raises(BadMessage):
-            node.service.receive("b", message)
+            node.core.deliver("b", message)
     node.client.mset({node.a: 1, node.b: 1})
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
 
 import msgspec
 import pytest
@@ -12,10 +11,10 @@ from respkv.cluster.join import JoinRequest
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError, Live, load
-from respkv.peers.codec import decode, encode
 from respkv.reply import RespError
 from respkv.server.commands import cluster_join
 from respkv.server.host.endpoints import Endpoints
+from tests.support.peer_services import FakePeers
 
 VALID = ["", "10.0.0.1", "::1", "fe80::1%eth0", "my_host.example", "a" * 255]
 INVALID = ["a b", "a,b", "user@host", "a\tb", "a\rb", "a\xa0b", "a\x1fb", "a\udcffb", "a" * 256]
@@ -38,11 +37,11 @@ def test_an_announced_address_is_refused_or_accepted_by_peers(source: str, optio
             config = configured(source, option, value)
         except ConfigError:
             continue
-        sent: list[Any] = []
-        topology = Topology.from_config(config)
-        Endpoints(topology, "n1", sent.append).configure(config)
-        for message in sent:
-            Endpoints(topology, "n2", sent.append).receive("n1", decode(encode(message)))
+        topology, sender, receiver = Topology.from_config(config), FakePeers("n1", "n2"), FakePeers("n2", "n1")
+        receiver.add(Endpoints(topology, receiver.messenger, lambda _: None))
+        Endpoints(topology, sender.messenger, lambda _: None).configure(config)
+        [(_, message)] = sender.sent
+        receiver.receive("n1", message)
         accepted.append(value)
     assert not set(accepted) & set(INVALID)
     assert set(accepted) >= set(VALID if option == "cluster-announce-ip" else ["", "10.0.0.1"])

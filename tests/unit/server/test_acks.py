@@ -15,32 +15,32 @@ from respkv.shard.handle import ShardHandle
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock
+from tests.support.peer_services import FakePeers
 
 REQUIRED = 2
 
 
-class Requester:
+class Requester(FakePeers):
     """A node without a replica. Its peer `leader` answers, `silent` does not, and the others respond with `hint`."""
 
     def __init__(self, leader: str, hint: Any, silent: str = "") -> None:
+        super().__init__("x", "a", "b", "c")
         self.leader = leader
         self.hint = hint
         self.silent = silent
         self.asked: list[str] = []
-        self.links = {"a", "b", "c"}
         handle = ShardHandle(
             Shard(0, (), ("a", "b", "c")),
             "x",
-            send=self._send,
+            send=self.send,
             wake=lambda: None,
             clock=stopped_clock(),
             tunables=DEFAULT_TUNABLES,
         )
-        self.acks = Acks("x", [handle], self._send, DEFAULT_TUNABLES)
+        self.acks = Acks([handle], self.messenger, DEFAULT_TUNABLES)
+        self.add(self.acks)
 
-    def _send(self, peer: str, message: Any) -> bool:
-        if peer not in self.links:
-            return False
+    def send(self, peer: str, message: Any) -> bool:
         self.asked.append(peer)
         kind, shard, request, index = message
         assert kind == ACKS_REQUEST
@@ -48,7 +48,7 @@ class Requester:
         if peer != self.leader:
             answer = [ACKS_NOT_LEADER, shard, request, self.hint]
         if peer != self.silent:
-            asyncio.get_running_loop().call_soon(self.acks.receive, peer, answer)
+            asyncio.get_running_loop().call_soon(self.receive, peer, answer)
         return True
 
     def followers(self) -> int:
@@ -85,20 +85,20 @@ def test_concurrent_requests_skip_no_replica() -> None:
 
 def test_a_silent_or_disconnected_replica_is_skipped() -> None:
     requester = Requester("c", None, silent="a")
-    requester.links.discard("b")
+    del requester.links["b"]
     assert requester.followers() == REQUIRED
     assert requester.asked == ["a", "c"]
 
 
 def test_a_follower_responds_with_its_leader() -> None:
-    sent: list[Any] = []
+    peers = FakePeers("a", "x")
     follower: Any = SimpleNamespace(group=SimpleNamespace(readable=False), leader=lambda: ("b", 3))
-    acks = Acks("a", [follower], lambda peer, message: bool(sent.append((peer, message))), DEFAULT_TUNABLES)
-    acks.receive("x", [ACKS_REQUEST, 0, 5, 0])
-    assert sent == [("x", (ACKS_NOT_LEADER, 0, 5, ("b", 3)))]
+    peers.add(Acks([follower], peers.messenger, DEFAULT_TUNABLES))
+    peers.receive("x", [ACKS_REQUEST, 0, 5, 0])
+    assert peers.sent == [("x", (ACKS_NOT_LEADER, 0, 5, ("b", 3)))]
 
 
 @pytest.mark.parametrize("hint", [["b"], ["b", 1, 2], [1, 2], "b"])
 def test_a_malformed_hint_breaks_the_link(hint: Any) -> None:
     with pytest.raises(BadMessage):
-        Requester("a", None).acks.receive("a", [ACKS_NOT_LEADER, 0, 1, hint])
+        Requester("a", None).receive("a", [ACKS_NOT_LEADER, 0, 1, hint])

@@ -10,8 +10,9 @@ import pytest
 from respkv.cluster.topology import Topology
 from respkv.config import load
 from respkv.server.clients.sockets import address_of
-from respkv.server.host.endpoints import ANNOUNCE, Endpoints
+from respkv.server.host.endpoints import Announce, Endpoints
 from respkv.server.session.session import Session
+from tests.support.peer_services import FakePeers
 
 TWO = {"cluster-nodes": "n1=10.0.0.1:7000,n2=10.0.0.2:7000", "cluster-secret": "s"}
 TWO_LOCAL = {"cluster-nodes": "n1=127.0.0.1:7000,n2=127.0.0.1:7001", "cluster-secret": "s"}
@@ -28,7 +29,7 @@ def client(local_address: str, *, tls: bool = False) -> Session:
 def endpoints(**flags: str) -> Endpoints:
     """Returns the `Endpoints` of node n1 with the given options."""
     config = load(environ={}, flags={"port": "7000"} | {name.replace("_", "-"): text for name, text in flags.items()})
-    found = Endpoints(Topology.from_config(config), "n1", lambda _: None)
+    found = Endpoints(Topology.from_config(config), FakePeers("n1").messenger, lambda _: None)
     found.configure(config)
     return found
 
@@ -88,7 +89,7 @@ def test_an_announced_address_overrides_the_address_that_the_client_used() -> No
     endpoint = known.of("n1", client("10.0.0.1"))
     assert (endpoint.ip, endpoint.port) == ("192.0.2.1", 77)
     others = endpoints(bind="0.0.0.0", **TWO)
-    others.receive("n2", (ANNOUNCE, 0, "192.0.2.2", 78, ""))
+    others.receive("n2", Announce(0, "192.0.2.2", 78, ""))
     assert str(others.moved(5, "n2", client("10.0.0.1"))) == "MOVED 5 192.0.2.2:78"
 
 

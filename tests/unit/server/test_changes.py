@@ -13,12 +13,13 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.net.schema import BadMessage
 from respkv.resp.encoder import encode
 from respkv.server.events.changes import LINGER_S, Feed
-from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION, PEER_BYTES_MAX, PeerMessages
+from respkv.server.events.peer_messages import CHANGED, PEER_BYTES_MAX, PeerMessages
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.session import Session
 from respkv.server.session.subscriptions import Subscriptions
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
+from tests.support.peer_services import FakePeers
 
 SHARDS = 2
 READY_S, SILENT_S = DEFAULT_TUNABLES.tracking_ready_timeout_s, DEFAULT_TUNABLES.tracking_silence_s
@@ -29,25 +30,11 @@ def time() -> ManualTime:
     return ManualTime()
 
 
-class Peers:
-    def __init__(self, *names: str) -> None:
-        self.links = dict.fromkeys(names)
-        self.sent: list[tuple[str, Any]] = []
-        self.waiting = 0
-
-    def waiting_bytes(self, name: str) -> int:
-        return self.waiting
-
-    def send(self, name: str, message: Any) -> bool:
-        self.sent.append((name, message))
-        return name in self.links
-
-
 class Node:
     """The node `me` in a cluster of three nodes and two shards. It leads the shards in `led`."""
 
     def __init__(self, time: ManualTime, led: tuple[int, ...] = ()) -> None:
-        self.peers = Peers("a", "b")
+        self.peers = FakePeers("me", "a", "b", shards=SHARDS)
         self.clients: dict[int, Any] = {}
         self.pushed: list[tuple[Any, bytes]] = []
         outbox = SimpleNamespace(push=lambda connection, data: self.pushed.append((connection, data)))
@@ -56,12 +43,25 @@ class Node:
             for shard in range(SHARDS)
         ]
         handles = [SimpleNamespace(shard=shard, group=self.groups[shard]) for shard in range(SHARDS)]
-        self.messages = PeerMessages(self.peers, time.clock, DEFAULT_TUNABLES)  # type: ignore[arg-type]
+        self.messages = PeerMessages(self.peers.messenger, time.clock, DEFAULT_TUNABLES)
         slots = [slot % SHARDS for slot in range(16384)]
         self.tracking = Tracking(self.clients, outbox, slots, SHARDS, "life")  # type: ignore[arg-type]
-        self.feed = Feed("me", handles, self.messages, self.tracking, time.clock, DEFAULT_TUNABLES)  # type: ignore[arg-type]
+        self.feed = Feed(
+            "me",
+            handles,
+            self.messages,
+            self.tracking,
+            time.clock,
+            DEFAULT_TUNABLES,
+            on_subscription=self._note_subscription,
+        )
+        self.peers.add(self.feed)
+        self.subscriptions = []
         keys = [b"%d" % number for number in range(100)]
         self.key = [next(key for key in keys if slot_of(key) % SHARDS == shard) for shard in range(SHARDS)]
+
+    def _note_subscription(self) -> None:
+        self.subscriptions.append(self.feed.caches)
 
     def client(self, protocol: int = 3, **options: Any) -> Tracker:
         prefixes = options.pop("prefixes", [])
@@ -84,7 +84,7 @@ class Node:
     def receive_changes(
         self, peer: str, shard: int, term: int, *keys: bytes, generation: int = 0, whole: bool = False
     ) -> None:
-        self.messages.receive(peer, [CHANGED, shard, term, generation, whole, [[key, b""] for key in keys]])
+        self.peers.receive(peer, [CHANGED, shard, term, generation, whole, [[key, b""] for key in keys]])
 
     def start_feed(self, *leaders: str) -> None:
         """Starts the change feed of each shard from its leader in `leaders`, in term 1."""
@@ -263,8 +263,7 @@ def test_waiting_for_the_feed_times_out_without_a_leader(time: ManualTime) -> No
 
 def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(time: ManualTime) -> None:
     node = Node(time)
-    wants: list[bool] = []
-    node.feed.wants_changed = lambda: wants.append(node.feed.caches)
+    wants = node.subscriptions
     node.start_feed("a", "b")
     client = node.client()
     time.advance(LINGER_S * 2)
@@ -283,13 +282,12 @@ def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(time: Manual
     [
         [CHANGED, 0, 1, 0, False, [[b"k"]]],
         [CHANGED, 0, -1, 0, False, []],
-        [EVENT_SUBSCRIPTION, 0, 1 << 20, True],
         [57, 0],
     ],
 )
 def test_a_malformed_message_breaks_the_link(time: ManualTime, message: list[Any]) -> None:
     with pytest.raises(BadMessage):
-        Node(time).messages.receive("a", message)
+        Node(time).peers.receive("a", message)
 
 
 # --- invalidations

@@ -102,8 +102,8 @@ def no_descriptor_left() -> Iterator[None]:
 
 
 def test_spare_descriptors_let_files_be_opened_at_the_limit(tmp_path: Path) -> None:
-    disk, used = FdReserveDisk(), []
-    disk.on_use = lambda: used.append(1)
+    used = []
+    disk = FdReserveDisk(lambda: used.append(1))
     opened = []
     with no_descriptor_left():
         for number in range(SPARES - 1):

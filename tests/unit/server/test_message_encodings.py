@@ -10,16 +10,16 @@ from respkv.net.schema import BadMessage, Message, parse_message
 from respkv.peers.codec import decode, encode
 from respkv.server.auth import users
 from respkv.server.events import peer_messages
+from respkv.server.events.changes import Feed
+from respkv.server.events.notify import Notifier
+from respkv.server.events.pubsub import Messaging
 from respkv.server.host import acks, endpoints
 from respkv.server.limits import eviction
+from respkv.server.limits.pause import Pause
 
-SHAPES: dict[int, type[Message]] = {
-    **acks.SHAPES,
-    **users.SHAPES,
-    **peer_messages.SHAPES,
-    **eviction.SHAPES,
-    **endpoints.SHAPES,
-}
+SERVICES = (acks.Acks, users.SharedUsers, peer_messages.PeerMessages, Messaging, Notifier, Feed, Pause)
+SERVICES += (eviction.Evictor, endpoints.Endpoints)
+SHAPES = {each.__struct_config__.tag: each for service in SERVICES for each in service.messages}
 
 # Fields are passed by name, so that reordering them fails the test.
 ENCODINGS: list[tuple[Message, list[Any]]] = [
@@ -47,6 +47,7 @@ NAMES = [type(message).__name__ for message, _ in ENCODINGS]
 
 def test_every_kind_has_a_pinned_encoding() -> None:
     assert {wire[0] for _, wire in ENCODINGS} == set(SHAPES)
+    assert {each.since_version for each in SHAPES.values()} == {1}
 
 
 @pytest.mark.parametrize(("message", "wire"), ENCODINGS, ids=NAMES)

@@ -9,10 +9,13 @@ import pytest
 
 from respkv.config.limits import Limit, OutputLimits, output_limits
 from respkv.net.schema import BadMessage
+from respkv.server.events.notify import Notifier
 from respkv.server.events.outbox import Outbox
-from respkv.server.events.peer_messages import PUBLISH, RESPONSE, PeerMessages, Publish, Response
+from respkv.server.events.peer_messages import EVENT_SUBSCRIPTION, PUBLISH, RESPONSE, PeerMessages, Publish, Response
+from respkv.server.events.pubsub import Messaging
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock
+from tests.support.peer_services import FakePeers
 
 
 class Client:
@@ -93,31 +96,19 @@ def test_output_limits_use_the_redis_syntax() -> None:
 # --- requests to peers
 
 
-class Peers:
-    def __init__(self) -> None:
-        self.links = {"a": None, "b": None}
-        self.sent: list[Any] = []
-
-    def waiting_bytes(self, name: str) -> int:
-        return 0
-
-    def send(self, name: str, message: Any) -> bool:
-        self.sent.append((name, message))
-        return True
-
-
 def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(time: ManualTime) -> None:
-    peers, answers = Peers(), []
-    peer_messages = PeerMessages(peers, time.clock, DEFAULT_TUNABLES)
+    peers, answers = FakePeers("me", "a", "b"), []
+    peer_messages = PeerMessages(peers.messenger, time.clock, DEFAULT_TUNABLES)
+    peers.add(peer_messages)
     peer_messages.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
     request = peers.sent[0][1][2]
     assert peers.sent == [(name, (PUBLISH, 0, request, False, b"c", b"m")) for name in ("a", "b")]
-    peer_messages.receive("a", [RESPONSE, 0, request, [2], []])
-    peer_messages.receive("a", [RESPONSE, 0, request, [9], []])  # a duplicate reply
+    peers.receive("a", [RESPONSE, 0, request, [2], []])
+    peers.receive("a", [RESPONSE, 0, request, [9], []])  # a duplicate reply
     assert answers == []
     peer_messages.link_down("b")
     assert answers == [[Response(0, request, [2], [])]]
-    peer_messages.receive("b", [RESPONSE, 0, request, [1], []])  # too late
+    peers.receive("b", [RESPONSE, 0, request, [1], []])  # too late
 
     peer_messages.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
     time.advance(DEFAULT_TUNABLES.peer_response_timeout_s)
@@ -132,8 +123,12 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(time: M
         [RESPONSE, 0, 1, [1], ["text"]],
         [PUBLISH, 0, 1, False, b"c"],
         [PUBLISH, 0, 1, 1, b"c", b"m"],
+        [EVENT_SUBSCRIPTION, 0, 1 << 20, True],
     ],
 )
 def test_malformed_peer_messages_are_rejected(message: list[Any]) -> None:
-    with pytest.raises(BadMessage):
-        PeerMessages(Peers(), stopped_clock(), DEFAULT_TUNABLES).receive("a", message)
+    peers = FakePeers("me", "a")
+    peer_messages = PeerMessages(peers.messenger, stopped_clock(), DEFAULT_TUNABLES)
+    peers.add(peer_messages, Messaging(None, peer_messages), Notifier([], None, peers.messenger, *[None] * 4))
+    with pytest.raises(BadMessage, match=r"^(Response|Publish|EventSubscription): "):
+        peers.receive("a", message)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from respkv.net.schema import BadMessage, parse_message
 from respkv.peers.codec import decode, encode
-from respkv.server.sentinel.selection import SHAPES, STATUS, MasterSelection
+from respkv.server.sentinel.selection import STATUS, MasterSelection, Status
 
 NAMES = ("n1", "n2", "n3", "n4")
 PAIRS = list(itertools.combinations(NAMES, 2))
@@ -55,7 +55,7 @@ class Nodes:
             for pair in self.links:
                 for sender, receiver in (pair, pair[::-1]):
                     wire = decode(encode(self.selections[sender].status.wire()))
-                    self.selections[receiver].receive(sender, parse_message(wire, SHAPES))
+                    self.selections[receiver].receive(sender, parse_message(wire, {STATUS: Status}))
         masters = [self.selections[name].master for name in self.ready]
         return {master and master.node for master in masters}
 
@@ -124,4 +124,4 @@ def test_all_nodes_name_one_master_which_changes_only_when_it_fails(events: list
 )
 def test_a_malformed_status_is_rejected(fields: list[object]) -> None:
     with pytest.raises(BadMessage):
-        parse_message([STATUS, 0, *fields], SHAPES)
+        parse_message([STATUS, 0, *fields], {STATUS: Status})

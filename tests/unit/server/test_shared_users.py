@@ -30,15 +30,15 @@ BOB = b"user bob off resetchannels -@all\n"
 @on_virtual_time
 async def test_a_change_is_acknowledged_when_all_connected_peers_have_it(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2", "n3"))
-    answers = node.add(b"bob")
+    answers = node.add_user(b"bob")
     await run_loop()
     assert [message[:3] for _, message in node.sent if message[0] == USERS_RECORD] == []  # it has no record yet
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 0, b""])
+    node.receive("n2", [USERS_RECORD, 0, 0, b""])
     await run_loop()
-    node.shared_users.receive("n2", [USERS_ACK, 0, 1])
+    node.receive("n2", [USERS_ACK, 0, 1])
     await run_loop()
     assert answers == []
-    node.shared_users.receive("n3", [USERS_ACK, 0, 1])
+    node.receive("n3", [USERS_ACK, 0, 1])
     await run_loop()
     assert answers == [OK]
 
@@ -47,11 +47,11 @@ async def test_a_change_is_acknowledged_when_all_connected_peers_have_it(tmp_pat
 async def test_a_broken_link_is_not_waited_for(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2",))
     node.access.mark_known()
-    answers = node.add(b"bob")
+    answers = node.add_user(b"bob")
     await run_loop()
-    assert ("n2", [USERS_RECORD, 0, 1, BOB]) in node.sent
+    assert ("n2", (USERS_RECORD, 0, 1, BOB)) in node.sent
     assert answers == []
-    del node.links.links["n2"]
+    del node.links["n2"]
     node.shared_users.link_down("n2")
     await run_loop()
     assert answers == [OK]
@@ -62,7 +62,7 @@ async def test_a_change_that_loses_a_race_is_retried_on_the_newer_record(tmp_pat
     shard = Shard()
     shard.competing = [ALICE, ALICE.replace(b"alice", b"carol")]
     node = Node(tmp_path, shard)
-    answers = node.add(b"bob")
+    answers = node.add_user(b"bob")
     await run_loop()
     assert answers == [OK]
     assert shard.record.version == 3
@@ -75,7 +75,7 @@ async def test_users_can_be_changed_as_long_as_keys_can_be_deleted(tmp_path: Pat
     shard, error = Shard(), RespError("MISCONF no room")
     shard.restriction = Restriction(error, least)
     node = Node(tmp_path, shard)
-    answers = node.add(b"bob")
+    answers = node.add_user(b"bob")
     await run_loop()
     is_refused = least is Growth.FEW_BYTES
     assert answers == [error if is_refused else OK]
@@ -102,7 +102,7 @@ async def test_no_reply_rests_on_a_copy_whose_successor_is_unparsable(tmp_path: 
     acl_deluser(call, node.shared_users)
     await run_loop()
     assert "cannot parse the cluster's users" in str(answers[0])
-    retried = node.add(b"alice")
+    retried = node.add_user(b"alice")
     await run_loop()
     assert ([*map(str, retried)], shard.record.version) == ([str(answers[0])], 1)
 
@@ -135,11 +135,11 @@ async def test_a_node_remembers_that_no_record_exists(tmp_path: Path) -> None:
     node.shared_users.tick()
     await run_loop()
     assert not Node(tmp_path, Shard()).access.known
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 0, b""])
+    node.receive("n2", [USERS_RECORD, 0, 0, b""])
     await run_loop()
     assert Node(tmp_path, Shard()).access.open
     assert not has_stored_users(node.file)
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 1, b"user default off\n"])
+    node.receive("n2", [USERS_RECORD, 0, 1, b"user default off\n"])
     await run_loop()
     assert not Node(tmp_path, Shard()).access.open
     assert has_stored_users(node.file)
@@ -148,7 +148,7 @@ async def test_a_node_remembers_that_no_record_exists(tmp_path: Path) -> None:
 @on_virtual_time
 async def test_a_record_without_default_does_not_open_a_default_that_the_configuration_closes(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2",), user=("default off",))
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 1, BOB])
+    node.receive("n2", [USERS_RECORD, 0, 1, BOB])
     assert node.access.known
     assert not node.access.open
 
@@ -157,28 +157,28 @@ async def test_a_record_without_default_does_not_open_a_default_that_the_configu
 async def test_the_newest_record_wins_regardless_of_its_sender(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2", "n3"))
     assert not node.access.known
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+    node.receive("n2", [USERS_RECORD, 0, 5, ALICE])
     assert node.access.known
     assert set(node.access.users) == {b"alice", b"default"}
     await run_loop()
-    assert ("n3", [USERS_RECORD, 0, 5, ALICE]) in node.sent
+    assert ("n3", (USERS_RECORD, 0, 5, ALICE)) in node.sent
     node.sent.clear()
-    node.shared_users.receive("n3", [USERS_RECORD, 0, 4, BOB])  # outdated, so n3 is sent the newer record
+    node.receive("n3", [USERS_RECORD, 0, 4, BOB])  # outdated, so n3 is sent the newer record
     assert set(node.access.users) == {b"alice", b"default"}
-    assert node.sent == [("n3", [USERS_RECORD, 0, 5, ALICE])]
+    assert node.sent == [("n3", (USERS_RECORD, 0, 5, ALICE))]
     await run_loop()
-    node.shared_users.receive("n3", [USERS_RECORD, 0, 6, BOB])
+    node.receive("n3", [USERS_RECORD, 0, 6, BOB])
     await run_loop()
-    assert ("n3", [USERS_ACK, 0, 6]) in node.sent
+    assert ("n3", (USERS_ACK, 0, 6)) in node.sent
 
 
 @on_virtual_time
 async def test_a_copy_is_durable_before_it_is_confirmed_and_is_read_at_startup(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2",))
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+    node.receive("n2", [USERS_RECORD, 0, 5, ALICE])
     assert node.sent == []
     await run_loop()
-    assert node.sent == [("n2", [USERS_ACK, 0, 5])]
+    assert node.sent == [("n2", (USERS_ACK, 0, 5))]
     restarted = Node(tmp_path, Shard())
     assert restarted.access.known
     assert restarted.access.record == (5, ALICE)
@@ -193,19 +193,19 @@ async def test_a_node_never_sends_an_older_version_after_a_newer_one(tmp_path: P
     """While a copy is being written, another peer may send a newer version."""
     node = Node(tmp_path, Shard(), ("n2", "n3"))
     node.worker.free.clear()
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 7, ALICE])
-    node.shared_users.receive("n3", [USERS_RECORD, 0, 8, BOB])
+    node.receive("n2", [USERS_RECORD, 0, 7, ALICE])
+    node.receive("n3", [USERS_RECORD, 0, 8, BOB])
     await run_loop()
     node.worker.free.set()
     await run_loop()
-    assert node.sent == [("n2", [USERS_RECORD, 0, 8, BOB]), ("n3", [USERS_ACK, 0, 8])]
+    assert node.sent == [("n2", (USERS_RECORD, 0, 8, BOB)), ("n3", (USERS_ACK, 0, 8))]
 
 
 @on_virtual_time
 async def test_a_local_change_is_durable_before_it_is_acknowledged(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard())
     node.worker.free.clear()
-    answers = node.add(b"bob")
+    answers = node.add_user(b"bob")
     await run_loop()
     assert b"bob" in node.access.users
     assert answers == []
@@ -219,20 +219,20 @@ async def test_a_local_change_is_durable_before_it_is_acknowledged(tmp_path: Pat
 async def test_a_failed_write_of_the_copy_is_not_confirmed_and_is_retried(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2",))
     node.file.mkdir()
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+    node.receive("n2", [USERS_RECORD, 0, 5, ALICE])
     await run_loop()
     assert node.sent == []
     node.file.rmdir()
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+    node.receive("n2", [USERS_RECORD, 0, 5, ALICE])
     await run_loop()
-    assert node.sent == [("n2", [USERS_ACK, 0, 5])]
+    assert node.sent == [("n2", (USERS_ACK, 0, 5))]
 
 
 def test_a_failed_write_of_the_copy_is_retried_on_every_tick_and_logged_once(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
         node.file.mkdir()
-        node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+        node.receive("n2", [USERS_RECORD, 0, 5, ALICE])
         for _ in range(3):
             await run_loop()
             assert not node.shared_users.is_durable  # so the node keeps its replica of shard 0
@@ -242,7 +242,7 @@ def test_a_failed_write_of_the_copy_is_retried_on_every_tick_and_logged_once(tmp
         node.shared_users.tick()
         await run_loop()
         assert node.shared_users.is_durable
-        assert node.sent == [("n2", [USERS_ACK, 0, 5])]
+        assert node.sent == [("n2", (USERS_ACK, 0, 5))]
         assert Node(tmp_path, Shard()).access.record == (5, ALICE)
 
     with capture_logs() as logs:
@@ -265,8 +265,8 @@ async def test_the_next_change_restores_a_record_that_shard_0_has_lost(tmp_path:
     shard = Shard()
     shard.record = SystemRecord(3, b"")
     node = Node(tmp_path, shard)
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 9, ALICE])
-    answers = node.add(b"bob")
+    node.receive("n2", [USERS_RECORD, 0, 9, ALICE])
+    answers = node.add_user(b"bob")
     await run_loop()
     assert answers == [OK]
     assert shard.record == (10, ALICE + BOB)
@@ -277,21 +277,21 @@ async def test_the_next_change_restores_a_record_that_shard_0_has_lost(tmp_path:
 async def test_a_tie_between_two_records_is_broken_deterministically(tmp_path: Path, first: bytes) -> None:
     second = BOB if first is ALICE else ALICE
     node = Node(tmp_path, Shard(), ("n2", "n3"))
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 9, first])
+    node.receive("n2", [USERS_RECORD, 0, 9, first])
     await run_loop()
     node.sent.clear()
-    node.shared_users.receive("n3", [USERS_RECORD, 0, 9, second])
+    node.receive("n3", [USERS_RECORD, 0, 9, second])
     await run_loop()
     assert node.access.record == (9, BOB)
     notified = ["n3"] if first is BOB else ["n2", "n3"]  # the peers that may hold the losing record
-    assert node.sent == [(peer, [USERS_RECORD, 0, 9, BOB]) for peer in notified]
+    assert node.sent == [(peer, (USERS_RECORD, 0, 9, BOB)) for peer in notified]
     assert Node(tmp_path, Shard()).access.record == (9, BOB)
 
 
 @on_virtual_time
 async def test_a_change_in_flight_at_shutdown_gets_a_timeout_error(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2",))
-    answers = node.add(b"bob")
+    answers = node.add_user(b"bob")
     await run_loop()
     node.shared_users.stop()
     await run_loop()
@@ -303,13 +303,13 @@ async def test_requirepass_applies_until_acl_changes_the_default_user(tmp_path: 
     node = Node(tmp_path, Shard())
     access = node.access
     access.mark_known()
-    assert node.add(b"bob") is not None
+    assert node.add_user(b"bob") is not None
     await run_loop()
     assert b"user default" not in access.record.content
     access._live.set({"requirepass": "own"})
     assert access.users[b"default"].accepts(b"own")
     assert not access.users[b"default"].accepts(b"")
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 9, b"user default on nopass ~* &* +@all\n"])
+    node.receive("n2", [USERS_RECORD, 0, 9, b"user default on nopass ~* &* +@all\n"])
     assert access.users[b"default"].accepts(b"")
 
 
@@ -326,16 +326,16 @@ async def test_requirepass_applies_until_acl_changes_the_default_user(tmp_path: 
 @on_virtual_time
 async def test_a_malformed_message_breaks_the_link(tmp_path: Path, message: list[Any]) -> None:
     with pytest.raises(BadMessage):
-        Node(tmp_path, Shard()).shared_users.receive("n2", message)
+        Node(tmp_path, Shard()).receive("n2", message)
 
 
 @on_virtual_time
 async def test_an_unparsable_record_changes_nothing(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2",))
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 6, b"nonsense\n"])
+    node.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+    node.receive("n2", [USERS_RECORD, 0, 6, b"nonsense\n"])
     assert node.access.record.version == 5
     # Rules about commands of a later release are ignored, because they cannot allow or deny anything here.
-    node.shared_users.receive("n2", [USERS_RECORD, 0, 7, b"user bob on nopass resetchannels -@all +hget2 +get\n"])
+    node.receive("n2", [USERS_RECORD, 0, 7, b"user bob on nopass resetchannels -@all +hget2 +get\n"])
     assert node.access.record.version == 7
     assert node.access.users[b"bob"].describe() == b"on nopass resetchannels -@all +get"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from respkv.config import Config
@@ -15,6 +14,7 @@ from respkv.server.auth.access import Access
 from respkv.server.auth.users import SharedUsers
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
+from tests.support.peer_services import FakePeers
 from tests.support.system_record import Shard
 
 
@@ -28,24 +28,20 @@ class OneWorker:
         job()
 
 
-class Node:
+class Node(FakePeers):
     """A node without a replica of shard 0."""
 
     def __init__(self, directory: Path, shard: Shard, peers: tuple[str, ...] = (), **options: Any) -> None:
-        self.sent: list[tuple[str, Any]] = []
-        self.links = SimpleNamespace(links=dict.fromkeys(peers), send=self._send)
+        super().__init__("n1", *peers)
         self.access = Access(Live(Config(**options)), {}, stopped_clock())
         self.worker = OneWorker()
         self.file = directory / "users"
-        arguments: Any = (self.access, shard, None, self.links, self.file, self.worker, FaultDisk())
+        arguments: Any = (self.access, shard, None, self.messenger, self.file, self.worker, FaultDisk())
         self.shared_users = SharedUsers(*arguments)
+        self.add(self.shared_users)
         self.shared_users.start()
 
-    def _send(self, peer: str, message: Any) -> bool:
-        self.sent.append((peer, list(message)))
-        return True
-
-    def add(self, name: bytes) -> list[Reply]:
+    def add_user(self, name: bytes) -> list[Reply]:
         answers: list[Reply] = []
         self.shared_users.change(lambda users: (users.with_rules(name, [], every_channel=False), OK), answers.append)
         return answers

@@ -1,0 +1,43 @@
+"""What a node may do, given the cluster version and the releases that its peers run."""
+
+from __future__ import annotations
+
+from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv.cluster.map_store import MapStore
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
+
+
+class Capabilities(Service):
+    """Says which of the features that need cluster version 2 a command may use."""
+
+    def __init__(self, maps: MapStore, messenger: Messenger) -> None:
+        self._maps = maps
+        self._messenger = messenger
+        self._versions: dict[str, int] = {}  # the cluster version that each peer supported when last connected
+
+    def link_up(self, peer: str) -> None:
+        self._versions[peer] = self._messenger.version_of(peer)
+
+    def has_transactions(self) -> bool:
+        """Returns whether cross-shard transactions are allowed."""
+        return self._maps.current.version >= MEMBERSHIP_VERSION
+
+    def expects_transactions(self) -> bool:
+        """Returns whether cross-shard transactions are allowed, or are about to be.
+
+        A new cluster raises its version automatically once all of its nodes are connected.
+        """
+        return self.has_transactions() or (self._maps.is_new and all(map(self._messenger.version_of, self._others())))
+
+    def may_split_slots(self) -> bool:
+        """Returns whether SCAN may return a cursor that points inside a slot.
+
+        That requires every node to be newer than `bf34db6`, which ends a SCAN at any cursor that is not a slot number.
+        """
+        if self._maps.current.version >= MEMBERSHIP_VERSION:
+            return True
+        return all(self._versions.get(peer, 0) >= MEMBERSHIP_VERSION for peer in self._others())
+
+    def _others(self) -> list[str]:
+        return [node for node in self._maps.current.node_ids if node != self._messenger.node]

@@ -1,0 +1,43 @@
+"""The interface of a peer service."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+from respkv.cluster.map import ClusterMap
+from respkv.net.schema import Message
+
+
+class Service:
+    """The events that a node passes to each of its peer services. A subclass overrides those that it needs.
+
+    An exception stops the node, because the services that missed the event would wait forever. The only exception to
+    that is BadMessage from `receive`.
+
+    Attributes:
+        messages: the types that `receive` handles. No other service may have one with the same kind.
+        tick_interval_s: how often `tick` is called; a multiple of the node's tick of 25 ms.
+    """
+
+    messages: ClassVar[Sequence[type[Message]]] = ()
+    tick_interval_s: ClassVar[float] = 0.1
+
+    def receive(self, sender: str, message: Any, /) -> None:
+        """Handles one of `messages`, from a peer or from this node. Its field types and its shard are valid.
+
+        Raises BadMessage, before it changes anything, if the content is invalid. That closes the link.
+        """
+        raise NotImplementedError
+
+    def link_up(self, peer: str, /) -> None:
+        """Handles a link that has passed vetting. The peer may have restarted since its previous link."""
+
+    def link_down(self, peer: str, /) -> None:
+        """Handles a link that has closed or has been blocked. Messages in flight on it may be lost."""
+
+    def tick(self) -> None:
+        """Drives timeouts, retries and heartbeats."""
+
+    def follow(self, cluster_map: ClusterMap, /) -> None:
+        """Adopts the cluster map, at startup and after each change. The node has a handle for each of its shards."""
