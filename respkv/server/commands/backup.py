@@ -11,6 +11,7 @@ continue meanwhile. The user needs read access to all keys, and CUT and CLAIM al
 
 from __future__ import annotations
 
+import asyncio
 import os
 from functools import partial
 
@@ -18,7 +19,6 @@ from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, RespError
-from respkv.server.clients.batches import InternalBatch
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.cross_shard import CrossShardRoute
@@ -26,6 +26,7 @@ from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
+from respkv.shard.pipeline.callers import awaited
 from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import Snapshot
 from respkv.system import platform
@@ -68,12 +69,12 @@ def backup_begin(
     replica = replicas.of(integer(call.args[2]))
     if not replica.group.leader:
         raise _not_leader(replica)
-    term, handle, barrier = replica.group.term, replica.handle, InternalBatch()
+    term, handle = replica.group.term, replica.handle
     answer = call.later_exclusive()
 
-    def begin(_future: object) -> None:
+    def begin(barrier: asyncio.Future[Reply]) -> None:
         try:
-            if isinstance(failure := barrier.replies[0], RespError):
+            if isinstance(failure := barrier.result(), RespError):
                 answer(failure)
             elif not replica.group.leader or replica.group.term != term:  # another leader has answered the read
                 answer(_not_leader(replica))
@@ -83,9 +84,8 @@ def backup_begin(
             answer(internal_error(call.connection, call.args, fault))
 
     # Once a linearizable read has been answered here, the data files hold every write acknowledged before it.
-    barrier.completed.add_done_callback(begin)
-    submit = handle.write if has_writes_in_flight(call.connection, call.batch, handle) else handle.read
-    submit(barrier, 0, [b"DBSIZE"])
+    submit = handle.submit if has_writes_in_flight(call.connection, call.batch, handle) else handle.query
+    awaited(partial(submit, [b"DBSIZE"])).add_done_callback(begin)
     return LATER
 
 

@@ -16,6 +16,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Container, Coroutine, Generator
+from functools import partial
 from typing import Any, TypeVar
 
 import structlog
@@ -37,7 +38,6 @@ from respkv.keyspace.system import check_keys, prefix_of
 from respkv.keyspace.values import STRING
 from respkv.reply import OK, BigNumber, Encoded, Reply, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode
-from respkv.server.clients.batches import InternalBatch
 from respkv.server.clients.gate import Gate
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.call import LATER, Call, Later
@@ -46,6 +46,7 @@ from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handler, Handlers
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.routing import SlotRouter
+from respkv.shard.pipeline.callers import awaited, gather
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.machine import Machine
@@ -187,15 +188,14 @@ async def _create_keys(
             opened = asyncio.Event()
             gate.run(opened.set)
             await opened.wait()
-        batch = InternalBatch()
+        writes = []
         for number in range(first, min(first + batch_size, count)):
             key, value = b"%b:%d" % (prefix, number), b"value:%d" % number
             if value_bytes:
                 value = value[:value_bytes].ljust(value_bytes, b"\0")
             command = sent_by(call.session.database, b"", [b"SETNX", key, value])
-            router.handle_of(key).write(batch, number, command)
-        await batch.completed
-        for reply in batch.replies.values():
+            writes.append((router.handle_of(key).write, command))
+        for reply in await awaited(partial(gather, writes)):
             if isinstance(reply, RespError):
                 return reply
     return OK

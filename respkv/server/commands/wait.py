@@ -19,7 +19,6 @@ from respkv.commands.core.args import at_least, integer, integer_between, intege
 from respkv.commands.core.table import command
 from respkv.config.live import Live
 from respkv.reply import Reply
-from respkv.server.clients.batches import InternalBatch
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
@@ -27,6 +26,7 @@ from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.host.acks import Acks
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.callers import awaited, gather
 
 _FOREVER = float("inf")
 
@@ -130,13 +130,11 @@ class _Waiting:
         self._acks = acks
         self._deadline = deadline
         self._handles = handles
-        self._barrier: InternalBatch | None = None  # ordered after the client's writes in flight
         self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
         call.session.blocked.append(self._unblock)
-        for handle in self._handles:
-            if has_writes_in_flight(call.connection, call.batch, handle):
-                self._barrier = self._barrier or InternalBatch()
-                handle.write(self._barrier, 0, [b"DBSIZE"])
+        writing = [handle for handle in handles if has_writes_in_flight(call.connection, call.batch, handle)]
+        barriers = [(handle.write, [b"DBSIZE"]) for handle in writing]  # ordered after the client's writes in flight
+        self._barrier = awaited(partial(gather, barriers)) if barriers else None
 
     def _unblock(self, as_error: bool) -> None:
         """Ends the wait, on completion, on timeout or for CLIENT UNBLOCK."""
@@ -155,7 +153,7 @@ class _Waiting:
         """Returns the minimum number of up-to-date followers over the shards, or None after CLIENT UNBLOCK ERROR."""
         if self._barrier is not None:
             remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - self._clients.clock.now())
-            ends: list[asyncio.Future[Any]] = [self._barrier.completed, self._unblocked]
+            ends: list[asyncio.Future[Any]] = [self._barrier, self._unblocked]
             await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         shards = [handle.shard for handle in self._handles]
         count = await self._acks.followers(shards, required, self._should_stop, self._is_removed)

@@ -20,7 +20,7 @@ from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import SingleCaller, finish
+from respkv.shard.pipeline.callers import submit
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
 from respkv.shard.protocol.runs import TENTATIVE
 from respkv.shard.state.scripts import runs_scripts
@@ -75,13 +75,7 @@ class ClusterScripts:
         if needs_log:
             check_admission(handle, spec, args)
         handle.command_counts[session.cluster_view] += 1
-        answer = call.later()
-        caller = SingleCaller(call.connection, lambda reply: answer(self.checked(call, reply)), answer)
-        caller.handles, caller.size = call.batch.handles, sum(map(len, args))
-        caller.pending += 1  # prevents completion within the submission
-        if needs_log or has_writes_in_flight(call.connection, call.batch, handle):
-            handle.write(caller, 0, args)
-        else:
-            handle.read(caller, 0, args)
-        finish(caller)
+        answer, client, batch = call.later(), call.connection, call.batch
+        enter = handle.write if needs_log or has_writes_in_flight(client, batch, handle) else handle.read
+        submit(enter, args, lambda reply: answer(self.checked(call, reply)), client, handles=batch.handles)
         return LATER

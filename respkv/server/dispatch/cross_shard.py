@@ -37,7 +37,7 @@ from respkv.shard.cross_shard.messages import BYTES_PER_TICK, TICK_S
 from respkv.shard.cross_shard.ownership import changes_data
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import SingleCaller, TrackedCaller, finish
+from respkv.shard.pipeline.callers import submit
 from respkv.shard.protocol.cross_shard import (
     COORDINATOR_SHARD,
     CROSS_OP,
@@ -59,7 +59,7 @@ _INSPECTING: Final = frozenset(
 Done = Callable[[Any], None]
 """Receives the list of a transaction's replies, a null array if a watched key has changed, or one error for all."""
 Overdue = Callable[[RespError], None]
-"""Receives the `-TIMEOUT` of a transaction in flight, whose outcome then still goes to its `Done` (`TrackedCaller`)."""
+"""Receives the `-TIMEOUT` of a transaction in flight, whose outcome then still goes to its `Done`."""
 
 
 class CrossShardRoute:
@@ -275,13 +275,7 @@ class _Submission:
                 done(reply)
 
         operation = for_shard(self._connection.session, args, database, TENTATIVE)
-        caller = self._caller(handle, operation, on_reply)
-        if can_read(operation):
-            caller.pending += 1
-            handle.read(caller, 0, operation)
-            finish(caller)
-        else:
-            handle.write(caller, 0, operation)
+        self._submit(handle, operation, on_reply, is_read=can_read(operation))
 
     def _coordinate(self) -> None:
         """Encodes the transaction for shard 0, and makes the first attempt."""
@@ -294,20 +288,14 @@ class _Submission:
         if self._route.gate.is_closed:
             self._route.gate.run(self._send)
         elif self._route.is_upgraded():
-            caller = self._caller(self._coordinator, self._operation, self._on_reply)
-            self._coordinator.write(caller, 0, self._operation)
+            self._submit(self._coordinator, self._operation, self._on_reply)
         else:
             self._retry_later("the new cluster has not finished starting")
 
-    def _caller(self, handle: ShardHandle, operation: list[bytes], on_reply: Done) -> SingleCaller:
-        """Returns the receiver of the reply to `operation`, and adds the commands to the shard's statistics."""
+    def _submit(self, handle: ShardHandle, operation: list[bytes], on_reply: Done, *, is_read: bool = False) -> None:
         handle.command_counts[self._connection.session.cluster_view] += len(self._commands)
-        if self._on_overdue is None:
-            caller = SingleCaller(self._connection, on_reply, self._done)
-        else:
-            caller = TrackedCaller(self._connection, on_reply, self._done, self._on_overdue)
-        caller.size = sum(map(len, operation))
-        return caller
+        enter = handle.read if is_read else handle.write
+        submit(enter, operation, on_reply, self._connection, self._done, self._on_overdue)
 
     def _on_reply(self, reply: Any) -> None:
         if not isinstance(reply, RespError):

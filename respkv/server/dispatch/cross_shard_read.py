@@ -9,7 +9,7 @@ A shard with a large part replies only with its size at first. The read is repea
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -23,8 +23,7 @@ from respkv.server.clients.gate import Gate
 from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.commands import join_stream_reads, split_stream_read
 from respkv.shard.cross_shard.stats import CrossShardStats
-from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import Caller, finish
+from respkv.shard.pipeline.callers import gather
 from respkv.shard.protocol.cross_shard import (
     STAMPED_OP,
     STEP_OP,
@@ -111,38 +110,6 @@ def _by_stream(args: list[bytes]) -> list[tuple[bytes, list[bytes]]]:
         return []
 
 
-class _Gather(Caller):
-    """Sends one read to each of several shards, and calls `on_results` with their replies by shard."""
-
-    def __init__(self, connection: Connection, on_results: Callable[[dict[int, Any]], None]) -> None:
-        super().__init__()
-        self.is_submitting = False
-        self._connection = connection
-        self._on_results = on_results
-        self._results: dict[int, Any] = {}
-
-    @property
-    def client(self) -> Connection:
-        return self._connection
-
-    def read(self, handles: Sequence[ShardHandle], reads: dict[int, list[bytes]]) -> None:
-        self.pending, self.is_submitting = 1, True
-        for shard, args in reads.items():
-            handles[shard].command_counts[0] += 1
-            handles[shard].read(self, shard, args)
-        finish(self)
-        self.is_submitting = False
-
-    def put(self, token: int, value: Reply) -> None:
-        self._results[token] = value
-
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing: shards call this only to report a failed SET. The errors of reads go to `put`."""
-
-    def done(self) -> None:
-        self._on_results(self._results)
-
-
 class OptimisticRead:
     """Executes the reads in `split` without locks.
 
@@ -173,14 +140,23 @@ class OptimisticRead:
         self._attempts = 0
         self._is_measured = False  # the parts are known to fit into one reply
         self._replies: dict[int, Any] = {}
-        self._gather: _Gather
+        self._is_submitting = False
 
     def attempt(self) -> None:
         self._attempts += 1
-        self._gather = _Gather(self._connection, self._on_read)
         parts, announces_size = self._split.parts, not self._is_measured and len(self._split.parts) > 1
         reads = {shard: exec_args([], own, STAMPED_OP, announces_size=announces_size) for shard, own in parts.items()}
-        self._gather.read(self._handles, reads)
+        self._is_submitting = True
+        self._read(reads, self._on_read)
+        self._is_submitting = False
+
+    def _read(self, reads: dict[int, list[bytes]], on_results: Callable[[dict[int, Any]], None]) -> None:
+        """Sends one read to each of several shards, and calls `on_results` with their replies by shard."""
+        operations = []
+        for shard, args in reads.items():
+            self._handles[shard].command_counts[0] += 1
+            operations.append((self._handles[shard].read, args))
+        gather(operations, lambda replies: on_results(dict(zip(reads, replies, strict=True))), self._connection)
 
     def _on_read(self, results: dict[int, Any]) -> None:
         for result in results.values():
@@ -191,7 +167,7 @@ class OptimisticRead:
         self._replies = {shard: replies for shard, (_, _, replies) in results.items()}
         if int in map(type, self._replies.values()):
             self._on_sizes()
-        elif self._gather.is_submitting or not self._split.is_atomic:
+        elif self._is_submitting or not self._split.is_atomic:
             self._succeed()  # while submitting, this node leads all the shards and has read them at the same instant
         else:
             self._continue(partial(self._validate, results))
@@ -214,7 +190,7 @@ class OptimisticRead:
             shard: [VALIDATE_OP, b"%d" % index, b"%d" % read_at_ms, *self._keys_on(shard)]
             for shard, (index, read_at_ms, _) in results.items()
         }
-        _Gather(self._connection, self._on_validated).read(self._handles, checks)
+        self._read(checks, self._on_validated)
 
     def _keys_on(self, shard: int) -> list[bytes]:
         return [key for args in self._split.parts[shard] for key in keys_of(args)]

@@ -69,7 +69,9 @@ class CrossShardWait:
     def _start(self) -> None:
         if self._leading:
             handle, pop, done = self._router.handle_of(self._leading[0]), self._pop_command(), self._on_first_pop
-            handle.write(handle.blocked.undelivered.track_pop(self._connection, pop, done, done, self._fail), 0, pop)
+            handle.blocked.undelivered.track_pop(
+                pop, handle.write, pop, done, self._connection, on_failure=done, on_overdue=self._fail
+            )
         elif self._name == "xread" and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):
             steps = [step_args(StreamStart(*stream)) for stream in self._streams()]
             commands = [sent_by(self._database, b"", step) for step in steps]

@@ -82,12 +82,6 @@ class MultiStepCall(Caller):
         except Exception as fault:  # noqa: BLE001 - no exception may escape into the shard's apply loop
             self._finish(internal_error(self.client, self.call.args, fault))
 
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing, because `put` receives every error.
-
-        This method is for receivers that store the reply `ok` for a SET in advance, and must replace it on failure.
-        """
-
     def _finish(self, reply: Reply) -> None:
         self._finished = True
         encoded = self._batch.replies[self.call.token] = self.encode_reply(reply)

@@ -47,9 +47,6 @@ class FanOutCall(Caller):
         except RespError as oversize:  # only reads have large replies, so no write is misreported
             self._values = [oversize.with_traceback(None)] * len(self._values)
 
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing, because `put` receives every reply, including errors."""
-
     def all_submitted(self) -> None:
         """Records that every part has been submitted.
 

@@ -24,7 +24,7 @@ from respkv.server.events.pubsub import Messaging
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
-from respkv.shard.pipeline.callers import DiscardingCaller
+from respkv.shard.pipeline.callers import Caller
 
 _INFORMATIONAL: Final = frozenset((
     "info", "lastsave", "lolwut", "memory|doctor", "memory|malloc-stats", "memory|stats",
@@ -97,7 +97,7 @@ class ScriptBridge:
     def load_on_other_shards(self, body: bytes) -> None:
         for handle in self._router.owning_handles:
             if handle.shard != self._shard and handle.restriction is None:
-                handle.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
+                handle.submit([b"SCRIPT", b"LOAD", body])
 
     def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
         if spec.name in ("publish", "spublish"):
@@ -112,9 +112,7 @@ class ScriptBridge:
         session.database = db.number
         session.is_unix = True  # it has no local address, so CLUSTER reports the configured ones
         connection = cast("Any", SimpleNamespace(session=session, is_local=False))  # all that these handlers use
-        return cast(
-            "Reply", self._handlers.run(Call(spec, args, connection, DiscardingCaller(), 0, in_transaction=True))
-        )
+        return cast("Reply", self._handlers.run(Call(spec, args, connection, Caller(), 0, in_transaction=True)))
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
         self._timekeeper.called(spec, args, seconds)

@@ -35,24 +35,22 @@ from respkv.raft.timing import NEVER
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import DiscardingCaller
 from respkv.system.clock import Clock
 
 GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
 _CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]
 
 
-class _LeaderContact(DiscardingCaller):
+class _LeaderContact:
     """Tracks when this node last had evidence of one shard's leader.
 
     A *probe* is a read (DBSIZE) that it forwards to the leader through `handle`, this node's interface to the shard.
-    `put` receives the replies. `timeout_s` is the election timeout.
+    `timeout_s` is the election timeout.
     """
 
     def __init__(
         self, shard: Shard, handle: ShardHandle, node: str, links: Container[str], timeout_s: float, clock: Clock
     ) -> None:
-        super().__init__()
         self._clock = clock
         self.shard = shard
         self._handle = handle
@@ -60,15 +58,17 @@ class _LeaderContact(DiscardingCaller):
         self._links = links
         self._timeout_s = timeout_s
         self._seen_at = self._probed_at = NEVER
+        self._is_probing = False
 
     def tick(self, now: float) -> None:
         if self._replica_has_leader():
             self._seen_at = now
-        elif self._needs_probe() and not self.pending and now - self._probed_at >= self._timeout_s:
-            self._probed_at = now
-            self._handle.read(self, 0, [b"DBSIZE"])
+        elif self._needs_probe() and not self._is_probing and now - self._probed_at >= self._timeout_s:
+            self._probed_at, self._is_probing = now, True
+            self._handle.query([b"DBSIZE"], self._on_probe_reply)
 
-    def put(self, token: int, value: Reply) -> None:
+    def _on_probe_reply(self, value: Reply) -> None:
+        self._is_probing = False
         if not (isinstance(value, RespError) and value.text.startswith(_CLUSTER_DOWN)):
             self._seen_at = self._clock.now()
 

@@ -16,7 +16,6 @@ from respkv.keyspace.slots import SlotRecord, slot_set
 from respkv.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.throttle import Throttle
-from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args
 from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.storage.engine import Engine
@@ -80,8 +79,7 @@ class Dropper:
             self._stop()
             return
         self._is_in_flight = True
-        on_outcome = partial(self._on_outcome, requests)
-        self._handle.write(SingleCaller(None, on_outcome, on_outcome), 0, args)
+        self._handle.submit(args, partial(self._on_outcome, requests))
 
     def _on_outcome(self, requests: Requests, reply: Reply) -> None:
         if requests is not self._requests:

@@ -13,7 +13,6 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.dropper import Dropper
 from respkv.shard.migration.sender import Sender
 from respkv.shard.migration.throttle import Throttle
-from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import AdoptEpoch, Cancel, request_args
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.migration import is_recreated
@@ -170,7 +169,7 @@ class Mover:
 
     def _submit(self, request: Cancel | AdoptEpoch) -> None:
         self._is_request_in_flight = True
-        self._handle.write(SingleCaller(None, self._on_outcome, self._on_outcome), 0, request_args(request))
+        self._handle.submit(request_args(request), self._on_outcome)
 
     def _on_outcome(self, _reply: Reply) -> None:
         self._is_request_in_flight = False

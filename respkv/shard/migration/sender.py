@@ -19,7 +19,6 @@ from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.copy import SlotCopy
 from respkv.shard.migration.throttle import Throttle
-from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import ACCEPTED, NOT_YET, STAGE_OP, Import, request_args
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
@@ -120,10 +119,7 @@ class Sender:
                 self._problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS
                 return
         self._is_in_flight, self._idle_ticks = True, 0
-        on_outcome = partial(self._on_outcome, copy, self._request[0] == STAGE_OP)
-        caller = SingleCaller(None, on_outcome, on_outcome)
-        caller.size = len(self._request[1])
-        target.write(caller, 0, self._request)
+        target.submit(self._request, partial(self._on_outcome, copy, self._request[0] == STAGE_OP))
 
     def _on_outcome(self, copy: SlotCopy, is_part: bool, reply: Any) -> None:
         if not self._is_current(copy):

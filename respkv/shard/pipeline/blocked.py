@@ -34,7 +34,7 @@ from respkv import errors
 from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher
-from respkv.shard.pipeline.callers import SingleCaller, TrackedCaller
+from respkv.shard.pipeline.callers import submit
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.undelivered import Release, Undelivered, log_undelivered
 from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw
@@ -160,14 +160,14 @@ class BlockedClients:
         def on_reply(reply: Any) -> None:
             self._on_registered(blocked, reply, known, is_stale=changes != self._changes)
 
-        on_failure = partial(self._on_register_failed, blocked)
-        request: SingleCaller
+        write, failed = self._batcher.write, partial(self._on_register_failed, blocked)
+        args = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command).encode()
         if known < 0:  # only its reply shows whether it has popped at once, because the client was never queued
-            request = self.undelivered.track_pop(blocked.client, blocked.command, on_reply, on_failure, on_failure)
+            self.undelivered.track_pop(
+                blocked.command, write, args, on_reply, blocked.client, on_failure=failed, on_overdue=failed
+            )
         else:
-            request = SingleCaller(blocked.client, on_reply, on_failure)
-        block = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command)
-        self._batcher.write(request, 0, block.encode())
+            submit(write, args, on_reply, blocked.client, on_failure=failed)
 
     def _known(self, blocked: BlockedClient) -> int:
         """Returns the last log index up to which this node knows that the client was not served."""
@@ -206,12 +206,9 @@ class BlockedClients:
             return
         self.unresolved.pop(blocked.number, None)
         blocked.is_withdrawing, known = True, self._known(blocked)
-        request = SingleCaller(
-            blocked.client,
-            lambda reply: self._on_withdrawn(blocked, reply, known),
-            lambda error: self._on_withdraw_failed(blocked, error),
-        )
-        self._batcher.write(request, 0, Withdraw(self._node, blocked.number, known).encode())
+        args = Withdraw(self._node, blocked.number, known).encode()
+        on_reply = partial(self._on_withdrawn, blocked, known=known)
+        submit(self._batcher.write, args, on_reply, blocked.client, partial(self._on_withdraw_failed, blocked))
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any, known: int) -> None:
         if reply is None:
@@ -329,7 +326,7 @@ class BlockedClients:
                 log_undelivered(command, reply)
 
         release = self.undelivered.hold(command)
-        self._batcher.write(TrackedCaller(None, on_outcome, on_outcome, lambda _error: None), 0, command)
+        submit(self._batcher.write, command, on_outcome, on_overdue=lambda _error: None)
 
     def applied(self, result: Result | None) -> None:
         """Answers the blocked clients that an entry proposed by this node has served, once that entry is applied.

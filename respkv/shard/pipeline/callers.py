@@ -150,8 +150,13 @@ def submit(
     client: Any = None,
     on_failure: OnError | None = None,
     on_overdue: OnError | None = None,
+    handles: list[Any] | None = None,
 ) -> None:
-    """Implements `ShardHandle.submit`, for the components that the handle is made of."""
+    """Submits one operation, as `ShardHandle.submit` describes.
+
+    If the operation belongs to a client's pipeline, pass the pipeline's `handles`, so that later reads wait for it.
+    """
+    client = "" if client is None else client
     on_reply = on_reply or (lambda _reply: None)
     on_failure = on_failure or on_reply
     caller = (
@@ -160,7 +165,11 @@ def submit(
         else SingleCaller(client, on_reply, on_failure)
     )
     caller.size = sum(map(len, args))
+    if handles is not None:
+        caller.handles = handles
+    caller.pending = 1  # keeps the callback out of the read path, which would catch its exceptions and reply again
     write(caller, 0, args)
+    finish(caller)
 
 
 class _Replies(Caller):
@@ -186,7 +195,7 @@ class _Replies(Caller):
 
 
 def gather(
-    operations: Sequence[tuple[Entrance, list[bytes]]], on_replies: Callable[[list[Any]], object], client: Any = None
+    operations: Sequence[tuple[Entrance, list[bytes]]], on_replies: Callable[[list[Any]], object], client: Any = ""
 ) -> None:
     """Submits several operations, each given as `(handle.write, args)` or `(handle.read, args)`, to any shards.
 
@@ -202,5 +211,5 @@ def gather(
 def awaited(start: Callable[[OnReply], object]) -> asyncio.Future[Any]:
     """Calls `start` with a callback, as `submit` and `gather` take one, and returns a future of what that receives."""
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    start(lambda reply: future.cancelled() or future.set_result(reply))
+    start(lambda reply: None if future.cancelled() else future.set_result(reply))
     return future

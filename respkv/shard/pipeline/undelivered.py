@@ -16,7 +16,7 @@ import structlog
 
 from respkv import errors
 from respkv.reply import RespError
-from respkv.shard.pipeline.callers import TrackedCaller
+from respkv.shard.pipeline.callers import Entrance, OnError, OnReply, submit
 from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of
 
@@ -53,13 +53,16 @@ class Undelivered:
 
     def track_pop(
         self,
-        client: Any,
         command: list[bytes],
-        on_reply: Callable[[Any], None],
-        on_failure: Callable[[RespError], None],
-        on_overdue: Callable[[RespError], None],
-    ) -> TrackedCaller:
-        """Returns the caller for a request that may execute the blocking `command`, which is pending meanwhile."""
+        write: Entrance,
+        args: list[bytes],
+        on_reply: OnReply,
+        client: Any,
+        *,
+        on_failure: OnError,
+        on_overdue: OnError,
+    ) -> None:
+        """Submits the operation `args`, which may execute the blocking `command`. That is pending meanwhile."""
         release = self.hold(command)
 
         def replied(reply: Any) -> None:
@@ -72,7 +75,7 @@ class Undelivered:
                 log_undelivered(command, error)
             on_failure(error)
 
-        return TrackedCaller(client, replied, failed, on_overdue)
+        submit(write, args, replied, client, on_failure=failed, on_overdue=on_overdue)
 
     def log_pending(self) -> None:
         """Logs the pushes that have no outcome yet. Call it when the node stops."""

@@ -15,8 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from respkv.keyspace.collections.page_cache import SLICE_BYTES
-from respkv.reply import Reply, RespError
-from respkv.shard.pipeline.callers import Caller
+from respkv.reply import Reply
 from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from respkv.shard.handle import ShardHandle
 
 
-class GarbageCollector(Caller):
+class GarbageCollector:
     """Runs the garbage collection rounds of one replica. `fatal` is called with any unexpected error.
 
     Attributes:
@@ -34,7 +33,6 @@ class GarbageCollector(Caller):
     """
 
     def __init__(self, handle: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
-        super().__init__()
         self.round: asyncio.Task[None] | None = None
         self.is_removing = False
         self._handle = handle
@@ -81,16 +79,11 @@ class GarbageCollector(Caller):
                 return
             if keys:
                 self._is_waiting = True
-                handle.write(self, 0, [SWEEP_OP, *keys])
+                handle.submit([SWEEP_OP, *keys], self._on_swept)
             await self._worker.pause()
             while self._is_waiting:
                 await self._worker.pause()
 
-    def put(self, token: int, value: Reply) -> None:
-        """Ignores the reply to the removal request, which is the number of records that it removed."""
-
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Ignores a failed removal request. The next round finds the same records again."""
-
-    def done(self) -> None:
+    def _on_swept(self, _reply: Reply) -> None:
+        """Ignores errors, because the next search finds the same records again."""
         self._is_waiting = False

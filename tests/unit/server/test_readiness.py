@@ -16,7 +16,6 @@ from respkv.config import Config
 from respkv.raft.configuration import Configuration
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import GRACE_TIMEOUTS, Readiness
-from respkv.shard.pipeline.callers import finish
 from tests.support.clock import ManualTime
 
 GRACE_S = GRACE_TIMEOUTS * Config.election_timeout_ms / 1000
@@ -46,14 +45,12 @@ class Node:
         name = self.hint if self.group is None else self.group.leader_id
         return None if name is None else (name, 1)
 
-    def read(self, caller: Any, token: int, args: list[bytes]) -> None:
-        caller.pending += 1
-        self.reads.append(caller)
+    def query(self, args: list[bytes], on_reply: Any) -> None:
+        self.reads.append(on_reply)
 
     def answer(self, reply: Any) -> None:
-        [caller], self.reads = self.reads, []
-        caller.put(0, reply)
-        finish(caller)
+        [on_reply], self.reads = self.reads, []
+        on_reply(reply)
 
     def problem_after(self, seconds: float) -> str | None:
         self.time.advance(seconds)

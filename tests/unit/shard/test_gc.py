@@ -20,7 +20,7 @@ def test_a_round_in_progress_searches_again_for_a_collection_that_is_evicted_mea
         machine.orphans.skips_round.return_value = False
         machine.orphans.find.side_effect = lambda: [[], [], list(orphans)]
         machine.db.pages.free.return_value = True
-        handle.write.side_effect = lambda caller, _token, _args: (orphans.clear(), caller.done())
+        handle.submit.side_effect = lambda _args, on_reply: (orphans.clear(), on_reply(1))
         collector = GarbageCollector(handle, MagicMock(pause=lambda: asyncio.sleep(0)), pytest.fail)
         collector.start()
         for _ in range(steps):
