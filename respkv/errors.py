@@ -11,6 +11,7 @@ can be retried; `TIMEOUT` means that it *may have been applied*.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum
 
 from respkv.reply import RespError
 
@@ -384,15 +385,6 @@ def misconf(reason: str) -> RespError:
     return RespError(f"MISCONF writes are refused: {reason}; the command was not applied")
 
 
-def is_misconf(error: RespError) -> bool:
-    return error.text.startswith("MISCONF ")
-
-
-def is_admission_error(error: RespError) -> bool:
-    """Whether `error` comes from admission control: the shard is busy, or out of disk space or memory."""
-    return error.text.startswith(("BUSY ", "MISCONF ", "OOM "))
-
-
 def batch_too_large(bytes_max: int) -> RespError:
     """The error for a command whose batch, the commands that are replicated together, exceeds one Raft log entry.
 
@@ -460,5 +452,44 @@ def unreadable(reason: str) -> RespError:
     return RespError(f"ERR the value cannot be read now: {reason}; try again")
 
 
-def is_outcome_unknown(error: RespError) -> bool:
-    return error.text.startswith("TIMEOUT ")
+# --- classification ---
+
+
+class Failure(Enum):
+    """Why a shard has not answered a command with its result. The value is the error code.
+
+    Errors come from peers as text, so only `failure_of` can tell their kind. Except after `TIMEOUT`, the command was
+    not applied.
+    """
+
+    UNAVAILABLE = "CLUSTERDOWN"
+    TIMEOUT = "TIMEOUT"
+    BUSY = "BUSY"
+    MISCONF = "MISCONF"
+    OOM = "OOM"
+
+
+_FAILURES = {failure.value: failure for failure in Failure}
+
+
+def failure_of(reply: object) -> Failure | None:
+    """Returns the failure that `reply` reports. None if it is a result, or an error of the command itself."""
+    return _FAILURES.get(reply.code) if isinstance(reply, RespError) else None
+
+
+def is_outcome_unknown(reply: object) -> bool:
+    return failure_of(reply) is Failure.TIMEOUT
+
+
+def is_misconf(reply: object) -> bool:
+    return failure_of(reply) is Failure.MISCONF
+
+
+def is_admission_error(reply: object) -> bool:
+    """Whether `reply` comes from admission control: the shard is busy, or out of disk space or memory."""
+    return failure_of(reply) in (Failure.BUSY, Failure.MISCONF, Failure.OOM)
+
+
+def is_unknown_command(error: RespError) -> bool:
+    """Whether `error` is an `unknown_command` or an `unknown_subcommand`."""
+    return error.text.startswith(("ERR unknown command '", "ERR unknown subcommand '"))

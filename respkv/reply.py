@@ -46,6 +46,10 @@ class RespError(Exception):
         super().__init__(text)
         self.text = text
 
+    @property
+    def code(self) -> str:
+        return self.text.partition(" ")[0]
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, RespError) and other.text == self.text
 

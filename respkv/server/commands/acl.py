@@ -134,7 +134,7 @@ def acl_dryrun(call: Call, access: Access, renamed: RenamedCommands) -> Reply:
     try:
         spec = resolve(original(renamed, args))
     except RespError as error:
-        if "unknown" not in error.text:
+        if not errors.is_unknown_command(error):
             raise
         raise errors.generic(f"Command '{errors.quoted(args[0], len(args[0]))}' not found") from None
     denial = user.check(spec, args, call.session.database)

@@ -32,13 +32,12 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.raft.rejoin import is_voting
 from respkv.raft.timing import NEVER
-from respkv.reply import Reply, RespError
+from respkv.reply import Reply
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle
 from respkv.system.clock import Clock
 
 GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
-_CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]
 
 
 class _LeaderContact:
@@ -69,7 +68,7 @@ class _LeaderContact:
 
     def _on_probe_reply(self, value: Reply) -> None:
         self._is_probing = False
-        if not (isinstance(value, RespError) and value.text.startswith(_CLUSTER_DOWN)):
+        if errors.failure_of(value) is not errors.Failure.UNAVAILABLE:
             self._seen_at = self._clock.now()
 
     def problem(self, now: float) -> str | None:

@@ -75,7 +75,7 @@ class Stats:
 
         `ran` says whether the command was already counted as a call.
         """
-        code = error.text.partition(" ")[0]
+        code = error.code
         if not error.is_counted:
             self.errors += 1
             self.error_codes[code] += 1

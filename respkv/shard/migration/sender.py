@@ -145,7 +145,7 @@ class Sender:
         self._copied_keys_max = max(self._copied_keys_max, copy.copied_keys)
 
     def _on_error(self, error: RespError) -> None:
-        if errors.is_misconf(error) or error.text.startswith("OOM "):
+        if errors.failure_of(error) in (errors.Failure.MISCONF, errors.Failure.OOM):
             self._problem, self._backoff_ticks = f"the target shard has no room: {error.text}", BACKOFF_TICKS
         else:
             self._problem = f"the target shard is unavailable: {error.text}"

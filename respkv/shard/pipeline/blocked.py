@@ -320,7 +320,7 @@ class BlockedClients:
                 return
             if errors.is_admission_error(reply):  # this can last for hours, and retrying at once would be a busy loop
                 self._refused_restores.append((command, self.undelivered.hold(command)))
-            elif reply.text.startswith("CLUSTERDOWN "):
+            elif errors.failure_of(reply) is errors.Failure.UNAVAILABLE:
                 self.restore(command)
             else:
                 log_undelivered(command, reply)

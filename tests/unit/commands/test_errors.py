@@ -50,5 +50,18 @@ def test_errors_distinguish_not_applied_from_unknown_outcome() -> None:
         assert errors.is_outcome_unknown(error)
 
 
+def test_a_failure_is_recognized_by_the_error_code_alone() -> None:
+    replies = errors.cluster_down(), errors.partly_applied(errors.oom()), RespError("BUSY x"), errors.misconf("")
+    assert [errors.failure_of(reply) for reply in (*replies, errors.data_limit())] == list(errors.Failure)
+    for reply in (errors.busy_key(), errors.generic("TIMEOUT x"), b"TIMEOUT x", None):
+        assert errors.failure_of(reply) is None
+
+
+def test_an_unknown_command_is_told_from_a_wrong_arity() -> None:
+    assert errors.is_unknown_command(errors.unknown_command([b"x"]))
+    assert errors.is_unknown_command(errors.unknown_subcommand(b"client", b"x"))
+    assert not errors.is_unknown_command(errors.arity("unknown"))
+
+
 def test_invalid_utf8_is_echoed_unchanged() -> None:
     assert errors.unknown_command([b"\x80"]).text.encode(errors="surrogateescape")[21:22] == b"\x80"
