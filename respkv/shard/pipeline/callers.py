@@ -71,12 +71,6 @@ class Caller:
         """Tells the caller that its replies will take at least another second, so that it can extend its timeout."""
 
 
-class DiscardingCaller(Caller):
-    """A caller that discards its replies."""
-
-    __slots__ = ()
-
-
 class SingleCaller(Caller):
     """Receives the outcome of one command of `client`: `on_reply` gets its reply, or `on_failure` the shard's error."""
 

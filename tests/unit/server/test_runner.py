@@ -30,7 +30,7 @@ from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
 from respkv.shard.pipeline.batcher import Batcher
-from respkv.shard.pipeline.callers import DiscardingCaller
+from respkv.shard.pipeline.callers import Caller
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
@@ -451,7 +451,7 @@ def test_plain_sets_keep_their_order_relative_to_other_writes(world: World) -> N
     shard = world.shard(b"a")
     first.data_received(put(b"a", b"1"))
     world.runner.run_arrived()
-    shard.write(DiscardingCaller(), 0, [b"INCR", b"a"])
+    shard.write(Caller(), 0, [b"INCR", b"a"])
     last.data_received(put(b"a", b"2"))
     other.data_received(put(b"a", b"3"))
     world.runner.run_arrived()

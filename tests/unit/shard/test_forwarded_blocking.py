@@ -16,7 +16,7 @@ from respkv.reply import NULL_ARRAY, RespError
 from respkv.shard.pipeline.admission import reduce
 from respkv.shard.pipeline.batcher import Batcher
 from respkv.shard.pipeline.blocked import BlockedClients
-from respkv.shard.pipeline.callers import DiscardingCaller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import BLOCK_OP, WAITING, WITHDRAW_OP
 from respkv.shard.protocol.operations import growth_of
@@ -47,7 +47,7 @@ def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_b
     follower = Follower()
     follower.blocked.block(None, 0, BRPOP, follower.replies.append)
     follower.seal().fail(FULL)
-    follower.write(DiscardingCaller(), 0, EVAL)  # joins the withdrawal of the blocking command
+    follower.write(Caller(), 0, EVAL)  # joins the withdrawal of the blocking command
     batch = follower.seal()
     reduce(batch, FULL)
     batch.applied([None] * len(batch.sinks))
@@ -58,7 +58,7 @@ def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_b
 def test_a_pop_that_stays_in_the_batch_delivers_its_element_although_a_set_was_refused() -> None:
     follower = Follower()
     follower.blocked.block(None, 0, BRPOP, follower.replies.append)
-    follower.write(DiscardingCaller(), 0, [b"INCR", b"counter"])
+    follower.write(Caller(), 0, [b"INCR", b"counter"])
     batch = follower.seal()
     assert reduce(batch, FULL)
     batch.applied([[b"jobs", b"job"]])
@@ -70,7 +70,7 @@ def test_a_waiting_client_times_out_with_nil_while_the_disk_is_full() -> None:
     client = follower.blocked.block(None, 0, BRPOP, follower.replies.append)
     follower.seal().applied([[WAITING, 1, *BRPOP]])
     follower.blocked.give_up(client, NULL_ARRAY)
-    follower.write(DiscardingCaller(), 0, [b"DEL", b"key"])
+    follower.write(Caller(), 0, [b"DEL", b"key"])
     batch = follower.seal()
     assert reduce(batch, FULL)
     batch.applied([None])
