@@ -199,10 +199,7 @@ class ShardHandle:
     @property
     def needs_replica(self) -> bool:
         """Whether a batch in flight may still learn its outcome from the local Raft log, so `detach` should wait."""
-        inflight = self.inflight
-        if any(not batch.is_overdue for proposal in inflight.proposals.values() for batch in proposal.batches):
-            return True
-        return any(not batch.outcome_only_at_target for batch in inflight.forwards.values())
+        return self.inflight.needs_log
 
     def detach(self) -> None:
         """Disconnects the local replica, which must be closed. Waiting commands are forwarded to the leader."""

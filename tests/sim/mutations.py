@@ -301,8 +301,8 @@ def proposes_twice(replace: Callable[..., None]) -> None:
     def link_lost(self: ShardHandle, peer: str) -> None:
         original(self, peer)
         forwards = self.inflight.forwards
-        for request in [request for request, batch in forwards.items() if batch.target == peer]:
-            self.inflight.requeue([forwards.pop(request)])
+        for request in [request for request, forward in forwards.items() if forward.leader == peer]:
+            self.inflight.retry([forwards.pop(request)])
 
     replace(ShardHandle, "link_lost", link_lost)
 
@@ -511,10 +511,10 @@ def replies_to_another_request(replace: Callable[..., None]) -> None:
 
     def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         for origin in entry.origins:
-            request, batch = next(iter(self._inflight.forwards.items()), (0, None))
-            if origin.node == self._node and batch is not None:
-                replies = decode_replies(origin.replies, len(batch.sinks))
-                if replies is not None and len(replies) == len(batch.sinks):
+            request, forward = next(iter(self._inflight.forwards.items()), (0, None))
+            if origin.node == self._node and forward is not None:
+                replies = decode_replies(origin.replies, len(forward.batch.sinks))
+                if replies is not None and len(replies) == len(forward.batch.sinks):
                     origin.request = request
         original(self, entry, proposal)
 
@@ -523,24 +523,24 @@ def replies_to_another_request(replace: Callable[..., None]) -> None:
 
 @mutation("a forwarded request is split across entries")
 def requests_divided(replace: Callable[..., None]) -> None:
-    original = LeaderRole._take
+    original = InFlightBatches.take
 
-    def take(self: LeaderRole) -> list[ClientBatch]:
+    def take(self: InFlightBatches, size_max: int) -> list[ClientBatch]:
         """Takes only the first command; the entry of the remaining ones names the request."""
-        batch = self._inflight.queue[0]
-        if batch.origin is None or batch.request == 0 or len(batch.runs) != 1 or len(batch.sinks) < 2:
-            return original(self)
+        batch = self.queue[0]
+        if batch.origin is None or batch.origin.request == 0 or len(batch.runs) != 1 or len(batch.sinks) < 2:
+            return original(self, size_max)
         (run,), (part, _) = batch.runs, batch.sinks[0]
         first = ClientBatch([Ops(run.commands[:1])], batch.sinks[:1], [part], batch.ok, batch.deadline, 0)
-        first.origin, first.sequence = batch.origin, batch.sequence
+        first.origin, first.sequence = batch.origin._replace(request=0, searches_logs=False), batch.sequence
         part.pending += 1
         batch.runs, batch.sinks = [Ops(run.commands[1:])], batch.sinks[1:]
         return [first]
 
     def origins(self: LeaderRole, batches: list[ClientBatch]) -> list[Origin]:
-        return [Origin(batch.origin, batch.request, b"") for batch in batches if batch.origin is not None]
+        return [Origin(batch.origin.node, batch.origin.request, b"") for batch in batches if batch.origin is not None]
 
-    replace(LeaderRole, "_take", take)
+    replace(InFlightBatches, "take", take)
     replace(LeaderRole, "_origins", origins)
 
 
@@ -558,10 +558,10 @@ def large_replies_executed_again(replace: Callable[..., None]) -> None:
     original = InFlightBatches.complete_forwarded
 
     def complete(self: InFlightBatches, request: int, encoded: bytes) -> None:
-        if encoded or not self.forwards[request].sinks:
+        if encoded or not self.forwards[request].batch.sinks:
             original(self, request, encoded)
         else:
-            self.requeue([self.forwards.pop(request)])
+            self.retry([self.forwards.pop(request)])
 
     replace(InFlightBatches, "complete_forwarded", complete)
 
@@ -569,11 +569,10 @@ def large_replies_executed_again(replace: Callable[..., None]) -> None:
 @mutation("requests in flight are retried after a snapshot that may contain them")
 def snapshot_without_requests(replace: Callable[..., None]) -> None:
     def installed(self: InFlightBatches) -> None:
-        proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
-        forwarded = list(self.forwards.values())
+        in_flight = [*self.proposals.values(), *self.forwards.values()]
         self.proposals.clear()
         self.forwards.clear()
-        self.requeue(proposed + forwarded)
+        self.retry(in_flight)
 
     replace(InFlightBatches, "installed", installed)
 

@@ -35,7 +35,8 @@ from respkv.raft.log import ShardLog
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.forward_client import ForwardClient
+from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches, Timing
 from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
 from respkv.shard.replica import store as store_module
@@ -179,10 +180,18 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     answer_read = Reads._answer
 
     def fail(self: InFlightBatches, batch: ClientBatch, error: RespError) -> None:
-        world.invariants.check_failed_batch(self._shard.id, batch, error)
+        if batch not in delayed:
+            world.invariants.check_failed_batch(self._shard.id, batch, error)
         fail_batch(self, batch, error)
 
-    fail_batch = InFlightBatches.fail
+    def on_failed(self: ForwardClient, forward: ForwardedBatch, error: RespError) -> None:
+        if forward.timing is not Timing.ON_TIME:  # a delay notice extends the deadline beyond the leader's
+            delayed.append(forward.batch)
+        relay_failure(self, forward, error)
+        delayed.clear()
+
+    delayed: list[ClientBatch] = []
+    fail_batch, relay_failure = InFlightBatches.fail, ForwardClient._on_failed
 
     def call(self: Script, words: list[bytes]) -> Any:
         """Suspends scripts at their calls instead of in Lua's hook, whose checks depend on the real clock."""
@@ -212,6 +221,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (reads_module, "Read", SimRead),
         (Reads, "_answer", answer),
         (InFlightBatches, "fail", fail),
+        (ForwardClient, "_on_failed", on_failed),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
         *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),

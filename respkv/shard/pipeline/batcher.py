@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import repeat
-from typing import Any
+from typing import Any, NamedTuple
 
 from respkv.reply import RespError
 from respkv.shard.pipeline.callers import Caller, Sink, finish
@@ -29,9 +29,21 @@ from respkv.tunables import Tunables
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
 
 
+class BatchOrigin(NamedTuple):
+    """The node that forwarded a batch here under the number `request`, and the term in which it was accepted."""
+
+    node: str
+    request: int
+    term: int
+    searches_logs: bool  # without a response, that node finds the outcome in its own log or queries the replicas
+
+
 @dataclass(slots=True, eq=False)
 class ClientBatch:
-    """A batch of commands that share one outcome. Exactly one call of `applied` or `fail` ends it."""
+    """A batch of commands that share one outcome. Exactly one call of `applied` or `fail` ends it.
+
+    It holds only what outlasts a retry. Its state is kept by `respkv.shard.pipeline.inflight`.
+    """
 
     runs: list[Any]
     sinks: list[Sink]  # the destinations of the replies, in command order; plain SETs have none
@@ -45,20 +57,9 @@ class ClientBatch:
     slot_epoch: int = 0  # by which its commands were routed (`respkv.shard.pipeline.epochs`)
     sequence: int = 0  # its position among the batches of this node
     commands_after: int = 0  # how many commands were cut off after it; orders the parts that share a `sequence`
-    term: int = -1  # the term in which it was proposed, forwarded, or accepted from another node
-    origin: str | None = None  # the node that forwarded it here, under the number `request`
-    request: int = 0
-    origin_follows_log: bool = False  # `origin` finds the outcome in its own log, or queries the replicas for it
-    target: str = ""  # the node it was forwarded to
-    sent_after: int = -1  # a log index that precedes its entry, if the replicas are to be queried for its outcome
-    applied_when_sent: int = -1  # `LeaderHint.applied` when it was forwarded
-    link_lost: bool = False  # the link to `target` broke after it was forwarded
-    is_delayed: bool = False  # `target` has reported a delay
-    has_lost_leader: bool = False  # a leader's process ended while it held the batch
-    outcome_only_at_target: bool = False  # this node's log will not show whether it was applied
-    must_not_retry: bool = False  # a later batch may have been applied, so a retry would reorder writes
+    origin: BatchOrigin | None = None  # None for the commands of this node's clients
     leaders_lost: int = 0  # how many leaders failed while they held it
-    is_overdue: bool = False  # its deadline has passed in flight, and only its tracking callers still wait
+    has_retried_scripts: bool = False  # after a leader's process ended, which is allowed once
 
     @property
     def is_tracked(self) -> bool:
@@ -68,19 +69,6 @@ class ClientBatch:
     def is_plain(self) -> bool:
         """Whether the batch holds only plain SETs, which are already encoded as records."""
         return all(type(run) is Puts for run in self.runs)
-
-    @property
-    def is_queryable(self) -> bool:
-        """Whether the shard's replicas can be asked for the outcome of this forwarded batch."""
-        return self.sent_after >= 0
-
-    @property
-    def delays_later_writes(self) -> bool:
-        """Whether this forwarded batch counts towards the limit on batches in flight, and so holds back later writes.
-
-        It stops counting once the connection to the leader has broken or the leader has reported a delay.
-        """
-        return not (self.link_lost or self.is_delayed)
 
     @property
     def is_divisible(self) -> bool:
@@ -139,7 +127,7 @@ class ClientBatch:
             callers=[caller for caller in self.callers if caller not in tracked],
         )
         self.sinks = [sink if sink[0] in tracked else (Caller(), 0) for sink in self.sinks]
-        self.callers, self.is_overdue, self.must_not_retry = list(tracked), True, True
+        self.callers = list(tracked)
         others.fail(error)
         for caller in tracked:
             assert caller.on_overdue is not None

@@ -16,7 +16,7 @@ from respkv.peers.frames import Parts
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import growth_of_runs, reduce
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
-from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.reads import Reads
@@ -96,9 +96,9 @@ class ForwardClient:
         need the most space, and no later batch may overtake that retry. Nor may one overtake a batch whose link has
         broken and whose outcome is being queried.
         """
-        if any(batch.link_lost and batch.is_queryable for batch in self._inflight.forwards.values()):
+        if any(forward.depends_on_query for forward in self._inflight.forwards.values()):
             return False
-        in_flight = sum([batch.delays_later_writes for batch in self._inflight.forwards.values()])
+        in_flight = sum([forward.delays_later_writes for forward in self._inflight.forwards.values()])
         if in_flight and self._leader_is_full:
             return False
         return self._inflight.has_capacity(term, in_flight, self._batcher.size)
@@ -116,11 +116,7 @@ class ForwardClient:
         if not self._send(name, message.wire()):
             self._leadership.no_leader_at(name)
             return False
-        del inflight.queue[0]
-        batch.term, batch.target, batch.sent_after = term, name, sent_after
-        batch.applied_when_sent = self._leadership.applied
-        batch.outcome_only_at_target = not self._leadership.follows_log
-        inflight.forwards[self._request] = batch
+        inflight.forwarded(self._request, name, term, sent_after)
         return True
 
     def _limit_scripts(self, batch: ClientBatch) -> None:
@@ -134,10 +130,10 @@ class ForwardClient:
 
     def client_of(self, request: int, position: int) -> object:
         """Returns the client that sent command `position` of batch number `request`; None unless that is in flight."""
-        batch = self._inflight.forwards.get(request)
-        if batch is None or batch.is_overdue or position >= len(batch.sinks):
+        forward = self._inflight.forwards.get(request)
+        if forward is None or forward.is_overdue or position >= len(forward.batch.sinks):
             return None
-        caller, token = batch.sinks[position]
+        caller, token = forward.batch.sinks[position]
         return caller.client_of(token)
 
     def on_response(self, response: ForwardResponse) -> None:
@@ -145,59 +141,48 @@ class ForwardClient:
         inflight, request, status, content = self._inflight, response.request, response.status, response.content
         if response.parts:
             attach_parts(content, response.parts)
-        batch = inflight.forwards.get(request)
-        if batch is None:
+        forward = inflight.forwards.get(request)
+        if forward is None:
             return
         if status == APPLIED:
-            require_count(content, len(batch.sinks))
-            if batch.link_lost and batch.is_queryable and request != next(iter(inflight.forwards)):
+            require_count(content, len(forward.batch.sinks))
+            if forward.depends_on_query and request != next(iter(inflight.forwards)):
                 return  # an earlier response was lost; the outcome query completes both batches in order
-        elif status != REFUSED and errors.is_outcome_unknown(content) and inflight.keep_forwarded(batch):
-            inflight.forbid_retries_before(batch)
-            batch.link_lost = True  # as after a broken link, no other response will come
-            return
-        del inflight.forwards[request]
-        if status != REFUSED:
-            inflight.forbid_retries_before(batch)
-        if status == APPLIED:
             if self._leader_is_full:
-                self._leader_is_full = growth_of_runs(batch.runs) is not Growth.ADDS
-            inflight.complete(batch, content)
+                self._leader_is_full = growth_of_runs(forward.batch.runs) is not Growth.ADDS
+            inflight.complete(inflight.remove_forwarded(request).batch, content)
         elif status == REFUSED:
-            self._outcomes.forget_position(batch.target)
-            self._leadership.refused(batch.target, content)
-            inflight.requeue([batch])
-        else:
-            self._on_failed(batch, content)
+            self._outcomes.forget_position(forward.leader)
+            self._leadership.refused(forward.leader, content)
+            inflight.retry_refused(request)
+        elif not (errors.is_outcome_unknown(content) and inflight.leader_gave_up(forward)):
+            self._on_failed(inflight.remove_forwarded(request), content)
 
     def on_delayed(self, delayed: Delayed) -> None:
         """Extends the deadline of a forwarded batch after the leader has reported that its response is delayed."""
-        batch = self._inflight.forwards.get(delayed.request)
-        if batch is not None:
-            batch.deadline = self._batcher.later(batch.deadline, delayed.value_bytes)
-            batch.is_delayed = True
+        forward = self._inflight.forwards.get(delayed.request)
+        if forward is not None:
+            self._inflight.delayed(forward, self._batcher.later(forward.batch.deadline, delayed.value_bytes))
 
-    def _on_failed(self, batch: ClientBatch, error: RespError) -> None:
+    def _on_failed(self, forward: ForwardedBatch, error: RespError) -> None:
         """Handles a batch that the leader rejected as a whole.
 
         If the leader's disk is full, the batch is retried without the commands that need the most space, unless a later
         batch is in flight.
         """
-        if error == outdated_routing():
-            self._inflight.fail_outdated(batch)
+        if error == outdated_routing() and not forward.is_overdue:
+            self._inflight.fail_outdated(forward.batch)
             return
         if errors.is_misconf(error):
             self._leader_is_full = True
-            if not self._inflight.forwards and reduce(batch, error):
-                self._inflight.requeue([batch])
+            if not self._inflight.forwards and reduce(forward.batch, error):
+                self._inflight.retry([forward])
                 return
-        self._inflight.fail(batch, error)
+        self._inflight.fail(forward.batch, error)
 
     def link_lost(self, peer: str) -> None:
-        """Handles a broken connection to `peer`, which may or may not have executed the requests that it was sent."""
+        """Handles a broken link to `peer`, which may or may not have executed the requests that it was sent."""
         self._reads.link_lost(peer)
         self._outcomes.forget_position(peer)
-        for batch in self._inflight.forwards.values():
-            batch.link_lost = batch.link_lost or batch.target == peer
-        self._inflight.fail_forwarded_on_link_loss()
+        self._inflight.link_lost(peer)
         self._leadership.no_leader_at(peer)

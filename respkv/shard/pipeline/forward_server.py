@@ -14,7 +14,7 @@ from respkv.peers.frames import Parts
 from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest
-from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher
+from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, BatchOrigin
 from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
@@ -192,8 +192,8 @@ class ForwardServer:
         caller.pending = 1
         sinks: list[Sink] = [(caller, token) for token in range(count)]
         batch = batcher.batch(runs, sinks, [caller], body, size, batcher.now())
-        batch.origin, batch.request, batch.term = peer, request, self._leadership.term
-        batch.origin_follows_log, batch.slot_epoch = message.term >= 0, message.slot_epoch
+        batch.origin = BatchOrigin(peer, request, self._leadership.term, searches_logs=message.term >= 0)
+        batch.slot_epoch = message.slot_epoch
         self._inflight.close(batcher)
         self._inflight.add(batch)
 

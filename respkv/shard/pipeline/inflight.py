@@ -1,22 +1,52 @@
-"""Tracks each batch of client commands for one shard until it has one of three outcomes:
+"""Tracks each batch of one shard until it has one of three outcomes:
 
-- *Applied*: its Raft log entry was applied on this node, or the leader reports that it was.
-- *Not applied*: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
+- Applied: its Raft log entry was applied on this node, or the leader reports that it was.
+- Not applied: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
   retried until its deadline; then its clients get `-CLUSTERDOWN`. They get it at once if slots have moved since the
-  batch was routed.
-- *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If a caller has `on_overdue`,
-  it stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
+  batch was routed, or if a later batch may have been applied, because a retry would then reorder writes.
+- Unknown at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If a caller has `on_overdue`, it
+  stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
 
-On the shard's leader a batch is *proposed* as part of an entry. Any other node *forwards* it to the leader, and learns
-the outcome from the leader's response. If that is lost, a node with a replica reads the outcome from its own log, and
-other nodes query the replicas (`respkv.shard.pipeline.outcome_client`). A *link* is the connection between two nodes.
+A batch is queued, part of a `Proposal` on the leader, or a `ForwardedBatch` on any other node. A forwarded batch learns
+its outcome from the leader's response, from the local log, or by an outcome query
+(`respkv.shard.pipeline.outcome_client`). Its state (`Awaiting`) names those on which it can still rely.
+
+| state             | event                                             | next state                           |
+| ----------------- | ------------------------------------------------- | ------------------------------------ |
+| queued            | executed and proposed                             | proposed                             |
+|                   | sent by a node that follows its log               | RESPONSE_OR_LOG                      |
+|                   | sent with the leader's position                   | RESPONSE_OR_QUERY                    |
+|                   | sent with neither, to an older release            | RESPONSE                             |
+|                   | deadline                                          | not applied                          |
+| proposed          | its entry is committed                            | applied                              |
+|                   | another entry, or one of a later term, is applied | queued                               |
+|                   | deadline, or the log is replaced or removed       | unknown                              |
+| any forwarded     | its replies arrive, from any source               | applied                              |
+|                   | refused, or a query finds it not applied          | queued                               |
+|                   | the leader responds with an error                 | that error                           |
+|                   | deadline                                          | unknown                              |
+|                   | unknown, but kept as overdue                      | RESPONSE_OR_QUERY; QUERY if the link |
+|                   |                                                   | broke or the leader has given up     |
+| RESPONSE_OR_LOG   | the link breaks                                   | LOG                                  |
+|                   | the log cannot tell                               | RESPONSE                             |
+|                   | an entry of a later term is applied               | queued                               |
+| RESPONSE_OR_QUERY | the link breaks                                   | QUERY                                |
+| RESPONSE          | the link breaks, or a later term is applied       | unknown                              |
+| LOG               | the same leader is connected again                | LOG_OR_QUERY                         |
+|                   | the log cannot tell                               | unknown                              |
+|                   | an entry of a later term is applied               | queued                               |
+| LOG_OR_QUERY      | the log cannot tell                               | QUERY                                |
+
+The log cannot tell once it is replaced by a snapshot or removed, or if the replies were too large for the entry.
+A batch that another node forwarded here is refused instead of queued again, so that that node retries it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from enum import Enum, auto
+from typing import Any, Final
 
 from respkv import errors
 from respkv.cluster.topology import Shard
@@ -40,20 +70,83 @@ OVERDUE_S_MAX = 3600.0
 """How long the outcome of an overdue batch is awaited."""
 
 
-def protect_next_leader(batch: ClientBatch) -> None:
-    """Protects the next leader from scripts in a batch whose leader has failed.
+class Awaiting(Enum):
+    """The sources on which a forwarded batch relies for its outcome. A late response is accepted in any state."""
 
-    A script may have made that leader hang, so scripts are replaced with errors and only the other commands are
-    retried. If the link broke as well, the leader's process probably ended; then the scripts are retried too, but only
-    once.
-    """
-    if batch.link_lost and not batch.has_lost_leader:
-        batch.has_lost_leader = True
-        return
-    error = errors.script_lost().text.encode()
-    for run in batch.runs:
-        if isinstance(run, Ops):
-            run.commands[:] = [[REFUSED_OP, error] if runs_scripts(args) else args for args in run.commands]
+    RESPONSE_OR_LOG = auto()
+    RESPONSE_OR_QUERY = auto()
+    RESPONSE = auto()
+    LOG = auto()
+    LOG_OR_QUERY = auto()
+    QUERY = auto()
+    NOTHING = auto()  # the batch is about to fail with an unknown outcome
+
+
+# The transitions, by event. A state that is not listed stays as it is.
+_ON_LINK_LOST: Final = {
+    Awaiting.RESPONSE_OR_LOG: Awaiting.LOG,
+    Awaiting.RESPONSE_OR_QUERY: Awaiting.QUERY,
+    Awaiting.RESPONSE: Awaiting.NOTHING,
+}
+_ON_LOG_LOST: Final = {
+    Awaiting.RESPONSE_OR_LOG: Awaiting.RESPONSE,
+    Awaiting.LOG: Awaiting.NOTHING,
+    Awaiting.LOG_OR_QUERY: Awaiting.QUERY,
+}
+_WITH_RESPONSE: Final = tuple(_ON_LINK_LOST)
+_WITH_LOG: Final = tuple(_ON_LOG_LOST)
+_WITH_QUERY: Final = (Awaiting.RESPONSE_OR_QUERY, Awaiting.LOG_OR_QUERY, Awaiting.QUERY)
+
+
+class Timing(Enum):
+    """How late the outcome of a forwarded batch is."""
+
+    ON_TIME = auto()
+    DELAYED = auto()  # the leader has reported a delay
+    OVERDUE = auto()
+
+
+@dataclass(slots=True, eq=False)
+class ForwardedBatch:
+    """A batch that was sent to node `leader`. Only `InFlightBatches` changes it."""
+
+    batch: ClientBatch
+    leader: str
+    term: int  # the only term in which it may be proposed; -1 for any
+    sent_after: int  # a log index that precedes its entry; -1 if none is known, which rules out a query
+    awaiting: Awaiting
+    timing: Timing = Timing.ON_TIME
+    is_overtaken: bool = False  # a later batch may have been applied
+
+    @property
+    def batches(self) -> list[ClientBatch]:
+        return [self.batch]
+
+    @property
+    def expects_response(self) -> bool:
+        return self.awaiting in _WITH_RESPONSE
+
+    @property
+    def is_queried(self) -> bool:
+        return self.awaiting in _WITH_QUERY
+
+    @property
+    def depends_on_query(self) -> bool:
+        """Whether its response is presumed lost, and the replicas are queried for its outcome."""
+        return self.awaiting not in _WITH_RESPONSE and self.awaiting in _WITH_QUERY
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.timing is Timing.OVERDUE
+
+    @property
+    def may_retry(self) -> bool:
+        return not (self.is_overtaken or self.is_overdue)
+
+    @property
+    def delays_later_writes(self) -> bool:
+        """Whether it counts towards the limit on batches in flight, and so holds back later writes."""
+        return self.awaiting in _WITH_RESPONSE and self.timing is Timing.ON_TIME
 
 
 @dataclass(slots=True, eq=False)
@@ -64,11 +157,33 @@ class Proposal:
     now_ms: int
     batches: list[ClientBatch]  # emptied when they have their outcome
     columns: Columns | None  # the entry's encoded writes; None if they are large and were proposed in chunks
-    result: Result | None  # of executing the commands; None if the entry holds only SETs without options
+    result: Result | None  # of executing the commands; None if the entry holds only plain SETs
+    is_overdue: bool = False  # its batches time out together
+
+    @property
+    def may_retry(self) -> bool:
+        return not self.is_overdue
+
+
+def _protect_next_leader(forward: ForwardedBatch) -> None:
+    """Protects the next leader from scripts in a batch whose leader has failed.
+
+    A script may have made that leader hang, so scripts are replaced with errors and only the other commands are
+    retried. If the link broke as well, the leader's process probably ended; then the scripts are retried too, but only
+    once.
+    """
+    batch = forward.batch
+    if not forward.expects_response and not batch.has_retried_scripts:
+        batch.has_retried_scripts = True
+        return
+    error = errors.script_lost().text.encode()
+    for run in batch.runs:
+        if isinstance(run, Ops):
+            run.commands[:] = [[REFUSED_OP, error] if runs_scripts(args) else args for args in run.commands]
 
 
 class InFlightBatches:
-    """Holds the batches of one shard that have no outcome yet.
+    """Holds the batches of one shard that have no outcome yet, and makes their transitions.
 
     Attributes:
         queue: the batches that wait to be proposed or forwarded, oldest first.
@@ -79,25 +194,13 @@ class InFlightBatches:
     def __init__(self, shard: Shard, leadership: LeaderHint, *, send: Send, wake: Callable[[], None]) -> None:
         self.queue: list[ClientBatch] = []
         self.proposals: dict[int, Proposal] = {}
-        self.forwards: dict[int, ClientBatch] = {}
+        self.forwards: dict[int, ForwardedBatch] = {}
         self.pending_bytes = 0
         self._shard = shard
         self._leadership = leadership
         self._send = send
         self.wake = wake
         self._sequence = 0
-
-    def add(self, batch: ClientBatch) -> None:
-        """Appends a new batch to the queue."""
-        self._sequence += 1
-        batch.sequence = self._sequence
-        self.pending_bytes += batch.size
-        self.queue.append(batch)
-
-    def close(self, batcher: Batcher) -> None:
-        """Ends the batch that `batcher` is collecting, if there is one, and appends it to the queue."""
-        if batcher.callers:
-            self.add(batcher.seal())
 
     @property
     def has_pending_responses(self) -> bool:
@@ -109,9 +212,9 @@ class InFlightBatches:
     @property
     def needs_log(self) -> bool:
         """Whether a batch that has not timed out may still learn its outcome from the local Raft log."""
-        if any(not batch.is_overdue for proposal in self.proposals.values() for batch in proposal.batches):
+        if any(proposal.batches and not proposal.is_overdue for proposal in self.proposals.values()):
             return True
-        return any(not batch.outcome_only_at_target for batch in self.forwards.values())
+        return any(forward.awaiting in _WITH_LOG for forward in self.forwards.values())
 
     def queued_or_proposed(self) -> list[ClientBatch]:
         """Returns the batches without an outcome that are in the queue or in one of this node's proposals."""
@@ -131,186 +234,71 @@ class InFlightBatches:
         if in_flight == 0:
             return True
         waiting = batched_bytes + sum(batch.size for batch in self.queue)
-        slow = sum(batch.size for batch in self.forwards.values() if not batch.delays_later_writes)
+        slow = sum(forward.batch.size for forward in self.forwards.values() if not forward.delays_later_writes)
         return 2 * waiting >= self.pending_bytes + batched_bytes - slow
 
     def _older_in_flight(self, term: int) -> bool:
         """Whether a batch of another term is still in flight. Later batches must not overtake it."""
-        return any(batch.term != term for batch in self.forwards.values()) or any(
+        return any(forward.term != term for forward in self.forwards.values()) or any(
             proposal.term != term for proposal in self.proposals.values()
         )
 
-    def forbid_retries_before(self, batch: ClientBatch) -> None:
-        """Forbids retrying the batches that were forwarded before `batch` over a link that has since broken.
+    # -- queued batches
 
-        `batch` may have been applied, so a retry would reorder writes.
+    def add(self, batch: ClientBatch) -> None:
+        """Appends a new batch to the queue."""
+        self._sequence += 1
+        batch.sequence = self._sequence
+        self.pending_bytes += batch.size
+        self.queue.append(batch)
+
+    def close(self, batcher: Batcher) -> None:
+        """Ends the open batch of `batcher`, if there is one, and appends it to the queue."""
+        if batcher.callers:
+            self.add(batcher.seal())
+
+    def take(self, size_max: int) -> list[ClientBatch]:
+        """Removes and returns the oldest batches, until they reach `size_max` bytes, for the leader to execute.
+
+        It passes each of them to `proposed` or `put_back`.
         """
-        for earlier in self.forwards.values():
-            if earlier.link_lost and earlier.sequence < batch.sequence:
-                earlier.must_not_retry = True
+        queue, size, count = self.queue, 0, 0
+        while count < len(queue) and size < size_max:
+            size += queue[count].size
+            count += 1
+        self.queue = queue[count:]
+        return queue[:count]
 
-    def _abandon_as_unknown(self, batch: ClientBatch, reason: str) -> None:
-        """Fails a proposed batch with `-TIMEOUT`, because this node cannot learn its outcome.
-
-        A node that forwarded the batch needs no response if it can find the outcome in its own or another log.
-        """
-        if batch.origin_follows_log:
-            self.pending_bytes -= batch.size
-        else:
-            self.fail(batch, errors.timeout(reason))
-
-    def resolve_older(self, term: int) -> None:
-        """Retries or fails the batches in flight from earlier terms, once an entry of `term` has been applied.
-
-        No entry of an earlier term can be applied after it. A batch fails if the local log cannot show its outcome,
-        unless the replicas can be queried for it.
-        """
-        lost: list[ClientBatch] = []
-        for index in [i for i, proposal in self.proposals.items() if proposal.term < term]:
-            lost += self.proposals.pop(index).batches
-        for request in [r for r, batch in self.forwards.items() if 0 <= batch.term < term and not batch.is_queryable]:
-            batch = self.forwards.pop(request)
-            if batch.outcome_only_at_target:
-                self._fail_unknown(batch)
-                continue
-            # A leader that transferred its leadership did not hang. It refuses the batch, but that message travels on
-            # another link than the new leader's first entry and can arrive after it.
-            if not self._leadership.was_transferred(batch.term):
-                protect_next_leader(batch)
-            lost.append(batch)
-        self.leader_lost(lost)
-
-    def leader_lost(self, batches: list[ClientBatch]) -> None:
-        """Retries batches that a failed leader held and did not apply."""
-        for batch in batches:
-            batch.leaders_lost += 1
-        self.requeue(batches)
-
-    def requeue(self, batches: list[ClientBatch]) -> None:
-        """Retries batches that were certainly not applied, in their original order.
-
-        A batch that another node forwarded here is refused instead, so that that node retries it.
-        """
-        local: list[ClientBatch] = []
-        for batch in batches:
-            batch.term = -1
-            if batch.origin is not None:
-                self._refuse(batch)
-            elif batch.must_not_retry:
-                self.fail(batch, errors.cluster_down("the link to the leader broke"))
-            else:
-                batch.link_lost = batch.outcome_only_at_target = batch.is_delayed = False
-                local.append(batch)
-        if local:
-            self.queue = sorted(local + self.queue, key=lambda batch: (batch.sequence, -batch.commands_after))
-            self.wake()
+    def put_back(self, batches: list[ClientBatch]) -> None:
+        """Returns batches that the leader took and did not propose to the head of the queue."""
+        self.queue = batches + self.queue
 
     def refuse_stale(self, leads_in: int) -> None:
         """Refuses the queued batches that other nodes forwarded, unless they were accepted in the term `leads_in`.
 
         `leads_in` is the term in which this node leads, or -1 if it does not.
         """
-        stale = [batch for batch in self.queue if batch.origin is not None and batch.term != leads_in]
+        stale = [batch for batch in self.queue if batch.origin is not None and batch.origin.term != leads_in]
         for batch in stale:
             self.queue.remove(batch)
             self._refuse(batch)
 
-    def _refuse(self, batch: ClientBatch) -> None:
-        """Tells the node that forwarded `batch` that it was not applied, and which node leads."""
-        self.pending_bytes -= batch.size
-        if batch.origin is not None:
-            response = ForwardResponse(self._shard.id, batch.request, REFUSED, self._leadership.leader())
-            self._send(batch.origin, response.wire())
-
-    def fail_outdated(self, batch: ClientBatch) -> None:
-        """Fails a batch that the leader has refused because of its slot epoch, and retries its internal operations.
-
-        For a batch that was forwarded here, the forwarding node retries them when it receives the error.
-        """
-        if not batch.is_overdue and (internal := batch.extract(NEVER_REFUSED)) is not None:
-            self.requeue([internal])
-        self.fail(batch, outdated_routing())
-
-    def installed(self) -> None:
-        """Handles an installed snapshot, which does not show which of the in-flight batches it contains."""
-        self.lose_log("this replica was replaced by a snapshot")
-
-    def lose_log(self, reason: str) -> None:
-        """Stops relying on the local Raft log for the outcomes of batches in flight, as it was replaced or removed.
-
-        Proposed batches are abandoned with an unknown outcome. Forwarded ones wait for the leader's response.
-        """
-        proposals, self.proposals = self.proposals, {}
-        for proposal in proposals.values():
-            for batch in proposal.batches:
-                self._abandon_as_unknown(batch, reason)
-        for batch in self.forwards.values():
-            batch.outcome_only_at_target = True
-        self.fail_forwarded_on_link_loss()
-
-    def fail_forwarded_on_link_loss(self) -> None:
-        """Fails the forwarded batches whose outcome only the receiving leader knows, if the link to it has broken."""
-        for request, batch in list(self.forwards.items()):
-            if batch.outcome_only_at_target and batch.link_lost and not batch.is_queryable:
-                self._fail_unknown(self.forwards.pop(request))
-
-    def _fail_unknown(self, batch: ClientBatch) -> None:
-        self.forbid_retries_before(batch)
-        self.fail(batch, errors.timeout("the reply was lost when a link broke"))
-
-    def postpone(self, until: float) -> None:
-        """Extends the deadlines of all batches to at least `until`."""
-        for batch in [*self.queued_or_proposed(), *self.forwards.values()]:
-            if batch.leaders_lost < LEADERS_MAX:
-                batch.deadline = max(batch.deadline, until)
-
     def fail_queue(self, error: RespError) -> None:
-        """Fails all batches that are not in flight."""
+        """Fails all queued batches."""
         queue, self.queue = self.queue, []
         for batch in queue:
             self.fail(batch, error)
 
-    def fail_overdue(self, now: float, not_applied: Callable[[], RespError] = errors.cluster_down) -> None:
-        """Fails the batches whose deadline has passed. Those that were never sent or proposed get `not_applied()`."""
-        for batch in [b for b in self.queue if b.deadline <= now]:
-            self.queue.remove(batch)
-            self.fail(batch, not_applied())
-        for request in [r for r, batch in self.forwards.items() if batch.deadline <= now]:
-            batch = self.forwards[request]
-            self.forbid_retries_before(batch)
-            if batch.is_overdue or not self.keep_forwarded(batch):
-                self.fail(self.forwards.pop(request), errors.timeout())
-        for proposal in self.proposals.values():
-            if proposal.batches and proposal.batches[0].deadline <= now:
-                batches = proposal.batches
-                proposal.batches = [batch for batch in batches if batch.is_tracked and not batch.is_overdue]
-                for batch in batches:
-                    (self._keep if batch in proposal.batches else self.fail)(batch, errors.timeout())
+    # -- proposed batches
 
-    def keep_forwarded(self, batch: ClientBatch) -> bool:
-        """Keeps a forwarded batch that has timed out in flight, and returns True, if a caller tracks its outcome.
-
-        The replicas must be able to tell that outcome, because the leader's response may never come.
-        """
-        sent_after = max(batch.sent_after, batch.applied_when_sent)
-        if not batch.is_tracked or sent_after < 0:
-            return False
-        batch.sent_after = sent_after
-        if not batch.is_overdue:
-            batch.is_delayed = batch.outcome_only_at_target = True
-            self._keep(batch, errors.timeout())
-        return True
-
-    def _keep(self, batch: ClientBatch, error: RespError) -> None:
-        self.pending_bytes -= batch.size
-        batch.size, batch.deadline = 0, batch.deadline + OVERDUE_S_MAX
-        batch.time_out(error)
+    def proposed(self, index: int, proposal: Proposal) -> None:
+        self.proposals[index] = proposal
 
     def proposal_at(self, index: int, term: int) -> Proposal | None:
         """Removes and returns this node's proposal for the entry being applied, or None if another leader wrote it."""
         proposal = self.proposals.pop(index, None)
         if proposal is not None and proposal.term != term:
-            self.requeue(proposal.batches)
+            self.retry([proposal])
             return None
         return proposal
 
@@ -319,20 +307,228 @@ class InFlightBatches:
         for batch in batches:
             self.complete(batch, batch.replies)
 
+    # -- forwarded batches
+
+    def forwarded(self, request: int, leader: str, term: int, sent_after: int) -> None:
+        """Notes that the first queued batch was sent to `leader`. `sent_after` is from that node's position, or -1."""
+        if self._leadership.follows_log:
+            awaiting, sent_after = Awaiting.RESPONSE_OR_LOG, self._leadership.applied
+        else:
+            awaiting = Awaiting.RESPONSE_OR_QUERY if sent_after >= 0 else Awaiting.RESPONSE
+        self.forwards[request] = ForwardedBatch(self.queue.pop(0), leader, term, sent_after, awaiting)
+
+    def delayed(self, forward: ForwardedBatch, deadline: float) -> None:
+        """Moves the deadline of a batch whose leader has reported a delay."""
+        forward.batch.deadline = deadline
+        if forward.timing is Timing.ON_TIME:
+            forward.timing = Timing.DELAYED
+
+    def link_lost(self, peer: str) -> None:
+        """Stops expecting responses from node `peer`."""
+        self._advance([forward for forward in self.forwards.values() if forward.leader == peer], _ON_LINK_LOST)
+
+    def begin_query(self, forward: ForwardedBatch) -> None:
+        """Notes that the replicas are queried for a batch that awaited only the local log."""
+        assert forward.awaiting is Awaiting.LOG
+        forward.awaiting = Awaiting.LOG_OR_QUERY
+
+    def leader_gave_up(self, forward: ForwardedBatch) -> bool:
+        """Keeps a batch whose outcome its leader does not know as overdue, if possible. Returns whether it did."""
+        if not self._keep_forwarded(forward):
+            return False
+        self._overtake_lost(forward)
+        forward.awaiting = Awaiting.QUERY  # as after a broken link, no other response will come
+        return True
+
     def complete_forwarded(self, request: int, encoded: bytes) -> None:
         """Completes the forwarded batch number `request`, whose entry was applied and holds the `encoded` replies.
 
         If its replies were too large for the entry, the batch keeps waiting for the leader's response.
         """
-        batch = self.forwards[request]
-        replies = decode_replies(encoded, len(batch.sinks))
+        forward = self.forwards[request]
+        replies = decode_replies(encoded, len(forward.batch.sinks))
         if replies is None:
-            batch.outcome_only_at_target = True
-            self.fail_forwarded_on_link_loss()
-            return
-        del self.forwards[request]
-        self.forbid_retries_before(batch)
-        self.complete(batch, replies)
+            self._advance([forward], _ON_LOG_LOST)
+        else:
+            self.complete(self.remove_forwarded(request).batch, replies)
+
+    def reported_possibly_applied(self, request: int, replies: list[Any] | None) -> None:
+        """Handles a batch that a query did not rule out, and completes it if the query has found its `replies`."""
+        for number, earlier in self.forwards.items():
+            if number < request:
+                earlier.is_overtaken = True
+        if replies is not None:
+            self.complete(self.forwards.pop(request).batch, replies)
+
+    def reported_not_applied(self, requests: list[int], has_leader_failed: Callable[[int], bool]) -> None:
+        """Retries the batches that a query has ruled out, except those that precede a batch with an undecided outcome.
+
+        `has_leader_failed` tells whether the leader of a term has failed.
+        """
+        last_undecided = max(self.forwards.keys() - requests, default=-1)
+        lost = [self.forwards.pop(request) for request in requests if request > last_undecided]
+        for forward in lost:
+            if has_leader_failed(forward.term):
+                _protect_next_leader(forward)
+                forward.batch.leaders_lost += 1
+        self.retry(lost)
+
+    def retry_refused(self, request: int) -> None:
+        """Retries a batch that was sent to a node that does not lead in the batch's term."""
+        self.retry([self.forwards.pop(request)])
+
+    def remove_forwarded(self, request: int) -> ForwardedBatch:
+        """Removes and returns a batch that may have been applied. The caller completes, fails or retries it."""
+        forward = self.forwards.pop(request)
+        self._overtake_lost(forward)
+        return forward
+
+    def _overtake_lost(self, forward: ForwardedBatch) -> None:
+        """Notes that `forward` may have been applied, and so have overtaken earlier batches whose link has broken."""
+        for earlier in self.forwards.values():
+            if earlier.awaiting not in _WITH_RESPONSE and earlier.batch.sequence < forward.batch.sequence:
+                earlier.is_overtaken = True
+
+    def _advance(self, forwards: Iterable[ForwardedBatch], transitions: Mapping[Awaiting, Awaiting]) -> None:
+        """Makes the `transitions` of an event, and fails the batches whose outcome can no longer be learned."""
+        for forward in forwards:
+            forward.awaiting = transitions.get(forward.awaiting, forward.awaiting)
+        for request in [r for r, forward in self.forwards.items() if forward.awaiting is Awaiting.NOTHING]:
+            self._fail_unknown(request)
+
+    def _fail_unknown(self, request: int) -> None:
+        self.fail(self.remove_forwarded(request).batch, errors.timeout("the reply was lost when a link broke"))
+
+    # -- events of the local log
+
+    def resolve_older(self, term: int) -> None:
+        """Retries or fails the batches in flight from earlier terms, once an entry of `term` has been applied.
+
+        No entry of an earlier term can be applied after it. A batch fails if the local log cannot show its outcome,
+        unless the replicas can be queried for it.
+        """
+        older = [index for index, proposal in self.proposals.items() if proposal.term < term]
+        lost: list[Proposal | ForwardedBatch] = [self.proposals.pop(index) for index in older]
+        for request in [r for r, forward in self.forwards.items() if 0 <= forward.term < term]:
+            forward = self.forwards[request]
+            if forward.is_queried:
+                continue
+            if forward.awaiting is Awaiting.RESPONSE:
+                self._fail_unknown(request)
+                continue
+            # A leader that transferred its leadership did not hang. It refuses the batch, but that message travels on
+            # another link than the new leader's first entry and can arrive after it.
+            if not self._leadership.was_transferred(forward.term):
+                _protect_next_leader(forward)
+            lost.append(self.forwards.pop(request))
+        for state in lost:
+            for batch in state.batches:
+                batch.leaders_lost += 1
+        self.retry(lost)
+
+    def installed(self) -> None:
+        """Handles an installed snapshot, which does not show which of the in-flight batches it contains."""
+        self.lose_log("this replica was replaced by a snapshot")
+
+    def lose_log(self, reason: str) -> None:
+        """Stops relying on the local Raft log for the outcomes of batches in flight, as it was replaced or removed.
+
+        Proposed batches fail with `-TIMEOUT`. A node that forwarded one needs no response if it can find the outcome in
+        its own or another log.
+        """
+        proposals, self.proposals = self.proposals, {}
+        for proposal in proposals.values():
+            for batch in proposal.batches:
+                if batch.origin is not None and batch.origin.searches_logs:
+                    self.pending_bytes -= batch.size
+                else:
+                    self.fail(batch, errors.timeout(reason))
+        self._advance(self.forwards.values(), _ON_LOG_LOST)
+
+    # -- deadlines
+
+    def postpone(self, until: float) -> None:
+        """Extends the deadlines of all batches to at least `until`."""
+        for batch in self.queued_or_proposed() + [forward.batch for forward in self.forwards.values()]:
+            if batch.leaders_lost < LEADERS_MAX:
+                batch.deadline = max(batch.deadline, until)
+
+    def fail_overdue(self, now: float, not_applied: Callable[[], RespError] = errors.cluster_down) -> None:
+        """Fails the batches whose deadline has passed. Those that were never sent or proposed get `not_applied()`."""
+        for batch in [b for b in self.queue if b.deadline <= now]:
+            self.queue.remove(batch)
+            self.fail(batch, not_applied())
+        for request in [r for r, forward in self.forwards.items() if forward.batch.deadline <= now]:
+            forward = self.forwards[request]
+            self._overtake_lost(forward)
+            if forward.is_overdue or not self._keep_forwarded(forward):
+                self.fail(self.forwards.pop(request).batch, errors.timeout())
+        for proposal in self.proposals.values():
+            if proposal.batches and proposal.batches[0].deadline <= now:
+                batches = proposal.batches
+                proposal.batches = [] if proposal.is_overdue else [batch for batch in batches if batch.is_tracked]
+                proposal.is_overdue = True
+                for batch in batches:
+                    (self._keep if batch in proposal.batches else self.fail)(batch, errors.timeout())
+
+    def _keep_forwarded(self, forward: ForwardedBatch) -> bool:
+        """Keeps a batch that has timed out in flight, and returns True, if a caller tracks its outcome.
+
+        The replicas must be able to tell that outcome, because the leader's response may never come.
+        """
+        if not forward.batch.is_tracked or forward.sent_after < 0:
+            return False
+        if not forward.is_overdue:
+            forward.timing = Timing.OVERDUE
+            forward.awaiting = Awaiting.RESPONSE_OR_QUERY if forward.expects_response else Awaiting.QUERY
+            self._keep(forward.batch, errors.timeout())
+        return True
+
+    def _keep(self, batch: ClientBatch, error: RespError) -> None:
+        self.pending_bytes -= batch.size
+        batch.size, batch.deadline = 0, batch.deadline + OVERDUE_S_MAX
+        batch.time_out(error)
+
+    # -- outcomes
+
+    def retry(self, states: Iterable[Proposal | ForwardedBatch]) -> None:
+        """Queues batches again that were in flight and certainly not applied, or fails them if it is too late."""
+        batches: list[ClientBatch] = []
+        for state in states:
+            if state.may_retry:
+                batches += state.batches
+                continue
+            for batch in state.batches:
+                self.fail(batch, errors.cluster_down("the link to the leader broke"))
+        self.requeue(batches)
+
+    def requeue(self, batches: list[ClientBatch]) -> None:
+        """Queues this node's `batches` in their original order, and refuses those of other nodes."""
+        local: list[ClientBatch] = []
+        for batch in batches:
+            if batch.origin is None:
+                local.append(batch)
+            else:
+                self._refuse(batch)
+        if local:
+            self.queue = sorted(local + self.queue, key=lambda batch: (batch.sequence, -batch.commands_after))
+            self.wake()
+
+    def _refuse(self, batch: ClientBatch) -> None:
+        """Tells the node that forwarded `batch` that it was not applied, and which node leads."""
+        assert batch.origin is not None
+        self.pending_bytes -= batch.size
+        response = ForwardResponse(self._shard.id, batch.origin.request, REFUSED, self._leadership.leader())
+        self._send(batch.origin.node, response.wire())
+
+    def fail_outdated(self, batch: ClientBatch) -> None:
+        """Fails a batch that the leader has refused because of its slot epoch, and retries its internal operations.
+
+        For a batch that was forwarded here, the forwarding node retries them when it receives the error.
+        """
+        if (internal := batch.extract(NEVER_REFUSED)) is not None:
+            self.requeue([internal])
+        self.fail(batch, outdated_routing())
 
     def complete(self, batch: ClientBatch, replies: list[Any]) -> None:
         self.pending_bytes -= batch.size

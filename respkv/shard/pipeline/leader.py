@@ -292,20 +292,11 @@ class LeaderRole:
         self._wake()
         return True
 
-    def _take(self) -> list[ClientBatch]:
-        """Removes and returns the batches for the next entry."""
-        queue, size, count = self._inflight.queue, 0, 0
-        while count < len(queue) and (size < ENTRY_BYTES_MAX or count == 0):
-            size += queue[count].size
-            count += 1
-        batches, self._inflight.queue = queue[:count], queue[count:]
-        return batches
-
     def _take_current(self) -> list[ClientBatch]:
-        """Works like `_take`, but skips the batches that wait for their slot epoch, and refuses the outdated ones."""
+        """Takes the batches for the next entry. Skips those that wait for their slot epoch; refuses outdated ones."""
         inflight = self._inflight
         inflight.queue, held, outdated = self._epochs.screen(inflight.queue)
-        batches = self._take() if inflight.queue else []
+        batches = inflight.take(ENTRY_BYTES_MAX) if inflight.queue else []
         inflight.queue += held
         for batch in outdated:
             inflight.fail_outdated(batch)
@@ -322,7 +313,7 @@ class LeaderRole:
             return
         needs_execution = any(not batch.is_plain or self._is_awaited(batch) for batch in batches)
         if needs_execution and not self._may_run:
-            self._inflight.queue = batches + self._inflight.queue
+            self._inflight.put_back(batches)
             return
         now_ms = self._machine.next_timestamp_ms()
         if not needs_execution:
@@ -389,7 +380,7 @@ class LeaderRole:
         except Damaged:  # a patched string had to be read whole; without patches the next run finds the command
             self._machine.discard_run()
             self._machine.db.patches = False
-            self._inflight.queue = batches + self._inflight.queue
+            self._inflight.put_back(batches)
             self._wake()
             return
         self._proposed(index, now_ms, batches, columns, result)
@@ -400,9 +391,7 @@ class LeaderRole:
     def _proposed(
         self, index: int, now_ms: int, batches: list[ClientBatch], columns: Columns | None, result: Result | None
     ) -> None:
-        for batch in batches:
-            batch.term = self._group.term
-        self._inflight.proposals[index] = Proposal(self._group.term, now_ms, batches, columns, result)
+        self._inflight.proposed(index, Proposal(self._group.term, now_ms, batches, columns, result))
         self.proposed += 1
 
     def _resume(self) -> bool:
@@ -463,7 +452,7 @@ class LeaderRole:
         self._end_execution()
         for batch in batches:
             batch.leaders_lost += 1
-        self._inflight.queue = batches + self._inflight.queue
+        self._inflight.put_back(batches)
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
         self._wake()
 
@@ -494,10 +483,10 @@ class LeaderRole:
                 self._hooks.on_slow(caller.client_of(token), args, seconds)
         for flush in result.script_flushes:
             batch, (caller, token) = [(batch, sink) for batch in batches for sink in batch.sinks][flush.position]
-            if batch.origin is None:
+            if (origin := batch.origin) is None:
                 self._hooks.on_script_flush(caller.client_of(token), flush)
             else:
-                self._hooks.on_forwarded_flush(batch.origin, batch.request, flush._replace(position=token))
+                self._hooks.on_forwarded_flush(origin.node, origin.request, flush._replace(position=token))
         self._requeue_rest(batches, len(result.replies))
         if self.is_slow:  # its replies may be large
             sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check
@@ -524,7 +513,7 @@ class LeaderRole:
         del batches[at + 1 :]
         if count < len(batches[at].sinks):
             rest.insert(0, batches[at].cut(count, self._batcher.now() + self._batcher.timeout_s))
-        self._inflight.queue = rest + self._inflight.queue
+        self._inflight.put_back(rest)
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)  # the shard is making progress
         self._wake()
 
@@ -536,7 +525,7 @@ class LeaderRole:
         """
         if self._leadership.is_replicated:
             self._needs_corrupt_record = True
-            self._inflight.queue = batches + self._inflight.queue
+            self._inflight.put_back(batches)
         else:
             self._refuse(batches, hit.position, errors.corrupt_value(str(hit.corruption)))
 
@@ -545,7 +534,7 @@ class LeaderRole:
         for batch in batches:
             batch.deadline = max(batch.deadline, self._batcher.now() + self._batcher.timeout_s)
         replace_command(batches, position, [REFUSED_OP, error.text.encode("utf-8", "surrogateescape")])
-        self._inflight.queue = batches + self._inflight.queue
+        self._inflight.put_back(batches)
         self._wake()
 
     def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
@@ -555,7 +544,7 @@ class LeaderRole:
         query. Replies that are too large are omitted; that node then waits for the leader's response.
         """
         return [
-            Origin(batch.origin, batch.request, encode_replies(batch.replies, self._tunables))
+            Origin(batch.origin.node, batch.origin.request, encode_replies(batch.replies, self._tunables))
             for batch in batches
             if batch.origin is not None
         ]

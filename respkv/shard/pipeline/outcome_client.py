@@ -17,13 +17,13 @@ Nodes that support only cluster version 1 are never queried. A batch for such a 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from respkv.cluster.map import MEMBERSHIP_VERSION
-from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.pipeline.inflight import InFlightBatches, protect_next_leader
+from respkv.shard.pipeline.inflight import Awaiting, ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.messages import APPLIED, NOT_APPLIED, Outcome, OutcomeQuery, OutcomeReport, Send
@@ -96,6 +96,9 @@ class OutcomeClient:
         """Whether node `peer` is connected and understands outcome queries."""
         return self._hooks.peer_version(peer) >= MEMBERSHIP_VERSION
 
+    def _is_older_release(self, peer: str) -> bool:
+        return 0 < self._hooks.peer_version(peer) < MEMBERSHIP_VERSION
+
     def position_of(self, leader: str) -> Position | None:
         """Returns a recent position of the presumed `leader`, or None if there is none yet. Requests one if needed."""
         position, now = self._position, self._now()
@@ -119,9 +122,9 @@ class OutcomeClient:
     def tick(self, now: float) -> None:
         """Queries the replicas if an outcome is missing or the leader is silent. Call it a few times per second."""
         self.query_lost_batches()
-        batches = self._queryable_batches()
-        is_stalled = now - self._checked_at >= STALL_CHECK_S and self._check_for_stall(batches, now)
-        is_orphaned = any(batch.link_lost or batch.term < self._term for batch in batches.values())
+        queried = self._queried()
+        is_stalled = now - self._checked_at >= STALL_CHECK_S and self._check_for_stall(queried, now)
+        is_orphaned = any(forward.depends_on_query or forward.term < self._term for forward in queried.values())
         if is_stalled or is_orphaned or self._blocked.unresolved:
             self._query_replicas()
 
@@ -131,21 +134,21 @@ class OutcomeClient:
         If such a batch never arrived, the local log would show that only in a later term.
         """
         lost = [
-            batch
-            for batch in self._inflight.forwards.values()
-            if batch.link_lost and not batch.is_queryable and self._leadership.leader() == (batch.target, batch.term)
+            forward
+            for forward in self._inflight.forwards.values()
+            if forward.awaiting is Awaiting.LOG and self._leadership.leader() == (forward.leader, forward.term)
         ]
-        if lost and self.can_query(lost[0].target):
-            for batch in lost:
-                batch.sent_after = batch.applied_when_sent
-            self._send(lost[0].target, self._query().wire())
+        if lost and self.can_query(lost[0].leader):
+            for forward in lost:
+                self._inflight.begin_query(forward)
+            self._send(lost[0].leader, self._query().wire())
 
-    def _queryable_batches(self) -> dict[int, ClientBatch]:
-        return {request: batch for request, batch in self._inflight.forwards.items() if batch.is_queryable}
+    def _queried(self) -> dict[int, ForwardedBatch]:
+        return {request: forward for request, forward in self._inflight.forwards.items() if forward.is_queried}
 
-    def _check_for_stall(self, batches: dict[int, ClientBatch], now: float) -> bool:
+    def _check_for_stall(self, queried: dict[int, ForwardedBatch], now: float) -> bool:
         """Returns whether a request has been in flight since the previous check."""
-        in_flight: set[int | _Probe] = set(batches)
+        in_flight: set[int | _Probe] = set(queried)
         if self._leadership.follows_log:
             self._probe = None
         elif self._reads.asked is not None:
@@ -157,7 +160,7 @@ class OutcomeClient:
         return bool(self._stalled)
 
     def _query(self) -> OutcomeQuery:
-        batches = [(request, batch.term, batch.sent_after) for request, batch in self._queryable_batches().items()]
+        batches = [(request, forward.term, forward.sent_after) for request, forward in self._queried().items()]
         return OutcomeQuery(self._leadership.shard, batches, self._blocked.unresolved_indexes())
 
     def _query_replicas(self) -> None:
@@ -168,9 +171,9 @@ class OutcomeClient:
         for name in recipients:
             self._send(name, query.wire())
         has_only_older = bool(connected) and not recipients  # only older releases are reachable
-        for batch in self._queryable_batches().values():
-            if batch.link_lost and (has_only_older or 0 < self._hooks.peer_version(batch.target) < MEMBERSHIP_VERSION):
-                self._give_up_soon(batch)
+        for forward in self._inflight.forwards.values():
+            if forward.depends_on_query and (has_only_older or self._is_older_release(forward.leader)):
+                self._give_up_soon(forward)
         if has_only_older:
             for number in self._blocked.unresolved:
                 self._blocked.limit_search(number, self._now())
@@ -211,15 +214,21 @@ class OutcomeClient:
 
     def _resolve(self, report: OutcomeReport) -> None:
         """Completes or retries the batches and blocked clients whose outcome is in `report`."""
-        batches = self._queryable_batches()
-        outcomes = sorted(outcome for outcome in report.batches if outcome[0] in batches)
-        batch_replies = [_replies_of(outcome, len(batches[outcome[0]].sinks)) for outcome in outcomes]
+        queried = self._queried()
+        outcomes = sorted(outcome for outcome in report.batches if outcome[0] in queried)
+        batch_replies = [_replies_of(outcome, len(queried[outcome[0]].batch.sinks)) for outcome in outcomes]
         client_replies = [_replies_of(outcome, 1) for outcome in report.clients]
 
         for (request, status, _), replies in zip(outcomes, batch_replies, strict=True):
-            if status != NOT_APPLIED:
-                self._on_possibly_applied(request, replies, report.transferred_term)
-        self._retry([request for request, status, _ in outcomes if status == NOT_APPLIED], report)
+            if status == NOT_APPLIED:
+                continue
+            self._inflight.reported_possibly_applied(request, replies)
+            forward = queried[request]
+            will_respond = forward.expects_response and forward.term == report.transferred_term  # the former leader
+            if replies is None and not will_respond:  # they, or the whole entry, are missing from the log
+                self._give_up_soon(forward)
+        not_applied = [request for request, status, _ in outcomes if status == NOT_APPLIED]
+        self._inflight.reported_not_applied(not_applied, partial(_has_leader_failed, report))
         for (number, status, _), replies in zip(report.clients, client_replies, strict=True):
             if replies is not None:
                 self._blocked.served(number, replies[0])
@@ -228,33 +237,14 @@ class OutcomeClient:
             else:
                 self._blocked.limit_search(number, self._now() + NO_EVIDENCE_GRACE_S)
 
-    def _on_possibly_applied(self, request: int, replies: list[Any] | None, transferred_term: int) -> None:
-        """Completes a batch with `replies`, which is None if they or the whole entry are missing from the log."""
-        forwards = self._inflight.forwards
-        batch = forwards[request]
-        for number, other in forwards.items():
-            if number < request:  # a retry would reorder writes
-                other.must_not_retry = True
-        if replies is not None:
-            self._inflight.complete(forwards.pop(request), replies)
-        elif batch.link_lost or batch.term != transferred_term:  # otherwise the former leader will respond
-            self._give_up_soon(batch)
-
-    def _give_up_soon(self, batch: ClientBatch) -> None:
+    def _give_up_soon(self, forward: ForwardedBatch) -> None:
         """Shortens the deadline of a batch whose outcome is probably lost, because later batches wait for it."""
-        batch.deadline = min(batch.deadline, self._now() + NO_EVIDENCE_GRACE_S)
+        forward.batch.deadline = min(forward.batch.deadline, self._now() + NO_EVIDENCE_GRACE_S)
 
-    def _retry(self, not_applied: list[int], report: OutcomeReport) -> None:
-        """Retries the batches numbered `not_applied`, except those that precede a batch with an undecided outcome."""
-        forwards = self._inflight.forwards
-        last_undecided = max(forwards.keys() - not_applied, default=-1)
-        batches = [forwards.pop(request) for request in not_applied if request > last_undecided]
-        for batch in batches:
-            has_same_leader = report.leader is not None and report.leader[1] == batch.term
-            if not has_same_leader and batch.term != report.transferred_term:
-                protect_next_leader(batch)
-                batch.leaders_lost += 1
-        self._inflight.requeue(batches)
+
+def _has_leader_failed(report: OutcomeReport, term: int) -> bool:
+    """Whether the leader of `term` neither still leads nor has transferred its leadership, according to `report`."""
+    return term != report.transferred_term and (report.leader is None or report.leader[1] != term)
 
 
 def _replies_of(outcome: Outcome, count: int) -> list[Any] | None:

@@ -113,7 +113,8 @@ class OutcomeServer:
         applied_term = group.log.term_at(group.applied) or 0
         # The entry of a partly appended command, which names its batches, is not in the log yet.
         own_term = group.term if group.leader and not group.appending else -1
-        unanswered = {batch.request for batch in self._unanswered() if batch.origin == peer}
+        origins = (batch.origin for batch in self._unanswered())
+        unanswered = {origin.request for origin in origins if origin is not None and origin.node == peer}
         return [
             (request, term, after)
             for request, term, after in query.batches

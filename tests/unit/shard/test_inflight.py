@@ -1,28 +1,165 @@
-"""Batches whose leaders fail one after the other."""
+"""The states of a batch in flight, and the transitions between them."""
 
 from __future__ import annotations
 
 from unittest.mock import MagicMock
 
+import pytest
+
 from respkv import errors
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
-from respkv.shard.pipeline.inflight import LEADERS_MAX, InFlightBatches
+from respkv.shard.pipeline.inflight import LEADERS_MAX, Awaiting, InFlightBatches, Proposal
+from respkv.shard.protocol.entry import encode_replies
 from respkv.shard.protocol.runs import Ops
+from respkv.tunables import Tunables
+
+TERM, DEADLINE = 3, 1.0
+TOO_LARGE = b""  # an entry's placeholder for replies that do not fit
+NOT_RETRIED = errors.cluster_down("the link to the leader broke")
 
 
-def test_a_batch_that_outlasts_several_leaders_eventually_fails() -> None:
-    inflight = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
-    caller = MagicMock(spec=Caller, pending=1)
-    batch = ClientBatch([Ops([[b"COPY", b"a", b"b"]])], [(caller, 7)], [caller], b"", 1.0, 0)
-    inflight.add(batch)
+class Client(Caller):
+    """Records the replies to its command. If it `tracks` the outcome, it keeps waiting after `-TIMEOUT`."""
+
+    def __init__(self, *, tracks=False):
+        super().__init__()
+        self.pending, self.replies = 1, []
+        self.on_overdue = self.replies.append if tracks else None
+
+    def put(self, token, value):
+        self.replies.append(value)
+
+
+class Node:
+    """A node that forwards batches to `a`, the leader in `TERM`."""
+
+    def __init__(self, *, follows_log=True):
+        leadership = MagicMock(follows_log=follows_log, applied=10 if follows_log else -1)
+        self.inflight = InFlightBatches(MagicMock(), leadership, send=MagicMock(), wake=MagicMock())
+
+    def queue(self, *, tracks=False):
+        client = Client(tracks=tracks)
+        self.inflight.add(ClientBatch([Ops([[b"INCR", b"a"]])], [(client, 7)], [client], b"", DEADLINE, 5))
+        return client
+
+    def forward(self, request=1, *, term=TERM, sent_after=-1, tracks=False):
+        client = self.queue(tracks=tracks)
+        self.inflight.forwarded(request, "a", term, sent_after)
+        return client
+
+    def happen(self, events):
+        inflight = self.inflight
+        actions = {
+            "link": lambda: inflight.link_lost("a"),
+            "other-link": lambda: inflight.link_lost("c"),
+            "snapshot": inflight.installed,
+            "large": lambda: inflight.complete_forwarded(1, TOO_LARGE),
+            "query": lambda: inflight.begin_query(inflight.forwards[1]),
+            "term": lambda: inflight.resolve_older(TERM + 1),
+            "deadline": lambda: inflight.fail_overdue(DEADLINE),
+            "gave-up": lambda: inflight.leader_gave_up(inflight.forwards[1]),
+        }
+        for event in events.split():
+            actions[event]()
+
+    def state_of(self, client):
+        if self.inflight.forwards:
+            return self.inflight.forwards[1].awaiting.name
+        if self.inflight.queue:
+            return "queued"
+        assert self.inflight.pending_bytes == 0
+        [error] = client.replies
+        return "unknown" if errors.is_outcome_unknown(error) else error
+
+
+@pytest.mark.parametrize(
+    ("events", "state"),
+    [
+        ("other-link", "RESPONSE_OR_LOG"),
+        ("term", "queued"),
+        ("deadline", "unknown"),
+        ("snapshot", "RESPONSE"),
+        ("snapshot link", "unknown"),
+        ("snapshot term", "unknown"),
+        ("large", "RESPONSE"),
+        ("large term", "unknown"),
+        ("link", "LOG"),
+        ("link term", "queued"),
+        ("link snapshot", "unknown"),
+        ("link large", "unknown"),
+        ("link query link term", "LOG_OR_QUERY"),
+        ("link query snapshot", "QUERY"),
+    ],
+)
+def test_a_batch_of_a_node_that_follows_its_log(events, state):
+    node = Node()
+    client = node.forward()
+    node.happen(events)
+    assert node.state_of(client) == state
+    assert node.inflight.needs_log == ("LOG" in state)
+
+
+@pytest.mark.parametrize(
+    ("sent_after", "events", "state"),
+    [
+        (0, "snapshot term", "RESPONSE_OR_QUERY"),
+        (0, "link term", "QUERY"),
+        (-1, "", "RESPONSE"),
+        (-1, "link", "unknown"),
+    ],
+)
+def test_a_batch_of_a_node_without_a_replica(sent_after, events, state):
+    node = Node(follows_log=False)
+    client = node.forward(sent_after=sent_after)
+    node.happen(events)
+    assert node.state_of(client) == state
+
+
+@pytest.mark.parametrize(
+    ("events", "state"), [("deadline", "RESPONSE_OR_QUERY"), ("link deadline", "QUERY"), ("gave-up", "QUERY")]
+)
+def test_an_overdue_batch_is_queried_and_never_retried(events, state):
+    node = Node()
+    client = node.forward(tracks=True)
+    node.happen(events)
+    forward = node.inflight.forwards[1]
+    node.inflight.delayed(forward, DEADLINE)
+    assert (forward.awaiting, forward.sent_after) == (Awaiting[state], 10)
+    node.inflight.reported_not_applied([1], lambda _term: False)
+    assert (client.replies, node.inflight.queue) == ([errors.timeout(), NOT_RETRIED], [])
+
+
+def test_an_overdue_proposal_is_never_retried():
+    node = Node()
+    tracking, other = node.queue(tracks=True), node.queue()
+    node.inflight.proposed(11, Proposal(TERM, 0, node.inflight.take(100), None, None))
+    assert node.inflight.needs_log
+    node.happen("deadline")
+    assert not node.inflight.needs_log
+    node.happen("term")
+    assert (tracking.replies, other.replies) == ([errors.timeout(), NOT_RETRIED], [errors.timeout()])
+    assert (node.inflight.queue, node.inflight.pending_bytes) == ([], 0)
+
+
+def test_a_lost_batch_is_not_retried_after_a_later_one_was_applied():
+    node = Node()
+    first = node.forward(1)
+    node.happen("link")
+    node.forward(2)
+    node.inflight.complete_forwarded(2, encode_replies([1], Tunables()))
+    node.happen("term")
+    assert (first.replies, node.inflight.queue) == ([NOT_RETRIED], [])
+
+
+def test_a_batch_that_outlasts_several_leaders_eventually_fails():
+    node = Node()
+    client, inflight = node.queue(), node.inflight
     for lost in range(1, LEADERS_MAX + 1):
-        inflight.queue.clear()
-        inflight.leader_lost([batch])
+        inflight.forwarded(lost, "a", lost, -1)
+        inflight.resolve_older(lost + 1)
         inflight.fail_overdue(lost - 0.5)
-        assert inflight.queue == [batch]
         inflight.postpone(lost + 1.0)
-        caller.fail_command.assert_not_called()
+        assert (len(inflight.queue), client.replies) == (1, [])
     inflight.fail_overdue(LEADERS_MAX + 0.5)
-    assert not inflight.queue
-    caller.fail_command.assert_called_once_with(7, errors.cluster_down())
+    assert (inflight.queue, client.replies) == ([], [errors.cluster_down()])
