@@ -179,20 +179,6 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
     answer_read = Reads._answer
 
-    def fail(self: InFlightBatches, batch: ClientBatch, error: RespError) -> None:
-        if batch not in delayed:
-            world.invariants.check_failed_batch(self._shard.id, batch, error)
-        fail_batch(self, batch, error)
-
-    def on_failed(self: ForwardClient, forward: ForwardedBatch, error: RespError) -> None:
-        if forward.timing is not Timing.ON_TIME:  # a delay notice extends the deadline beyond the leader's
-            delayed.append(forward.batch)
-        relay_failure(self, forward, error)
-        delayed.clear()
-
-    delayed: list[ClientBatch] = []
-    fail_batch, relay_failure = InFlightBatches.fail, ForwardClient._on_failed
-
     def call(self: Script, words: list[bytes]) -> Any:
         """Suspends scripts at their calls instead of in Lua's hook, whose checks depend on the real clock."""
         check_script(self)
@@ -220,8 +206,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (replica_module, "Machine", _machine_class(world)),
         (reads_module, "Read", SimRead),
         (Reads, "_answer", answer),
-        (InFlightBatches, "fail", fail),
-        (ForwardClient, "_on_failed", on_failed),
+        *_failed_batch_seams(world),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
         *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),
@@ -231,6 +216,25 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     if not world.parameters.is_scripted:
         seams += [(Script, "check", lambda self: None), (Script, "call", call), *_few_slots_seams(world)]
     return seams
+
+
+def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:
+    """Returns the patches that show each failed batch to the invariants."""
+
+    def fail(self: InFlightBatches, batch: ClientBatch, error: RespError) -> None:
+        if batch not in delayed:
+            world.invariants.check_failed_batch(self._shard.id, batch, error)
+        fail_batch(self, batch, error)
+
+    def on_failed(self: ForwardClient, forward: ForwardedBatch, error: RespError) -> None:
+        if forward.timing is not Timing.ON_TIME:  # a delay notice extends the deadline beyond the leader's
+            delayed.append(forward.batch)
+        relay_failure(self, forward, error)
+        delayed.clear()
+
+    delayed: list[ClientBatch] = []
+    fail_batch, relay_failure = InFlightBatches.fail, ForwardClient._on_failed
+    return [(InFlightBatches, "fail", fail), (ForwardClient, "_on_failed", on_failed)]
 
 
 def _few_slots_seams(world: World) -> list[tuple[Any, str, Any]]:
