@@ -44,7 +44,7 @@ from respkv.peers.admission import rejection_reason
 from respkv.peers.frames import Message
 from respkv.peers.messages import ACKNOWLEDGED, DUPLICATE, MAP, STATUS, Status, decode_map, decode_payload
 from respkv.system.clock import Clock
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -97,7 +97,7 @@ class MapGossip:
         links: Links,
         *,
         clock: Clock,
-        tunables: Tunables = DEFAULT_TUNABLES,
+        tunables: Tunables,
         stop: Callable[[], None],
         restart: Callable[[], None],
         fatal: Callable[[BaseException], None],

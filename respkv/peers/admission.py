@@ -1,4 +1,4 @@
-"""Decides whether an authenticated peer may exchange traffic, given the cluster map (the record of members)."""
+"""Decides whether an authenticated peer may exchange traffic, given the cluster map."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ def rejection_reason(cluster_map: ClusterMap, name: str, founding: str, version:
     """Returns why node `name` must not exchange traffic with a node that has `cluster_map`, or None if it may.
 
     Args:
-        founding: the hash of the cluster's initial topology (its nodes and replica placement), according to the peer.
-        version: the highest cluster version (of the peer protocol and file formats) that the peer supports.
+        founding: the hash of the cluster's initial topology, according to the peer.
+        version: the highest cluster version that the peer supports.
     """
     if version < cluster_map.version:
         return (

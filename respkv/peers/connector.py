@@ -2,16 +2,13 @@
 
 A node dials a peer whenever it has no link to it, alternating between the peer's address in the map and the one in this
 node's configuration. The node with the higher id waits before dialing, so that two nodes rarely dial at once. At
-cluster version 1 (the oldest peer protocol) the wait is long, because a peer of that version cannot choose between two
-links.
+cluster version 1 the wait is long, because a peer of that version cannot choose between two links.
 
 After a change of `tls-cluster`, a link that differs from the new value in the use of TLS stays open until a dial with
 the new value succeeds. A peer that is not ready for the change therefore stays connected.
 
 A single node listens too, in case it is a cluster member that has lost its disk: the other members then dial it and
 tell it so (`respkv.node.standalone`). Unless it has had a peer before, it starts even if its peer port is taken.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations

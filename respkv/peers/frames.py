@@ -4,7 +4,7 @@
 | ----- | ----------------------------------------------------------------------------------- |
 | 4     | the payload's length, little endian; the top three bits are FRAGMENT, LAST and RAW  |
 | 4     | CRC-32 of the payload                                                               |
-| ...   | the payload: a MessagePack array of messages (`respkv.peers.codec`)               |
+| ...   | the payload: a MessagePack array of messages (`respkv.peers.codec`)                 |
 
 A message of `LARGE_BYTES` or more is sent as fragments of `FRAGMENT_BYTES`. Each is a frame with FRAGMENT set, and the
 last also has LAST. If a message's last field is `Parts`, its other fields are sent first as a MessagePack array, and

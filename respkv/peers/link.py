@@ -1,5 +1,4 @@
-"""The connection to one peer, which carries one frame (a batch of messages) per loop iteration in each direction
-(`respkv.peers.frames`).
+"""The link to one peer, which carries one frame of messages per loop iteration in each direction.
 
 Sending: the messages queued in one iteration are sent as one frame. Large messages are sent in fragments as the socket
 drains, so that heartbeats and other shards' messages can pass them. The link is closed if the peer sends nothing or
@@ -9,9 +8,8 @@ Receiving: each message costs one unit, and so does each KiB. A peer may use `IT
 iteration; further input waits for the next iteration, and the socket is not read meanwhile. Any invalid input closes
 the link.
 
-A new link is *blocked*, and delivers only pings and control messages, until the two ends have accepted each other's
-cluster map (the record of members and replica placement) and claim. A *claim* is a node's description of its data
-directory, carried in a `PING`, from which the peer can tell a stale or foreign directory.
+A new link is blocked until the two ends have accepted each other's cluster map and claim. The claim is carried in a
+`PING`; from it the peer can tell a stale or foreign directory.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""The control messages of a link (a connection between two nodes). Unlike other messages, they have no shard number.
-
-The *cluster version* selects the peer messages and file formats that nodes may use.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas (its *topology*).
-"""
+"""The control messages of a link. Unlike other messages, they have no shard number."""
 
 from __future__ import annotations
 
@@ -51,7 +46,7 @@ class Ping(NamedTuple):
 
 
 class PingWithClaim(NamedTuple):
-    """A ping with a *claim*: the sender's description of its data directory. Earlier releases ignore the claim."""
+    """A ping with the sender's claim. Earlier releases ignore the claim."""
 
     kind: Literal[251]
     unix_ms: int
@@ -61,8 +56,7 @@ class PingWithClaim(NamedTuple):
 class Greeting(msgspec.Struct, frozen=True):
     """Describes the sender's process.
 
-    A link's first *frame* (a list of messages sent together) holds `HELLO` and a ping, whose fourth field is this
-    greeting.
+    A link's first frame holds `HELLO` and a ping, whose fourth field is this greeting.
 
     Attributes:
         version: the highest cluster version that the sender supports.

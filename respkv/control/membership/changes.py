@@ -1,18 +1,13 @@
 """Executes membership requests on any node, and coordinates the running change on shard 0's leader.
 
-The cluster *map* holds the topology (the nodes and each shard's replicas), the cluster version (of the peer protocol
-and disk formats) and the running change. It is stored in shard 0, and each write raises its *revision*. Each node sends
-its peers a *report* of its own state and of the shards that it leads. A node's *view* is the latest report of itself
-and of each connected peer.
+A node's *view* is the latest report of itself and of each connected peer.
 
-A *request*, such as adding a node, is a function from this node's map and view to a *plan* (a description of what will
-change) and a new map. The new map is written by compare-and-set. After a conflict the request is planned again from the
-winning map. A request that seems to be done already writes nothing, so the node first asks shard 0 whether its map is
-current.
+A *request*, such as adding a node, is a function from this node's map and view to a plan and a new map. The new map is
+written by compare-and-set. After a conflict the request is planned again from the winning map. A request that seems to
+be done already writes nothing, so the node first asks shard 0 whether its map is current.
 
-The *coordinator*, shard 0's leader, carries out the running change one step at a time. It keeps no state: on each tick
-it derives the next step from the map. Everything runs on ticks and callbacks, so that the deterministic simulation
-tests can run it.
+The coordinator carries out the running change one step at a time. It keeps no state: on each tick it derives the next
+step from the map. Everything runs on ticks and callbacks, so that the deterministic simulation tests can run it.
 """
 
 from __future__ import annotations
@@ -413,7 +408,7 @@ def _copied_percent(member: MemberProgress) -> int:
 
 
 def _record_zones(cluster_map: ClusterMap, _view: ClusterView) -> Decision:
-    """Plans a write of the zones (failure domains) that nodes report. `cluster_map` already includes them."""
+    """Plans a write of the zones that nodes report. `cluster_map` already includes them."""
     return Decision(Plan(title="record zones", lines=()), cluster_map)
 
 

@@ -1,8 +1,7 @@
 """Exchanges reports between nodes, so that any node can plan a membership change and show its progress.
 
-A *report* has a node's zone (failure domain), its revision of the cluster map (the replicated topology) and the Raft
-membership of the shards that it leads. A node sends its report to each peer when they connect and whenever it changes,
-so an idle cluster sends none.
+A report has a node's zone, its revision of the cluster map and the Raft membership of the shards that it leads. A node
+sends its report to each peer when they connect and whenever it changes, so an idle cluster sends none.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Runs the slot migration in the cluster map on each node, and hides its handover from clients.
 
-A *migration* moves a set of hash slots from a source shard to a target shard (`respkv.shard.migration`). Its *handover*
-is the cross-shard transaction that changes their owner. The *gate* (`respkv.server.clients.gate`) pauses clients
-during the handover.
+`respkv.shard.migration` copies and drops the slots, and `respkv.server.clients.gate` pauses the clients.
 
 | module        | responsibility                                                                         |
 | ------------- | -------------------------------------------------------------------------------------- |

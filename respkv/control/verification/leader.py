@@ -1,8 +1,6 @@
 """Compares the checksums of one shard's replicas while this node leads the shard.
 
-A *bucket* is a numbered set of keys in the storage engine, such as one hash slot of database 0. A comparison proceeds
-one range of buckets at a time. A shard's *report* holds the progress and the results, and is sent to all nodes. A
-comparison is *on-demand* if an operator has requested it (CLUSTER VERIFY), and a *background* one otherwise. A
+A comparison is *on-demand* if an operator has requested it (CLUSTER VERIFY), and a *background* one otherwise. A
 *mismatch* names a range whose checksums differ and the replicas suspected of being wrong.
 """
 
@@ -33,7 +31,7 @@ INCOMPLETE_RETRY_S: Final = 3600
 
 @dataclass(frozen=True, kw_only=True)
 class Services:
-    """What a coordinator needs from its node.
+    """What a `ComparisonLeader` needs from its node.
 
     Attributes:
         send: delivers a message to a node, which may be this one.

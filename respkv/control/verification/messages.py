@@ -8,7 +8,7 @@ from respkv.net.schema import Count, MessageV2
 
 CHECKSUM_REQUEST: Final = 90
 CHECKSUM_RESPONSE: Final = 91
-RESULTS: Final = 92
+COMPARISON_REPORT: Final = 92
 START: Final = 93
 
 RESEND_S: Final = 1.0
@@ -41,8 +41,8 @@ class ChecksumResponse(MessageV2, tag=CHECKSUM_RESPONSE):
     problem: str
 
 
-class Results(MessageV2, tag=RESULTS):
-    """The progress and results of a shard's replica comparisons, as MessagePack."""
+class ComparisonReportMessage(MessageV2, tag=COMPARISON_REPORT):
+    """A shard's comparison report, as MessagePack."""
 
     report: bytes
 

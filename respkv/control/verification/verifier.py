@@ -1,7 +1,6 @@
 """Checks that the replicas of each shard hold the same data, by comparing their checksums.
 
-Each shard's leader runs the comparisons, and publishes their progress and results as a *report*. This module routes a
-node's messages about comparisons, and keeps the newest report of every shard.
+This module routes a node's messages about comparisons, and keeps the newest comparison report of every shard.
 """
 
 from __future__ import annotations
@@ -18,7 +17,13 @@ from respkv.cluster.comparison import ComparisonReport, ComparisonStatus, Mismat
 from respkv.cluster.map import ClusterMap
 from respkv.config.live import Live
 from respkv.control.verification.leader import ComparisonLeader, Services
-from respkv.control.verification.messages import RESEND_S, ChecksumRequest, ChecksumResponse, Results, Start
+from respkv.control.verification.messages import (
+    RESEND_S,
+    ChecksumRequest,
+    ChecksumResponse,
+    ComparisonReportMessage,
+    Start,
+)
 from respkv.control.verification.responder import Responder
 from respkv.net.schema import Message, decode_field
 from respkv.peers.messenger import Messenger
@@ -53,7 +58,7 @@ class Verifier(Service):
         reports: the newest known report of each shard, by its number. Other threads may read it.
     """
 
-    messages = (ChecksumRequest, ChecksumResponse, Results, Start)
+    messages = (ChecksumRequest, ChecksumResponse, ComparisonReportMessage, Start)
     tick_interval_s = 0.025
 
     def __init__(
@@ -140,7 +145,7 @@ class Verifier(Service):
     def link_up(self, peer: str) -> None:
         for shard, report in self.reports.items():
             if report.sequence:
-                self._messenger.send(peer, Results(shard, msgspec.msgpack.encode(report)))
+                self._messenger.send(peer, ComparisonReportMessage(shard, msgspec.msgpack.encode(report)))
 
     def receive(self, sender: str, message: Message) -> None:
         comparison = self._comparisons.get(message.shard)
@@ -151,7 +156,7 @@ class Verifier(Service):
                 comparison.on_response(sender, message)
             case Start() if comparison is not None and comparison.replica.group.leader:
                 comparison.on_start(message.request)
-            case Results():
+            case ComparisonReportMessage():
                 if self._adopt(message.shard, decode_field(message.report, ComparisonReport)):
                     self._comparisons.pop(message.shard, None)  # a leader continues from the newer report
 
@@ -167,7 +172,7 @@ class Verifier(Service):
 
     def _publish(self, shard: int, report: ComparisonReport) -> None:
         self._adopt(shard, report)
-        self._messenger.broadcast(Results(shard, msgspec.msgpack.encode(report)))
+        self._messenger.broadcast(ComparisonReportMessage(shard, msgspec.msgpack.encode(report)))
 
     def _adopt(self, shard: int, report: ComparisonReport) -> bool:
         """Stores `report` if it is newer than the known one, and returns whether it is."""

@@ -1,10 +1,9 @@
 """Peer messages for pub/sub, keyspace events, cache invalidation and CLIENT PAUSE.
 
-Delivery is at most once, and in order per
-sender. A message is lost if the link is down, and is dropped if more than `PEER_BYTES_MAX`
-are already queued for the peer (`dropped` counts these; the announced `EventSubscription` is exempt). A `Request` goes
-to all connected peers. It completes when each has sent a `Response` or lost its link, or after a timeout, by default
-`Tunables.peer_response_timeout_s`.
+Delivery is at most once, and in order per sender. A message is lost if the link is down, and is dropped if more than
+`PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these; the announced `EventSubscription` is exempt).
+A `Request` goes to all connected peers. It completes when each has sent a `Response` or lost its link, or after a
+timeout, by default `Tunables.peer_response_timeout_s`.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ invalidation, for example after FLUSHALL, carries a null instead of keys. In bro
 changed key that has one of its prefixes, batched per loop iteration. At most `keys_max` (`tracking-table-max-keys`)
 keys are tracked; beyond that the oldest are invalidated.
 
-For NOLOOP, a client's writes carry a *mark*, a tag that identifies the client, which the shard's leader reports with
-the changed key. The writer gets no invalidation, and the key stays tracked.
+For NOLOOP, a client's writes carry a *client mark*, which identifies the client and which the shard's leader reports
+with the changed key. The writer gets no invalidation, and the key stays tracked.
 """
 
 from __future__ import annotations

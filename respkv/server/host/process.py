@@ -25,8 +25,7 @@ class NodeControl:
 
     Attributes:
         stop: shuts the node down.
-        sync_journal: starts an fdatasync of the journal (the write-ahead log that holds the node's Raft logs), whatever
-            `appendfsync` is.
+        sync_journal: starts an fdatasync of the journal, whatever `appendfsync` is.
     """
 
     stop: Callable[[], None]

@@ -1,7 +1,7 @@
 """Keeps a shard writable while some of its nodes are degraded, and protects the majority that it needs.
 
-A node is *degraded* while it is short of disk space, memory or file descriptors, and for `RECOVERY_S` afterwards. Other
-nodes are *healthy*. Nodes learn each other's shortages from their reports. Each rule applies per shard:
+A node stays degraded for `RECOVERY_S` after its shortage has ended. Nodes learn each other's shortages from their
+reports. Each rule applies per shard:
 
 | voters                                  | effect                                                                   |
 | --------------------------------------- | ------------------------------------------------------------------------ |

@@ -6,10 +6,9 @@
 | less than half                                | also writes that rewrite data: RENAME                      |
 | less than a quarter                           | all client writes, including DEL, FLUSHALL, EXPIRE and ACL |
 
-A delete writes a few bytes, and frees space only when its data files are merged (Bitcask's compaction). While space is
-low, the shards reclaim it one at a time: a merge copies live data before it frees anything, so there may not be space
-for two. Merges leave the last quarter free for the journal (the Raft logs) and for the removal of expired and evicted
-keys, which is never refused.
+A delete writes a few bytes, and frees space only when its data files are merged. While space is low, the shards reclaim
+it one at a time: a merge copies live data before it frees anything, so there may not be space for two. Merges leave the
+last quarter free for the journal and for the removal of expired and evicted keys, which is never refused.
 
 `respkv.server.limits.degradation` waives these restrictions for a shard that a healthy node can lead.
 """

@@ -1,6 +1,6 @@
 """The commands of the Sentinel port. They are separate from the main command table and have no access to keys.
 
-Replies and error texts are those of Redis Sentinel. The *master* is the node that clients are sent to.
+Replies and error texts are those of Redis Sentinel.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """Describes the cluster to one Sentinel client, as the master, replica and sentinel records of Redis Sentinel.
 
-A record is a map with string values. It has the fields of Redis Sentinel that are meaningful here, and omits those
-about Sentinel's own monitoring links and Redis replication offsets.
-
-The *master* is the node that clients are sent to. A node's *standalone view* is its ordinary client port, on which it
-serves all keys.
+A Sentinel record is a map with string values. It has the fields of Redis Sentinel that are meaningful here, and omits
+those about Sentinel's own monitoring links and Redis replication offsets.
 """
 
 from __future__ import annotations

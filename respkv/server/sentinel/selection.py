@@ -1,17 +1,16 @@
-"""Selects the master, which is the node that Sentinel clients are sent to.
+"""Selects the master.
 
-A node is *available* while it is a member of the cluster and is ready, which requires contact with every shard's
-leader. The master is the node that has been available for longest. It therefore changes only when it becomes
-unavailable, and a node that returns does not displace it. Every node can serve every key, so the choice needs no
+The master is the node that has been available for longest. It therefore changes only when it becomes unavailable, and a
+node that returns does not displace it. Every node can serve every key, so the choice needs no
 consensus: a brief disagreement costs clients a reconnection and cannot harm data.
 
 A node that becomes available takes a timestamp that is later than all those it knows, so that clock skew cannot put it
 ahead of the current master. It sends the timestamp to its peers in a `Status` message. A node that is being removed
 from the cluster ranks after all others, so it is the master only while there is no other candidate.
 
-A status also names the best candidate that the sender is directly connected to. Two nodes without a link (a connection)
-between them thus agree through a third, such as the shard leader that both must reach. Only direct knowledge is
-relayed, so a failed node is forgotten as soon as its last link closes.
+A status also names the best candidate that the sender is directly connected to. Two nodes without a link between them
+thus agree through a third, such as the shard leader that both must reach. Only direct knowledge is relayed, so a failed
+node is forgotten as soon as its last link closes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Runs the Sentinel port of one node: exchanges statuses with peers, notifies subscribers and admits clients.
 
-A node is available if it is a member of the cluster and is ready, which requires contact with every shard's leader
-(`respkv.server.metrics.readiness`). The *master* is the available node that clients are sent to. A node's *status*
-tells its peers whether and since when it is available. Only nodes with a Sentinel port take part. On any other node
-this component sends nothing and closes nothing.
+Only nodes with a Sentinel port take part. On any other node this component sends nothing and closes nothing.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
-"""The messages of a *round*: one two-phase commit of one or more cross-shard transactions.
+"""The messages of a round.
 
-The *coordinator* is shard 0's leader, and the *participants* are the leaders of the round's other shards. A participant
-*prepares* by storing the round's writes durably, and *settles* by applying or dropping them once it knows the outcome.
-
-Every message has a field `shard`, which is always the participant's shard. `round` is the round's id. No message is
-resent: a round whose link breaks is aborted. Timeouts are counted in *ticks* of the node's timer, so that a stall of
-the local process does not count as the peer's silence.
+A message's `shard` is always the participant's shard, and `round` is the round's id. No message is resent: a round
+whose link breaks is aborted.
 """
 
 from __future__ import annotations
