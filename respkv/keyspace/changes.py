@@ -1,8 +1,4 @@
-"""The changes of a write transaction, from its start until its log entry is applied.
-
-A *write transaction* collects the writes of all commands in one Raft log entry; it is unrelated to MULTI. A *record* is
-the stored form of one write: a key with its type, expiry and value, or a deletion.
-"""
+"""The changes of a write transaction, from its start until its log entry is applied."""
 
 from __future__ import annotations
 

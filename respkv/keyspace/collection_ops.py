@@ -1,8 +1,4 @@
-"""`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets and streams.
-
-A collection is stored as one or more *pages*, each with a bounded number of items; its *root* page is stored under its
-key. A *write transaction* collects the writes of all commands in one Raft log entry.
-"""
+"""`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets and streams."""
 
 from __future__ import annotations
 

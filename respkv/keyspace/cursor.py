@@ -1,8 +1,7 @@
 """SCAN cursors. A cursor is a position in an order of keys that is the same on all nodes and shards.
 
-Keys are ordered by hash slot (by group of 16 slots in databases other than 0), and then by their *rank*, which is the
-top 24 bits of the hash of the stored key. In databases other than 0, a stored key starts with a *database prefix*. A
-cursor at the start of a slot is just the slot number.
+Keys are ordered by hash slot (by group of 16 slots in databases other than 0), and then by their *scan rank*, which is
+the top 24 bits of the hash of the stored key. A cursor at the start of a slot is just the slot number.
 
 | bits  | field    |
 | ----- | -------- |

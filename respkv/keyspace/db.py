@@ -11,9 +11,6 @@
 | `Db`            | databases, and operations that depend on the type of their key   |
 
 The keys of database 0 are stored unchanged, so `Db` itself serves as database 0. `Database` serves the others.
-
-A key is *live* if it is stored and has not expired. A *write transaction* collects the writes of all commands in one
-Raft log entry; it is unrelated to MULTI.
 """
 
 from __future__ import annotations

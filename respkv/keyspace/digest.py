@@ -1,11 +1,9 @@
-"""Digests of a shard and of single values, computed in short *slices* of work so that the event loop is not blocked.
+"""Digests of a shard and of single values, computed in time slices.
 
 A shard's digest is the XOR, over all unexpired keys, of the SHA-1 of `key length, key, type, expiry, value`. A
 collection's value is represented by a digest of its items: in order for lists and streams, and the XOR over all
 field-value pairs for the other types. Replicas that have applied the same index therefore have the same digest,
 whatever the layout of their files.
-
-A *write transaction* is open while the commands of a Raft log entry are executed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Records what commands do to keys, for keyspace notifications and client-side caching.
 
-Event classes and names are those of Redis's `notify-keyspace-events`. A *write transaction* collects the writes of all
-commands in one Raft log entry. A *tag* is a byte string that identifies a client, for CLIENT TRACKING's NOLOOP.
+Event classes and names are those of Redis's `notify-keyspace-events`. A *client tag* is a byte string that identifies a
+client, for CLIENT TRACKING's NOLOOP.
 """
 
 from __future__ import annotations

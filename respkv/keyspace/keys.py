@@ -1,9 +1,7 @@
-"""`Keys`: counts, lists and samples the keys of one database of a shard, including an open transaction's changes.
+"""`Keys`: counts, lists and samples the keys of one database of a shard, including an open write transaction's changes.
 
-The storage engine lists keys by *bucket*, which covers one hash slot in database 0 and 16 in the others. A *stored* key
-includes its database's prefix, and a *live* key has not expired. A key's *rank*, the top bits of its hash, orders it
-within its bucket for SCAN. The *open transaction* holds the writes of the Raft log entry that is being executed.
-Keys of *hidden* slots (`respkv.keyspace.slots`) are left out.
+The storage engine lists keys by bucket, and SCAN orders the keys of a bucket by scan rank (`respkv.keyspace.cursor`).
+Keys of hidden slots are left out.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """A shard's *slot record*, which holds its state in slot migrations, and sets of hash slots.
 
-A slot is *hidden* while the shard stores keys of it without owning it: they are staged by a migration that has not been
-handed over, or they wait to be dropped. Hidden keys are left out of everything that lists, counts, samples or expires
-keys. `respkv.shard.migration` describes the protocol.
+The keys of hidden slots are left out of everything that lists, counts, samples or expires keys.
+`respkv.shard.migration` describes the protocol.
 """
 
 from __future__ import annotations

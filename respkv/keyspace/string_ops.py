@@ -1,6 +1,6 @@
 """`StringOps`: writes to strings.
 
-A partial update of a large string is written as a *delta*: a record of only the changed bytes (`respkv.storage.delta`).
+A partial update of a large string is written as a delta, with only the changed bytes (`respkv.storage.delta`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """In-memory state that a replica keeps about strings that were modified in place.
 
-The state of a key is valid only for one *version* of its stored value, an identifier that the storage engine assigns
-(`Reader.value_version`). Any later write to the key invalidates that state, except a change of expiry, and so does a
-Bitcask merge that moves the value.
+The state of a key is valid only for one record version of its stored value (`Reader.value_version`). Any later write to
+the key invalidates that state, except a change of expiry, and so does a Bitcask merge that moves the value.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Suspends slow commands periodically, so that the event loop can serve other clients.
 
-Code that may be slow calls `Suspender.check` for each chunk of its work. An *execution* runs the commands of one Raft
-log entry in a greenlet: there, `check` suspends it until a later event loop iteration. A read outside an entry cannot
-be suspended, because the state would change meanwhile. It is aborted with `ReadTooSlow` and has to be repeated in an
-entry.
+Code that may be slow calls `Suspender.check` for each chunk of its work. An execution runs in a greenlet: there,
+`check` suspends it until a later event loop iteration. A read outside an entry cannot be suspended, because the state
+would change meanwhile. It is aborted with `ReadTooSlow` and has to be repeated in an entry.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The key layout of a shard: how client keys and internal records map to stored keys and to the engine's buckets.
 
-A *bucket* is a numbered set of keys that the storage engine can count and scan on its own. The keys of database 0 are
-stored unchanged, with one bucket per slot. Every other stored key either starts with `RESERVED` or is longer than
-`KEY_BYTES_MAX`. Clients may not use such keys.
+The keys of database 0 are stored unchanged, with one bucket per slot. Every other stored key either starts with
+`RESERVED` or is longer than `KEY_BYTES_MAX`. Clients may not use such keys.
 
 | buckets                 | stored key                                  | contents                         |
 | ----------------------- | ------------------------------------------- | -------------------------------- |
@@ -17,12 +16,10 @@ stored unchanged, with one bucket per slot. Every other stored key either starts
 | 16384                   | `RESERVED`, 21                              | the slot record (migrations)     |
 | 1024 per other database | `RESERVED`, database number, client's key   | 16 slots per bucket              |
 
-Buckets 16384 to 16386 are *hidden*: their keys are neither counted nor listed. The *pages* (B+ tree nodes) of a large
-collection are also called its *parts* (`respkv.keyspace.collections.tree`). A *timer* triggers the removal of a hash's
-expired fields: it has no value, only an expiry at or before the earliest field expiry.
+Buckets 16384 to 16386 are hidden buckets. A timer has no value, only an expiry at or before the earliest field expiry
+of its hash.
 
-A *system record* holds cluster-wide state, such as the ACL users. It survives FLUSHALL and is updated by
-compare-and-set on its version:
+A system record survives FLUSHALL and is updated by compare-and-set on its version:
 
 | bytes | field   | encoding                   |
 | ----- | ------- | -------------------------- |

@@ -4,8 +4,8 @@
 reads and writes like Redis's LFU: a logarithmic 8-bit counter that is decremented for every `lfu-decay-time` minutes
 without use.
 
-Both keep two *generations* of up to `GENERATION_MAX` keys: when the newer one is full, it replaces the older one. Keys
-in neither count as unused. Only a shard's leader tracks usage, and a new leader starts with no data.
+Both keep two generations of keys, of up to `GENERATION_MAX` each: when the newer one is full, it replaces the older
+one. Keys in neither count as unused. Only a shard's leader tracks usage, and a new leader starts with no data.
 """
 
 from __future__ import annotations

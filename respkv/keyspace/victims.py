@@ -24,8 +24,8 @@ KEY_BYTES: Final = 120
 EXPIRY_BYTES: Final = 200
 """The memory overhead of an expiry."""
 PART_BYTES: Final = 200
-"""The memory that the key index needs for one *page* (B+ tree node) of a large collection. Each page is stored under an
-internal key of its own."""
+"""The memory that the key index needs for one page of a large collection. Each page is stored under an internal key of
+its own."""
 _TIMERS_SAMPLED_MAX: Final = 10_000
 
 

@@ -1,11 +1,7 @@
 """`ReadView`: reads the keys of one shard as of a given time.
 
 The caller sets that time in `now_ms`; this module reads no clock. A key whose expiry is at or before `now_ms` is absent
-for every reader. Its *record* (its stored type, expiry and value) is removed later, by a Raft log entry. Any other
-existing key is *live*. Methods take stored keys, which include the database prefix (`respkv.keyspace.system`).
-
-A *write transaction* collects the writes of all commands in one Raft log entry. A *system record* holds cluster-wide
-state, such as the ACL users.
+for every reader. Its record is removed later, by a Raft log entry. Methods take stored keys (`respkv.keyspace.system`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """`WriteTxn`: collects the writes of the commands that make up one Raft log entry.
 
-A *write transaction* lasts from `begin` to `end`. Commands in it may write, and they read their own writes. The applied
-state does not change until `append` passes the resulting *records* (each a key with its type, expiry and value, or a
-deletion) to the storage engine. One transaction spans all commands of an entry; it is unrelated to MULTI.
+A write transaction lasts from `begin` to `end`. Commands in it may write, and they read their own writes. The applied
+state does not change until `append` passes the resulting records to the storage engine.
 """
 
 from __future__ import annotations

@@ -1,11 +1,25 @@
-"""The storage engine, a Bitcask. One directory holds one shard replica; it also works on its own as a durable dict.
+"""The storage engines. One directory holds one shard replica. `Bitcask` also works on its own as a durable dict:
 
-from respkv.storage import Bitcask
+    from respkv.storage import Bitcask
 
-with Bitcask("data") as cask:
-    cask.put(b"key", b"value")
-    cask.flush()
-    cask.get(b"key").value
+    with Bitcask("data") as cask:
+        cask.put(b"key", b"value")
+        cask.flush()
+        cask.get(b"key").value
+
+Terms that all engines share:
+
+- The caller supplies the function that maps a key to its bucket. Keys in *hidden buckets* belong to the caller's own
+  bookkeeping, and are neither counted nor listed. A *bucket group* is a range of buckets, such as one database. A
+  *clear* is a record that deletes all keys, or those of one bucket group.
+- A chain starts with a *base record*, which holds a complete value. An *empty delta* changes only the expiry.
+- A *record version* is an opaque integer that identifies a stored record, for validating caches. Equal versions mean
+  that the key was not written in between. A version may also change without a write, for example in a merge, and it is
+  meaningless to any other engine object.
+- A key is *due* if it expires at or before the given time.
+- *Columns* are parallel lists with one element per record. A record's *extent* is its offset and size in a file.
+- A *time slice* is a step of work that is short enough not to block the event loop.
+- A *maintenance pass* is one call of `maintain`, which the engine's owner makes periodically.
 """
 
 from respkv.fileio.finding import Finding

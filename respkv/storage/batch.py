@@ -1,12 +1,8 @@
-"""A batch: a set of changes that is written as one atomic append, a *frame*, and can be read before it is committed.
+"""A batch: a set of changes that is written as one frame, atomically, and can be read before it is committed.
 
-A *record* is one stored write: a key with its type, expiry and value, or a deletion. A *delta* is a record that changes
-only part of a value, or its expiry. A *bucket* is a numbered set of keys, such as a hash slot, and a *group* is a range
-of buckets. A *clear* is a record that deletes all keys, or those of one group. The *engine* is the storage engine, a
-Bitcask, that holds the committed data. Where a method takes a key and an optional `bucket`, that is the key's own
-bucket, which saves computing it.
+Where a method takes a key and an optional `bucket`, that is the key's own bucket, which saves computing it.
 
-The batch holds one *state* per changed key:
+The batch holds one state per changed key:
 
 - `bytes` for a string without expiry;
 - a `Record` (type, expiry and value) for any other value, `GONE` or `EXPIRED` for a deletion, or a delta `Record` that

@@ -1,8 +1,7 @@
 """Parses and verifies records in bulk, as columns, so that scanning a file costs no more than writing it.
 
-A *record* is one write in a Bitcask data file: a key with its type, expiry and value, followed by a CRC. To *verify* it
-is to check that CRC. *Columns* are parallel lists with one element per record. Hint file generation, merges, integrity
-checks and crash recovery all read their records through this module.
+To verify a record is to check its CRC. Hint file generation, merges, integrity checks and crash recovery all read their
+records through this module.
 """
 
 from __future__ import annotations
@@ -58,10 +57,9 @@ class Records(NamedTuple):
         return len(self.keys) == 1 and self.size >= LARGE_BYTES
 
     def extents(self) -> list[int]:
-        """Returns the *extent* of each record: its file offset and size as `offset << 12 | size`, with the size capped
-        at 4095.
+        """Returns the extent of each record as `offset << 12 | size`, with the size capped at 4095.
 
-        This is an entry of Bitcask's in-memory index without the file number.
+        This is a keydir location without the file number.
         """
         sizes = list(map(sub, self.starts[1:], self.starts))
         if sizes and max(sizes) > SIZE_MASK:

@@ -1,8 +1,7 @@
-"""The format of deltas: records that change part of a key's *base*, which is its last complete value.
+"""The format of deltas.
 
-A *record* is one write in a data file: a key with a type, an `expire_ms` field and a value. In a base, that field is
-the expiry in Unix milliseconds, or 0 for none. In a delta it is negative. The bitwise complement of the field holds the
-key's new expiry in its low 61 bits, and two flags:
+In a base record, the field `expire_ms` is the expiry in Unix milliseconds, or 0 for none. In a delta it is negative.
+The bitwise complement of the field holds the key's new expiry in its low 61 bits, and two flags:
 
 | bit | flag   | meaning                                                                                  |
 | --- | ------ | ---------------------------------------------------------------------------------------- |

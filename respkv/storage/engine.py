@@ -3,26 +3,14 @@
 Only the owner of an engine uses the whole of `Engine`. Other code names the part that it needs: `Statistics`; `Reader`,
 which adds access to keys; `Writer`, which adds applying entries; or `Maintenance`.
 
-An engine stores the keys of one shard replica. A *record* is one stored write: a key with its type, expiry and value,
-or a deletion. The engine applies the records of each Raft log *entry* atomically, together with the entry's index, so
-after a crash `applied` tells exactly which entries have to be replayed. Entries carry their records in the encoding of
-`respkv.storage.record` and `respkv.storage.delta`, whichever engine stores them.
+An engine stores the keys of one shard replica. It applies the records of each Raft log entry atomically, together with
+the entry's index, so after a crash `applied` tells exactly which entries have to be replayed. Entries carry their
+records in the encoding of `respkv.storage.record` and `respkv.storage.delta`, whichever engine stores them.
 
-Terms:
-
-- A *bucket* is a numbered set of keys; the caller supplies the function that maps a key to its bucket. Keys in *hidden*
-  buckets belong to the caller's own bookkeeping and are left out of `len` and iteration. A *group* is a range of
-  buckets, and a *clear* is a record that deletes all keys of a group.
-- A value is a *base* record, which is complete, followed by any number of *deltas*, which are partial updates. The
-  engine applies the deltas of strings; for other types `Reader.versions` returns them unchanged.
-- A *record version* is an opaque integer that identifies a stored record, for validating caches. Equal versions mean
-  that the key was not written in between. A version may also change without a write, for example in a *merge* (the
-  compaction of data files), and it is meaningless to any other engine object.
-
-An engine never reads a clock and never removes a key by itself: expired keys are returned like any other. Every method
-that reads a value raises `Damaged` if the value is corrupt. In an engine that keeps its keys on disk, so does every
-method that looks up or lists keys, including `append`. An engine is used by one thread, except where a docstring says
-otherwise.
+The engine applies the deltas of strings; for other types `Reader.versions` returns them unchanged. An engine never
+reads a clock and never removes a key by itself: expired keys are returned like any other. Every method that reads a
+value raises `Damaged` if the value is corrupt. In an engine that keeps its keys on disk, so does every method that
+looks up or lists keys, including `append`. An engine is used by one thread, except where a docstring says otherwise.
 
 The tests in `tests/contract` check these rules for every implementation.
 """
@@ -186,7 +174,7 @@ class PendingSync(Protocol):
 
 
 class ExpiryIndex(Protocol):
-    """Finds keys by their expiry. Hidden keys are included. A key is *due* if it expires at or before `now_ms`."""
+    """Finds keys by their expiry. Hidden keys are included."""
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
         """Up to `limit` due keys. A key is returned again until it is deleted.

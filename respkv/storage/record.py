@@ -15,8 +15,7 @@ All integers are little endian.
 
 The checksum comes last so that one `crc32` call verifies a whole record: the CRC of any data followed by its own CRC is
 the constant `CRC_RESIDUE`. A clear with an empty key deletes every key written before it; a clear with a key deletes
-only the keys in that key's *group*, such as one database. A group is a range of *buckets*, the numbered partitions of
-the keys (see `respkv.storage.Bitcask`).
+only the keys in that key's bucket group.
 
 This module only encodes and decodes records. The layout of data files is defined elsewhere.
 """
@@ -44,7 +43,7 @@ CRC_RESIDUE = 0x2144DF1C
 """`crc32(record)` of every intact record."""
 
 PLAIN = b"\x01" + bytes(8)
-"""The first bytes of the record of a string without expiry, called a *plain* string."""
+"""The first bytes of the record of a *plain string*, which is one without expiry."""
 
 KEY_BYTES_MAX = VALUE_BYTES_MAX = 0xFFFFFFFF
 

@@ -1,7 +1,7 @@
 """Reads a shard's collections as of the last applied Raft entry, for background work that scans many of them.
 
-Collections are stored in *pages* of a bounded number of items. The reader loads them into a small cache of its own, so
-it does not evict the pages that commands use, and it never sees changes that are not applied yet.
+The reader loads pages into a small cache of its own, so it does not evict the pages that commands use, and it never
+sees changes that are not applied yet.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The interface through which commands read and change hashes.
 
-A large hash is a B+ tree whose leaf *pages* hold its fields. A *write transaction* collects the writes of all commands
-in one Raft log entry.
+A large hash is a B+ tree whose leaf pages hold its fields.
 """
 
 from __future__ import annotations

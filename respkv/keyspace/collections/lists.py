@@ -1,6 +1,6 @@
 """The interface through which commands read and change lists.
 
-A small list is stored as one *page* of items, and a large one as a B+ tree of pages.
+A small list is stored as one page of items, and a large one as a B+ tree of pages.
 """
 
 from __future__ import annotations

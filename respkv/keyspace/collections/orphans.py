@@ -1,13 +1,11 @@
-"""Finds orphans: the pages that a large collection (such as a hash or list) leaves behind when it is removed.
+"""Finds orphans: the pages that a large collection leaves behind when it is removed.
 
-A large collection is a tree of *pages*, or *parts*, each stored under an internal key. Deleting, overwriting or
-expiring a collection removes only its *root*, the page that is stored under the collection's own key, whatever its
-size. The leader later finds the remaining pages and removes them in separate Raft log entries, a few at a time
-(`respkv.shard.replica.gc`).
+Deleting, overwriting or expiring a collection removes only its root page, whatever its size. The leader later finds the
+remaining pages and removes them in separate Raft log entries, a few at a time (`respkv.shard.replica.gc`).
 
-A search checks one *name part* per collection: part 0, which holds the collection's key. If the engine has its keys in
-memory, the name parts are remembered too, and all page keys are scanned only at startup and when a collection has
-disappeared. Otherwise every search finds the name parts by scanning, and searches are spaced out by their cost.
+A search checks the name page of each collection. If the engine has its keys in memory, the name parts are remembered
+too, and all page keys are scanned only at startup and when a collection has disappeared. Otherwise every search finds
+the name parts by scanning, and searches are spaced out by their cost.
 
 The pages that a slot migration is staging are not orphans, even if their root is missing.
 """
@@ -123,8 +121,8 @@ class Orphans:
 
     def _owner(self, name: bytes, version: int, seen: _Seen) -> _Seen | None:
         """Checks the collection whose name part is `name`. Returns None if it no longer exists, and otherwise its key
-        with the versions of its name part and root. A *version* identifies one write of a page. Pass the result to the
-        next check as `seen`, so that unchanged pages are not read again."""
+        with the record versions of its name page and root. Pass the result to the next check as `seen`, so that
+        unchanged pages are not read again."""
         engine = self._engine
         if seen[0] != version:
             record = engine.get(name, PARTS_BUCKET)

@@ -1,25 +1,18 @@
 """The page cache of a shard's collections, and the conversion of changed pages into records.
 
-A *page* holds a bounded number of items, and is written to the storage engine as *records*: a full copy, then the later
-changes. A collection is one page or, if it is large, one or two B+ trees of pages. Parameters named `order` are the
-number of the tree: a sorted set has tree 0 by member and tree 1 by score. A collection's *root* page is stored under
-its key. A large collection also has a *name part*: a record that holds its key, so that its pages can be garbage
-collected.
+A root page is cached with the record version of its newest record. If the storage engine reports another version, as
+after applying another leader's entry, the page is loaded again. The other pages of a collection are cached below its
+root.
 
-A root page is cached with the *version* of its newest record, an identifier that changes with every write. If the
-storage engine reports another version, as after applying another leader's entry, the page is loaded again. The other
-pages of a collection are cached below its root.
-
-A write transaction, which executes the commands of one Raft log entry, changes pages in place. Until its entry is
-applied, these pages are *open*: they are ahead of the applied state, and only that transaction may read them. If the
-entry is never applied, they are discarded.
+A write transaction changes pages in place. Until its entry is applied, these are *open pages*: they are ahead of the
+applied state, and only that transaction may read them. If the entry is never applied, they are discarded.
 
 The cache has two generations. A page moves to the newer one when it is used, and eviction takes pages from the older
 one. When the older generation is empty, the newer one takes its place. So the hot pages of a large collection stay
 cached. Discarded pages are freed incrementally, because freeing a million items at once would block the event loop.
 
-Many small collections are written once and rarely read. Each is therefore *packed* (kept only in encoded form) soon
-after its creation, but only that once, so that those in use are decoded at most one more time.
+Many small collections are written once and rarely read. Each is therefore packed soon after its creation, but only that
+once, so that those in use are decoded at most one more time.
 """
 
 from __future__ import annotations

@@ -1,15 +1,12 @@
 """Pages: the in-memory form of one record of a collection, with the changes made since it was last written.
 
-A *record* is one write to the storage engine. It is either an *image* of the whole page or a delta
-(`respkv.storage.delta`), which lists operations on the previous state in order. Both are encoded in MessagePack. A
-small collection is one page, and a large one is a B+ tree of pages. The *root* page is the one stored under the
-collection's key. The tree orders fields by their CRC-32, their *checksum*. A page's *lower bound* is its separator key
-in the parent node. The *page cache* is respkv's own cache of these objects, not the operating system's.
+A page's record is either an image or a delta (`respkv.storage.delta`), which lists operations on the previous state in
+order. Both are encoded in MessagePack.
 
 | page     | contents                                       | image                      | operation              |
 | -------- | ---------------------------------------------- | -------------------------- | ---------------------- |
 | `Fields` | a hash, a set, or the scores of a sorted set   | map, or array of members   | field, value or nil    |
-| `Items`  | a list, or (`ListPage`) one page of a large list   | array                      | start, removed, items  |
+| `Items`  | a list, or one `ListPage` of a large list      | array                      | start, removed, items  |
 | `Ranks`  | sorted set members, ordered by score and name  | scores (f64 each), members | score, member, present |
 
 If a hash has field expiries, its image is an array of two maps: values and expiries. In an operation, an integer in
@@ -93,13 +90,12 @@ class _PageState(msgspec.Struct, kw_only=True, gc=False, eq=False):
         due_ms: no field in or below this page expires earlier; 0 if none expires.
         counted_bytes: the memory that the page cache has charged against its limit for this page.
         held_bytes: in a root, the sum of `counted_bytes` of the recently used pages below it.
-        version: in a root, the storage engine's identifier of its newest record, by which the page cache detects a
-            stale page; None if it has not been written.
+        version: in a root, the record version of its newest record, by which the page cache detects a stale page;
+            None if it has not been written.
         was_large: in a root, whether removed items had required Redis's large encoding (for OBJECT ENCODING).
         base_bytes: the size of the stored image; 0 forces the next record to be an image.
         delta_bytes, deltas: the size and number of the deltas stored since the image.
-        packed_image: the image while the page is *packed*: it then holds no decoded items, which saves most of its
-            memory.
+        packed_image: the image while the page is packed; it then holds no decoded items.
     """
 
     log: Sequence[Any] = ()

@@ -1,9 +1,9 @@
 """In-memory indexes of a consumer group's pending entries, which are stored in id order only.
 
-An index is derived data: it is never stored or replicated. It belongs to the stream's *root page* (the cached root of
-its B+ trees), is built from the stored pending entries on first use, and is updated with every later change to them.
-Whatever drops the root page from the cache therefore discards its indexes too: a rollback of uncommitted writes, a Raft
-entry from another leader, cache eviction, or the installation of a snapshot.
+An index is derived data: it is never stored or replicated. It belongs to the stream's cached root page, is built from
+the stored pending entries on first use, and is updated with every later change to them. Whatever drops the root page
+from the cache therefore discards its indexes too: a rollback of uncommitted writes, a Raft entry from another leader,
+cache eviction, or the installation of a snapshot.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
-"""The pages of streams: rows ordered by key. A *row* is a stream entry, consumer group, consumer or pending entry.
+"""The pages of streams: rows ordered by key. A *stream row* is an entry, consumer group, consumer or pending entry.
 
-A *page* holds a bounded number of rows, and is the unit of storage and caching. Its stored form, its *image*, is an
-array of keys and an array of rows. Later changes are stored as *delta* records. These hold operations, each of which is
-a key and its row, or nil to delete the row. A stream has two B+ trees of such pages: one for its entries and one for
-all other rows.
+A page's image is an array of keys and an array of rows. Each operation in a delta is a key and its row, or nil to
+delete the row.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The interface through which commands read and change sorted sets.
 
-A small sorted set is stored as one *page*, the unit of storage and caching. A large one has two B+ trees of pages: tree
-0 is ordered by the checksum of the member, and tree 1 by score. A `meter` argument enforces the reply size limit.
+A small sorted set is stored as one page. A large one has two trees: tree 0 is ordered by the field checksum of the
+member, and tree 1 by score. A `meter` argument enforces the reply size limit.
 """
 
 from __future__ import annotations

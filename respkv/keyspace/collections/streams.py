@@ -1,7 +1,6 @@
 """The interface through which commands read and change streams and their consumer groups.
 
-A stream is always stored as two B+ trees (`respkv.keyspace.collections.tree`), numbered by `order`. Their items are
-called *rows*:
+A stream is always stored as two B+ trees (`respkv.keyspace.collections.tree`) of stream rows:
 
 | order | key                   | row                                                                |
 | ----- | --------------------- | ------------------------------------------------------------------ |
@@ -173,8 +172,8 @@ class StreamValue(Collection):
             page, stop, before = child, offset + 1, before - 1 - offset
 
     def encoded(self, position: Any, count: int) -> tuple[Any, list[bytes]]:
-        """Scans all rows, for the stream's digest (a hash of its contents). Returns the next cursor and up to `count`
-        MessagePack-encoded rows from the cursor `position` on. A scan starts and ends with cursor 0."""
+        """Scans all rows, for the stream's digest. Returns the next cursor and up to `count` MessagePack-encoded rows
+        from the cursor `position` on. A scan starts and ends with cursor 0."""
         order, start = position or (_ENTRIES, FIRST)
         rows = list(islice(self._rows(order, start), count))
         if len(rows) == count:

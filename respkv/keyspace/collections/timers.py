@@ -1,14 +1,14 @@
 """The expiry of hash fields.
 
-No reader ever sees an expired field. The *root page* of a hash, which is stored under its key, holds a lower bound for
-its earliest field expiry (`Page.due_ms`). After that time, the hash cannot be read as a whole until its expired fields
-are removed, which needs a Raft log entry. A command that accesses only the fields it names, such as HGET, treats an
-expired field as absent. A read that is served without a log entry raises `ReadNeedsLog` for such a field and is
-repeated through the log, because otherwise the field could reappear under a new leader whose clock is behind.
+No reader ever sees an expired field. The root page of a hash holds a lower bound for its earliest field expiry
+(`Page.due_ms`). After that time, the hash cannot be read as a whole until its expired fields are removed, which needs a
+Raft log entry. A command that accesses only the fields it names, such as HGET, treats an expired field as absent. A
+read that is served without a log entry raises `ReadNeedsLog` for such a field and is repeated through the log, because
+otherwise the field could reappear under a new leader whose clock is behind.
 
-Fields that are never read are removed by active expiry, like keys. Each hash with field expiries has a *timer*: an
-internal key that expires at `due_ms`, and thereby *fires*. A timer that is out of date, because its hash was replaced,
-is corrected when it fires. If many fields expire at once, the timer fires repeatedly.
+Fields that are never read are removed by active expiry, like keys. Each hash with field expiries has a timer, which
+*fires* by expiring at `due_ms`. A timer that is out of date, because its hash was replaced, is corrected when it fires.
+If many fields expire at once, the timer fires repeatedly.
 """
 
 from __future__ import annotations

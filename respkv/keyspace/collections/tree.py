@@ -1,11 +1,7 @@
 """Large collections, stored as counted B+ trees of pages.
 
-A *page* is a tree node with a bounded number of items or children. It is stored as an *image* of its whole content,
-followed by *deltas*: records that list later operations on it.
-
-A `Root` is stored under the collection's key. It holds the top `Node` of one tree per *order* of the items: a sorted
-set has two (by the CRC-32 of the member and by score), a stream has two (its entries and its consumer groups), and the
-other types have one. For each child, a node lists its *lower bound* (separator key), its page number, the number of
+Each node has a bounded number of items or children. A `Root` is stored under the collection's key. It holds the top
+`Node` of each of the collection's trees. For each child, a node lists its lower bound, its page number, the number of
 items below it, and the earliest expiry among them. So finding an item by position is as fast as by field, and a change
 touches one leaf page and its ancestors.
 
@@ -17,11 +13,10 @@ touches one leaf page and its ancestors.
 `last number` is the highest page number assigned so far. A node's first operation sets the item count and earliest
 expiry of the child at index `at`. The second replaces `removed` children from `at` on, and continues with the four
 lists (`bounds` to `child_due_ms`) of the new children. The children of a node of height 0 are leaf pages, which hold
-the items. The id is random. Each child is stored under an internal key made of the id and its page number. The internal
-key with number 0 stores the name of the collection.
+the items. `id` is the collection id.
 
 While commands execute, only the counts in the nodes change. Pages are split, merged and removed when the write
-transaction ends, after all commands of a Raft log entry.
+transaction ends.
 """
 
 from __future__ import annotations

@@ -1,12 +1,9 @@
 """The base classes of the collections that commands use. They hide whether a collection is one page or a tree.
 
-Commands get a collection from `Db`, a shard's keyspace: `Db.collection` finds one, and `Db.changing` creates it if it
-is missing. A collection that becomes empty deletes its key. Each type has its own module.
+Commands get a collection from `Db`: `Db.collection` finds one, and `Db.changing` creates it if it is missing. A
+collection that becomes empty deletes its key. Each type has its own module.
 
-A *page* holds a bounded number of items, and is the unit of storage and caching. A *small* collection is one page. A
-*large* one has one B+ tree of pages, or two for a sorted set or stream; `order` selects the tree. A *path* lists the
-nodes from the top of a tree to a leaf, each with the index of the child taken. A *write transaction* collects the
-writes of all commands in one Raft log entry.
+A *tree path* lists the nodes from the top of a tree to a leaf, each with the index of the child taken.
 """
 
 from __future__ import annotations
@@ -170,8 +167,8 @@ class Collection:
 
 
 class Mapping(Collection):
-    """The base of hashes, sets and sorted sets: a map from fields to values, partitioned into pages by each field's
-    *checksum*, its CRC-32."""
+    """The base of hashes, sets and sorted sets: a map from fields to values, partitioned into pages by field
+    checksum."""
 
     __slots__ = ()
 

@@ -3,13 +3,9 @@
 The design follows "Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (Sheehy, Smith, 2010). It adds atomic
 batches that carry the caller's log index, so after any crash `applied` is exactly the index of the recovered state.
 
-A *record* is one stored write: a key with its type, expiry and value, or a deletion. A *commit* appends the records of
-one batch as one *frame* to the *log*, which is the sequence of data files. *Recovery* replays the log when the
-directory is opened. The in-memory index, the *keydir*, maps each key to a *location*: the file number, offset and size
-of its record. A full data file is *sealed* and never changes again. A record is *live* until it is overwritten or
-deleted, and *dead* afterwards. The *active* file is the one being appended to. Keys are partitioned into *buckets*,
-such as hash slots. With each commit the caller passes an `index`, a `term` and a timestamp `clock_ms`, normally those
-of a Raft entry. The attributes `applied`, `applied_term` and `clock_ms` hold those of the last commit.
+`commit` appends the records of one batch to the log, as one frame. With each commit the caller passes an `index`, a
+`term` and a timestamp `clock_ms`, normally those of a Raft entry. The attributes `applied`, `applied_term` and
+`clock_ms` hold those of the last commit.
 
 Guarantees:
 

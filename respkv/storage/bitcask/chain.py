@@ -1,12 +1,9 @@
 """Chains: how the keydir locates a key's base record and the deltas written since (`respkv.storage.delta`).
 
-A *base* record holds a complete value, and a *delta* changes part of it; an *empty* delta changes only the expiry. A
-*location* is one int with a record's file number, offset and size.
-
 A chain is one int. From the most significant end, it holds the 64-bit locations of its records, the newest last; one
 bit that says whether the newest record is an empty delta; and twelve set bits. A chain is therefore larger than any
-location, and its size field (the low twelve bits) reads as 4095, "size unknown". Code that handles only locations
-with a known size thus skips chains without an extra test.
+location, and its size field (the low twelve bits) reads as 4095, "size unknown". Code that handles only locations with
+a known size thus skips chains without an extra test.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Offline verification of every byte in a Bitcask directory. It modifies nothing.
 
-It finds more than *recovery*, the replay of the data files (the *log*) when a directory is opened: recovery trusts
-valid hint files and leaves the records that they list to be verified when they are read. If all files are intact, it
-also checks every *chain*: that a key's *deltas* (partial updates) apply to its *base*, its last complete value.
+It finds more than recovery, which trusts valid hint files and leaves the records that they list to be verified when
+they are read. If all files are intact, it also checks that the deltas of every chain apply to its base record.
 
-A *frame* is one atomic batch of records, stored with its *log index* (the Raft index of the write). The *seal* is the
-empty frame that ends a full file. A *finding* reports one problem: its file, offset, kind and description.
+A *finding* reports one problem: its file, offset, kind and description.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ def check(
 
     Args:
         path: the directory.
-        buckets: the number of tables in the in-memory key index that the check builds.
+        buckets: the number of tables in the keydir that the check builds.
         bucket_of: maps a key to its table; by default its crc32 modulo `buckets`.
         hidden: the tables (a range, or a count from the end) that hold the caller's internal keys.
         groups: ranges of tables that one record can clear together, such as the tables of one database. Chains are not
@@ -103,8 +101,8 @@ def last_index(path: Path) -> int:
 
 
 class _OrphanTrackingKeydir(Keydir):
-    """A keydir (Bitcask's in-memory index) that collects deltas without a base in `orphans`, and drops each when a
-    later record overwrites or deletes its key."""
+    """A keydir that collects deltas without a base in `orphans`, and drops each when a later record overwrites or
+    deletes its key."""
 
     def __init__(
         self, buckets: int, bucket_of: Callable[[bytes], int] | None, hidden: int | range, groups: Sequence[range]

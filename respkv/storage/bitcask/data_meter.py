@@ -1,8 +1,7 @@
-"""Keeps an exact total size of the *live* records (neither overwritten nor deleted), for callers that limit it.
+"""Keeps an exact total size of the live records, for callers that limit it.
 
-The meter scans the keydir (Bitcask's in-memory key index) incrementally, in the order of its tables (*buckets*) and of
-key hashes. A write adjusts the total only for keys that have been counted; the others are counted later with their new
-size. Merges do not change a record's size.
+The meter scans the keydir incrementally, in the order of buckets and of key hashes. A write adjusts the total only for
+keys that have been counted; the others are counted later with their new size. Merges do not change a record's size.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Data files: their names, their order, and the in-memory state of an open one.
 
-There is no manifest; the file names define the *log*, which is the sequence of data files:
+There is no manifest; the file names define the log:
 
 | name                   | meaning                                                                               |
 | ---------------------- | ------------------------------------------------------------------------------------- |
@@ -11,7 +11,7 @@ There is no manifest; the file names define the *log*, which is the sequence of 
 | `lock`                 | locked while a `Bitcask` has the directory open                                       |
 | `installed`, `moving`  | directories of a snapshot that is being installed (see `respkv.storage.directory`)    |
 
-A file's *id* is the sequence number in its name. Ids start at 1 and have no gaps, so a missing file is detected.
+File ids start at 1 and have no gaps, so a missing file is detected.
 """
 
 from __future__ import annotations
@@ -94,12 +94,12 @@ def list_directory(path: Path) -> Listing:
 
 
 class DataFile:
-    """An open data file. It is writable until it is *sealed*: synced, given an end marker and truncated.
+    """An open data file. It is writable until it is sealed: synced, given its seal and truncated.
 
-    `number` identifies it in the keydir (the in-memory key index) and, unlike its id, is not stored; a merge result has
-    a different number from its sources. `length` is the number of bytes in use, and `size` the size of the file, which
-    is larger and zero-filled until it is sealed. `index`, `term` and `clock_ms` are the Raft index, term and timestamp
-    of its last frame (atomic batch of records).
+    `number` identifies it in the keydir and, unlike its id, is not stored; a merge result has a different number from
+    its sources. `length` is the number of bytes in use, and `size` the size of the file, which is larger and
+    zero-filled until it is sealed. `index`, `term` and `clock_ms` are the Raft index, term and timestamp of its last
+    frame.
     """
 
     __slots__ = (

@@ -1,8 +1,8 @@
 """The expiries of a Bitcask's keys, and the search for those that are due.
 
-A key's *deadline* is its expiry time, and the key is *due* from then on. Each *bucket* (a partition of the keys, such
-as a hash slot) has a table from key to deadline, made of one or more dicts called *leaves*. Nothing else is stored per
-key. Renewing or removing a deadline therefore leaves nothing behind, and there is no index to rebuild.
+A key's *deadline* is its expiry time. Each bucket has a table from key to deadline, made of one or more leaves. Nothing
+else is stored per key. Renewing or removing a deadline therefore leaves nothing behind, and there is no index to
+rebuild.
 
 Due keys are found through lower bounds on the earliest deadline: one for each *block* of 128 buckets, one for each
 bucket, and one for each large leaf. A write can only lower a bound. When a bound has passed, the keys under it are

@@ -1,8 +1,6 @@
 """The format of data files: a file header, followed without gaps by frames that each hold one atomic batch.
 
-A batch consists of *records*, each of which sets or deletes keys (`respkv.storage.record`). The *caller's log* is
-normally the Raft log. A *file id* is the sequence number in a data file's name. All integers are little endian. The
-file header has 64 bytes:
+`respkv.storage.record` has the format of the records. All integers are little endian. The file header has 64 bytes:
 
 | offset | bytes | field      | meaning                                                                          |
 | ------ | ----- | ---------- | -------------------------------------------------------------------------------- |

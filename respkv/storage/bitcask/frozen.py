@@ -1,8 +1,7 @@
-"""Implements `Reader.freeze`: a point-in-time view of a range of *buckets* (key partitions, such as hash slots).
+"""Implements `Reader.freeze`: a point-in-time view of a range of buckets.
 
-Records never change, so a copy of the keydir's *locations* (file number, offset and size) identifies the state. The
-view opens its own descriptors for the data files, which keeps them readable after a merge has removed them. A value is
-a base record followed by any *deltas*, which are partial updates.
+Records never change, so a copy of the keydir's locations identifies the state. The view opens its own descriptors for
+the data files, which keeps them readable after a merge has removed them.
 """
 
 from __future__ import annotations

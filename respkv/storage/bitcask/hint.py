@@ -1,4 +1,4 @@
-"""Hint files: the keys and record locations of one sealed (immutable) data file, so that startup skips the values.
+"""Hint files: the keys and record locations of one sealed data file, so that startup skips the values.
 
 A hint can be rebuilt from its data file at any time. It is trusted only if both of its checksums are valid and its
 *seed*, a checksum of the data file's identity, matches that file; otherwise the data file is scanned.
@@ -24,9 +24,7 @@ The layout is columnar, so that loading takes a few passes in C. All integers ar
 |                |                                | tombstone, and -2^63 + 1 for a clear with a key               |
 | key_blob_bytes | keys                           | concatenated                                                  |
 
-A *row* describes one record, and its *extent* is that record's offset and size. A row is *special* if its record has an
-expiry, deletes keys or is a partial update. A *frame* is one atomic batch of records in the data file. A *clear* is a
-record that deletes all keys or, if it has a key, one group of keys, such as a database.
+A *hint row* describes one record. It is *special* if that record has an expiry, deletes keys or is a delta.
 
 A key may be listed several times; its last row wins. Overwritten rows are listed too, because the record that overwrote
 them may not be durable yet.

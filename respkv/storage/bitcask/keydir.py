@@ -3,13 +3,11 @@
 A location is one int, `number << 44 | offset << 12 | size`. `number` identifies an open data file (see `DataFile`),
 `offset` is the record's first byte, and `size` is its length, where 4095 means "4095 or more; read the record's
 header". A location has at most 64 bits, and takes 32 bytes of memory for file numbers below 65,536 and a few more
-above. A key with *deltas* (partial updates) has several live records, which one larger int locates: see
-`respkv.storage.bitcask.chain`.
+above. A key with deltas has several live records, which one larger int locates: see `respkv.storage.bitcask.chain`.
 
 Keys are divided into `buckets`, one table each (`respkv.storage.bitcask.table`), so that a caller who buckets by hash
 slot can count, scan and move a slot's keys. Only keys with an expiry are also in `deadlines`, the index of expiry
-times. The `hidden` buckets hold the caller's internal keys, which are neither counted nor listed. A *group* is a range
-of buckets that one *clear* record empties. The dicts that make up a table are its *leaves*.
+times.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Finds the live records from the keydir, without reading the data files.
 
-A record is *live* if the keydir holds its *location*: one int with its file number, offset and size. The keydir is
-scanned in short steps (*slices*), between which writes may run. A record that is found may therefore have been
-overwritten since, but no live record is missed, because a dead record in a sealed (immutable) file never becomes live
-again.
+The keydir is scanned in time slices, between which writes may run. A record that is found may therefore have been
+overwritten since, but no live record is missed, because a dead record in a sealed file never becomes live again.
 """
 
 from __future__ import annotations

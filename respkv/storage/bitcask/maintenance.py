@@ -1,34 +1,30 @@
-"""Schedules a Bitcask's background work on its data files (the *log*), and runs it in slices of about 2 ms.
+"""Schedules a Bitcask's background work on its data files, and does it in time slices of about 2 ms.
 
-A record is *live* until it is overwritten or deleted, and *dead* afterwards.
-
-Files are sealed in log order. When a new *active* file (the one being appended to) starts, the previous one is *sealed*
-(fdatasync, an end marker called the *seal*, truncation to its length, fdatasync) and never changes again. It then gets
-a hint file unless it is merged first: when the same keys are overwritten repeatedly, most of a file is dead by the time
-it is full, and is never read again. Under heavy write load (`Bitcask.is_busy`) the newest sealed file is neither merged
-nor given a hint until the next one is full, which leaves less to copy.
+Files are sealed in log order. When a new active file starts, the previous one is sealed (fdatasync, the seal,
+truncation to its length, fdatasync). It then gets a hint file unless it is merged first: when the same keys are
+overwritten repeatedly, most of a file is dead by the time it is full, and is never read again. Under heavy write load
+(`Bitcask.is_busy`) the newest sealed file is neither merged nor given a hint until the next one is full, which leaves
+less to copy.
 
 A *tally* scans the keydir and sums the live bytes of each file; writes do not update these sums. An outdated tally
 can only be too high, because sealed files gain no records.
 
-The tally determines what to *merge* (see the module `merge`): sequences of adjacent files whose dead fraction exceeds
-`merge_dead_ratio`, or many small files. A tombstone is needed as long as an older file may hold a record of its key. A
-file is *clean* if all its records with a value are live, so that no tombstone has anything to hide in it. Tombstones
-are therefore dropped once every older file is clean. If they accumulate after files with a few dead records, those
-files are merged first.
+The tally determines what to merge (see the module `merge`): file ranges whose dead fraction exceeds `merge_dead_ratio`,
+or many small files. A tombstone is needed as long as an older file may hold a record of its key. A file is *clean* if
+all its records with a value are live, so that no tombstone has anything to hide in it. Tombstones are therefore dropped
+once every older file is clean. If they accumulate after files with a few dead records, those files are merged first.
 
-A *run* is one call of `Bitcask.maintain`, which the engine's owner calls periodically to do this work. A *segment* is
-the target size of a data file. Tallies are due after a segment's worth of writes. Deletes write little, so there is
-also a periodic *sweep*: it tallies, and rotates the active file if that is worth merging. A sweep happens every
-`SWEEP_RUNS` runs (less often for a large keydir) if anything was written since the last one and the load is not heavy.
-A burst of writes postpones it, so a load that is heavy on average causes no sweeps in its pauses.
+A tally is due after `segment_bytes` of writes, which is the target size of a data file. Deletes write little, so there
+is also a periodic *sweep*: it tallies, and rotates the active file if that is worth merging. A sweep happens every
+`SWEEP_PASSES` maintenance passes (less often for a large keydir) if anything was written since the last one and the
+load is not heavy. A burst of writes postpones it, so a load that is heavy on average causes no sweeps in its pauses.
 
 To *reclaim* space on a nearly full disk, even a small gain justifies a merge, and the active file is rotated early if
 much of it is dead. Merges and hints leave a configured amount of disk space free (`Bitcask.reserve_bytes`); those that
 do not fit are not chosen.
 
-A merge or hint that runs out of space is undone and retried many runs later. A file that is found to be corrupt gets no
-hint and is not merged for as long as the directory stays open.
+A merge or hint that runs out of space is undone and retried many passes later. A file that is found to be corrupt gets
+no hint and is not merged for as long as the directory stays open.
 """
 
 from __future__ import annotations
@@ -61,7 +57,7 @@ log = structlog.get_logger(__name__)
 NEVER = float("-inf")
 SLICE_HEADERS = 500  # record headers read per slice, for sizes that the keydir lacks
 SMALL_FILES = 4
-"""This many adjacent small files (at most an eighth of a segment each) are merged even without dead bytes."""
+"""This many adjacent small files (at most an eighth of `segment_bytes` each) are merged even without dead bytes."""
 NO_SPACE_RUNS = 60
 """The number of `Bitcask.maintain` runs that skip merges, or hints, after one ran out of space."""
 SWEEP_RUNS = 20
@@ -307,8 +303,8 @@ class BitcaskMaintenance:
         return sealed[:-1] if self._cask.is_busy and not self.reclaiming else sealed
 
     def _tally_is_due(self) -> bool:
-        """Whether enough bytes were written for another tally: a segment, or half of one if a sealed file has no tally
-        yet (so that it is tallied before it gets a hint), and at least an eighth of the log's size."""
+        """Whether enough bytes were written for another tally: `segment_bytes`, or half of that if a sealed file has no
+        tally yet (so that it is tallied before it gets a hint), and at least an eighth of the log's size."""
         cask, sealed = self._cask, self._sealed_files()
         if not sealed or self._runs < self._merges_from:
             return False

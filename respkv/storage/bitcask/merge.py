@@ -1,8 +1,6 @@
-"""One merge, which replaces a *run* of adjacent sealed (immutable) data files with one file that covers their ids.
+"""One merge, which replaces a file range with one data file that covers its file ids.
 
-A file's *id* is its sequence number, and its *generation* is 0 until it is merged. The new file's generation is one
-above the highest in the run. A *clear* is a record that deletes many keys at once. A record is *live* while the keydir
-points at it, and *dead* afterwards.
+The new file's merge generation is one above the highest in the range.
 
 1. The needed records are copied in order to a `.tmp` file: those that the keydir points at, and tombstones and clears
    that may still hide older records (a tombstone is not needed if its key exists again). The files are scanned in full,

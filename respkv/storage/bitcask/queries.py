@@ -1,9 +1,7 @@
 """The queries that a Bitcask answers from memory alone: presence, expiries, versions, counts, scans and samples.
 
-They are part of the interface `respkv.storage.engine.Engine`, and use the *keydir*, the in-memory key index. A
-*version*, by which a cache detects that a key has changed, is the *location* of a record: its file number, offset and
-size. A value is a *base* record followed by any *deltas* (partial updates); their locations form its *chain*. Keys are
-partitioned into *buckets*, such as hash slots, and *hidden* buckets hold internal keys.
+They are part of the interface `respkv.storage.engine.Reader`, and use the keydir. A record's location serves as its
+record version.
 """
 
 from __future__ import annotations

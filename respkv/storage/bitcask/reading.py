@@ -3,9 +3,8 @@
 The checksum of every record is verified before any of it is returned. The only exception is the tail cache
 (`respkv.storage.bitcask.tail`), an in-memory copy of the newest writes, which were not read back from disk.
 
-A value is a *base* record followed by any *deltas*, which are partial updates. The keydir holds a record's *location*
-(file number, offset and size), or a *chain* of locations for a key with deltas. A location stores sizes only below
-`SIZE_MASK` (4095 bytes). A *bucket* is a partition of the keydir, such as a hash slot.
+The keydir holds a record's location, or a chain of locations for a key with deltas. A location stores sizes only below
+`SIZE_MASK` (4095 bytes).
 """
 
 from __future__ import annotations

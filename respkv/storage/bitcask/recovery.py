@@ -1,11 +1,7 @@
 """Recovery: rebuilds the keydir from the log, truncates a torn tail, and refuses corrupt data.
 
-Recovery runs whenever a Bitcask directory is opened. The *log* is the sequence of its data files. A *frame* is one
-atomic batch of records, with its *log index* (the Raft index of the write). The *seal* is the empty frame that ends a
-full file.
-
-The files are replayed in order, from their hints where those are valid and frame by frame otherwise. Replay stops
-at the first incomplete frame, or at the first file that does not continue its predecessor. If `i` is the last index
+The files are replayed in order, from their hints where those are valid and frame by frame otherwise. Replay stops at
+the first incomplete frame, or at the first file that does not continue its predecessor. If `i` is the last index
 replayed, the data after it is one of two things:
 
 - *Corruption*, if there is evidence that this data was once durable: a later frame records that an index above `i` was

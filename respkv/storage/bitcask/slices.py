@@ -1,4 +1,4 @@
-"""Splits background work on data files into *slices*: steps short enough not to block the event loop."""
+"""Splits background work on data files into time slices."""
 
 from __future__ import annotations
 

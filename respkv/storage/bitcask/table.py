@@ -2,7 +2,7 @@
 
 A dict resizes all at once, and can only be copied or sampled as a whole. A table is therefore a plain dict only up to
 `LEAF_KEYS_MAX` keys. Beyond that, as when many keys share a hash tag, it is replaced by a `SplitTable`, which divides
-its keys between several dicts. In both cases the dicts are called the table's *leaves*.
+its keys between several dicts.
 
 A dict of bytes and ints is not tracked by the garbage collector, so garbage collection does not visit the keys.
 """

@@ -22,7 +22,7 @@ class Tail:
     fewer bytes than the record has, and the caller must read it from the file.
 
     Attributes:
-        least, end: the range of keydir locations (file number, offset and size in one int) that the cache holds.
+        least, end: the range of keydir locations that the cache holds.
     """
 
     __slots__ = ("end", "least", "mask", "ring")

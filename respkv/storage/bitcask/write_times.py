@@ -1,9 +1,9 @@
 """Estimates when a record was written from its position in the data files, at no cost to reads and writes.
 
-`WriteTimes.mark` periodically records the length of the *active* data file (the one being appended to) together with
-`clock_ms`, the timestamp of the last applied Raft entry in Unix milliseconds. Each such sample is a *mark*. For a file
-without marks (a merge result, or one written before the process started), only the time of its last write is known. So
-an estimate may be too late, but never too early.
+`WriteTimes.mark` periodically records the length of the active file together with `clock_ms`, the timestamp of the last
+applied Raft entry in Unix milliseconds. Each such sample is a *time mark*. For a file without marks (a merge result, or
+one written before the process started), only the time of its last write is known. So an estimate may be too late, but
+never too early.
 """
 
 from __future__ import annotations

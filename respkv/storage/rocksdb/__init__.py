@@ -10,7 +10,7 @@
 | `files`, `snapshot`            | the data directory, and sending it to another replica        |
 | `maintenance`, `check`         | manual compaction, and online and offline verification       |
 
-A *row* is a key-value pair in RocksDB. A *head* is the row that holds a key's metadata, and its value if that is short.
-A *store* is the subdirectory with RocksDB's files. `respkv.storage.engine` defines entry, record, bucket and clear.
-Only `database` imports `rocksdict`; `files` and `rows` work without it.
+A *row* is a key-value pair in RocksDB. A key's *head row*, or head, holds its metadata, and its value if that is short.
+The *store* is the subdirectory with RocksDB's files. Only `database` imports `rocksdict`; `files` and `rows` work
+without it.
 """

@@ -2,7 +2,7 @@
 
 | name                     | meaning                                                                          |
 | ------------------------ | -------------------------------------------------------------------------------- |
-| `rocksdb-<random>/`      | the *store*: RocksDB's own files                                                 |
+| `rocksdb-<random>/`      | the store                                                                        |
 | `rocksdb-<random>/state` | the format version, and the last index that is known to be durable               |
 | `000001.0.data/`         | the *guard*: an empty directory, which older versions refuse to open             |
 

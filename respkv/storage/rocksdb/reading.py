@@ -1,4 +1,4 @@
-"""The read-only members of `respkv.storage.engine.Engine`, on RocksDB. The protocol documents each of them."""
+"""The members of `respkv.storage.engine.Reader`, on RocksDB. The protocol documents each of them."""
 
 from __future__ import annotations
 

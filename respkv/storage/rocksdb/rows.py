@@ -1,4 +1,4 @@
-"""The mapping of keys and records to *rows*, the key-value pairs in RocksDB. Integers in row keys are big endian.
+"""The mapping of keys and records to rows. Integers in row keys are big endian.
 
 | row key                                | row value                                                         |
 | -------------------------------------- | ----------------------------------------------------------------- |
