@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.collections.values import Collection
-from respkv.keyspace.system import part_key
+from respkv.keyspace.system import page_key
 from respkv.keyspace.view import ReadView
 from respkv.storage.record import OVERHEAD_BYTES
 
@@ -22,12 +22,12 @@ def memory_usage(db: ReadView, key: bytes, collection: Collection | None, sample
     usage = db.engine.key_index_bytes(key) + (db.engine.stored_bytes(key) or len(root.image()))
     if isinstance(root, Root):
         for order, top in enumerate(root.tops):
-            items = part_bytes = 0
+            items = pages_bytes = 0
             for node, at in _sample_leaves(collection, root, order, samples):
-                part = part_key(root.family, node.numbers[at])
+                page = page_key(root.collection_id, node.numbers[at])
                 items += node.counts[at]
-                part_bytes += db.engine.key_index_bytes(part) + db.engine.stored_bytes(part)
-            usage += part_bytes * top.items // max(1, items)
+                pages_bytes += db.engine.key_index_bytes(page) + db.engine.stored_bytes(page)
+            usage += pages_bytes * top.items // max(1, items)
     return usage
 
 

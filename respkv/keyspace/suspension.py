@@ -53,7 +53,7 @@ class Suspender:
         self.is_waiting = False
         """Whether the execution is suspended in `wait`, and not because its time slice is over."""
         self._deadline = _NEVER
-        self._run: greenlet | None = None  # the execution in progress
+        self._execution: greenlet | None = None
         self._idle: greenlet | None = None  # reused, because a new greenlet costs an mmap, a munmap and a page fault
 
     def check(self) -> None:
@@ -84,9 +84,9 @@ class Suspender:
             self.is_waiting = False
 
     def _suspend(self) -> None:
-        if self._run is None:
+        if self._execution is None:
             raise ReadTooSlow
-        self._run.parent.switch()
+        self._execution.parent.switch()
 
     # --- reads
 
@@ -98,37 +98,37 @@ class Suspender:
 
     # --- executions
 
-    def begin(self, run: Callable[[], None]) -> bool:
-        """Starts executing `run` and returns whether it has finished. If not, call `resume` to continue it."""
-        self._run, self._idle = self._idle, None
-        if self._run is None:
-            self._run = greenlet(_execute_forever)
-            self._run.switch()
-        return self._switch(run)
+    def begin(self, function: Callable[[], None]) -> bool:
+        """Starts executing `function` and returns whether it has finished. If not, call `resume` to continue it."""
+        self._execution, self._idle = self._idle, None
+        if self._execution is None:
+            self._execution = greenlet(_execute_forever)
+            self._execution.switch()
+        return self._switch(function)
 
     def resume(self) -> bool:
         """Continues the suspended execution and returns whether it has finished."""
         return self._switch(None)
 
-    def _switch(self, run: Callable[[], None] | None) -> bool:
+    def _switch(self, function: Callable[[], None] | None) -> bool:
         """Gives the greenlet one time slice, and returns whether its execution has finished."""
-        assert self._run is not None
+        assert self._execution is not None
         self._deadline = self.now() + SLICE_S
         try:
-            if self._run.switch(run):
-                self._run, self._idle = None, self._run
+            if self._execution.switch(function):
+                self._execution, self._idle = None, self._execution
         finally:
             self._deadline = _NEVER
-            if self._run is not None and self._run.dead:
-                self._run = None
-        return self._run is None
+            if self._execution is not None and self._execution.dead:
+                self._execution = None
+        return self._execution is None
 
     def abandon(self) -> None:
         """Aborts the suspended execution, if there is one."""
-        if self._run is not None:
+        if self._execution is not None:
             with suppress(Abandoned):
-                self._run.throw(Abandoned)
-            self._run = None
+                self._execution.throw(Abandoned)
+            self._execution = None
 
 
 def in_chunks(items: Iterable[T], check: Check) -> Iterator[list[T]]:

@@ -39,7 +39,7 @@ from respkv.keyspace.values import KEY_BYTES_MAX
 
 TYPE: Final = 254
 RECORDS_BUCKET: Final = SLOTS
-PARTS_BUCKET: Final = SLOTS + 1
+PAGES_BUCKET: Final = SLOTS + 1
 TIMERS_BUCKET: Final = SLOTS + 2
 HIDDEN: Final = range(RECORDS_BUCKET, TIMERS_BUCKET + 1)
 DATABASES_MAX: Final = 16
@@ -51,13 +51,13 @@ RESERVED: Final = b"\0{\xf1respkv"
 UNRESERVED: Final = b"\1"
 """A key that sorts at or above this value cannot start with `RESERVED`. Most keys pass this cheap test."""
 _NAME_AT: Final = len(RESERVED) + 1
-_PARTS: Final = RESERVED + b"\x10"
+_PAGES: Final = RESERVED + b"\x10"
 _SCRIPTS: Final = RESERVED + b"\x11"
 _TIMERS: Final = RESERVED + b"\x12"
 _LIBRARIES: Final = RESERVED + b"\x13"
 INTENT_KEY: Final = RESERVED + b"\x14"
 SLOT_RECORD_KEY: Final = RESERVED + b"\x15"
-FAMILY_BYTES: Final = 8
+COLLECTION_ID_BYTES: Final = 8
 _FIRST: Final = bytes(4)
 _VERSION_BYTES: Final = 8
 
@@ -92,15 +92,15 @@ def check_keys(keys: Iterable[bytes]) -> None:
             raise errors.reserved_key(RESERVED)
 
 
-def part_key(family: bytes, number: int) -> bytes:
-    """The stored key of page `number` of the large collection whose id is `family`."""
-    return b"%b%b%b" % (_PARTS, family, number.to_bytes(4, "big"))
+def page_key(collection_id: bytes, number: int) -> bytes:
+    """The stored key of page `number` of a large collection."""
+    return b"%b%b%b" % (_PAGES, collection_id, number.to_bytes(4, "big"))
 
 
-def part_of(key: bytes) -> tuple[bytes, int]:
-    """The collection id and page number in a stored key; the inverse of `part_key`."""
-    end = len(_PARTS) + FAMILY_BYTES
-    return key[len(_PARTS) : end], int.from_bytes(key[end:], "big")
+def parse_page_key(key: bytes) -> tuple[bytes, int]:
+    """The collection id and page number in a stored key; the inverse of `page_key`."""
+    end = len(_PAGES) + COLLECTION_ID_BYTES
+    return key[len(_PAGES) : end], int.from_bytes(key[end:], "big")
 
 
 def is_name(key: bytes) -> bool:
@@ -153,7 +153,7 @@ def buckets_of(database: int) -> range:
 
 
 _FIRST_BUCKETS: Final = {prefix_of(database): buckets_of(database).start for database in range(1, DATABASES_MAX)}
-_HIDDEN_BUCKETS: Final = {_PARTS: PARTS_BUCKET, _SCRIPTS: RECORDS_BUCKET, _TIMERS: TIMERS_BUCKET,
+_HIDDEN_BUCKETS: Final = {_PAGES: PAGES_BUCKET, _SCRIPTS: RECORDS_BUCKET, _TIMERS: TIMERS_BUCKET,
                          _LIBRARIES: RECORDS_BUCKET, INTENT_KEY: RECORDS_BUCKET,
                          SLOT_RECORD_KEY: RECORDS_BUCKET}  # fmt: skip
 
@@ -167,7 +167,7 @@ def bucket_of(key: bytes) -> int:
         prefix = key[:_NAME_AT]
         first = _FIRST_BUCKETS.get(prefix)
         if first is None:
-            return _HIDDEN_BUCKETS.get(prefix, PARTS_BUCKET)
+            return _HIDDEN_BUCKETS.get(prefix, PAGES_BUCKET)
         return first + (slot_of(key[_NAME_AT:]) >> _SLOTS_SHIFT)
     if len(key) > KEY_BYTES_MAX:
         return RECORDS_BUCKET
@@ -196,3 +196,7 @@ def pack(record: SystemRecord) -> bytes:
 
 def unpack(value: bytes) -> SystemRecord:
     return SystemRecord(int.from_bytes(value[:_VERSION_BYTES], "little"), value[_VERSION_BYTES:])
+
+
+# Former names.
+FAMILY_BYTES, PARTS_BUCKET, part_key, part_of = COLLECTION_ID_BYTES, PAGES_BUCKET, page_key, parse_page_key

@@ -14,7 +14,7 @@ import random
 from typing import Final
 
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, TIMERS_BUCKET, buckets_of, timed_key
+from respkv.keyspace.system import DATABASES_MAX, PAGES_BUCKET, TIMERS_BUCKET, buckets_of, timed_key
 from respkv.keyspace.usage import Frequency, Recency
 
 EMPTY_BYTES: Final = 1000
@@ -23,7 +23,7 @@ KEY_BYTES: Final = 120
 """The memory overhead of a key, excluding its name."""
 EXPIRY_BYTES: Final = 200
 """The memory overhead of an expiry."""
-PART_BYTES: Final = 200
+PAGE_BYTES: Final = 200
 """The memory that the key index needs for one page of a large collection. Each page is stored under an internal key of
 its own."""
 _TIMERS_SAMPLED_MAX: Final = 10_000
@@ -39,8 +39,8 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
     now_ms = max(db.now_ms, db.engine.clock_ms)
     lengths = db.key_lengths.get(count, now_ms, lambda size: list(map(len, random_keys(db, size, rng))))
     names = count * sum(lengths) // max(1, len(lengths))
-    parts = db.engine.bucket_size(PARTS_BUCKET)
-    return count * KEY_BYTES + names + db.engine.expiring_count * EXPIRY_BYTES + parts * PART_BYTES
+    pages = db.engine.bucket_size(PAGES_BUCKET)
+    return count * KEY_BYTES + names + db.engine.expiring_count * EXPIRY_BYTES + pages * PAGE_BYTES
 
 
 def random_keys(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:

@@ -118,21 +118,21 @@ def combine(length: int, deltas: Iterable[bytes]) -> tuple[int, list[Piece]]:
 def join(pieces: Iterable[Piece]) -> list[Piece]:
     """Returns equivalent pieces that are sorted and disjoint. Later pieces overwrite, and adjacent ones merge."""
     starts: list[int] = []
-    runs: list[bytearray] = []
+    spans: list[bytearray] = []
     for offset, data in pieces:
         end = offset + len(data)
         at = bisect_right(starts, offset) - 1
-        if at >= 0 and offset <= starts[at] + len(runs[at]):
-            runs[at][offset - starts[at] : end - starts[at]] = data
+        if at >= 0 and offset <= starts[at] + len(spans[at]):
+            spans[at][offset - starts[at] : end - starts[at]] = data
         elif data:
             at += 1
             starts.insert(at, offset)
-            runs.insert(at, bytearray(data))
+            spans.insert(at, bytearray(data))
         after = bisect_right(starts, end, at + 1)
-        if after > at + 1:  # it overlaps later ranges, and the end of the last may survive
-            runs[at] += runs[after - 1][end - starts[after - 1] :]
-            del starts[at + 1 : after], runs[at + 1 : after]
-    return list(zip(starts, map(bytes, runs), strict=True))
+        if after > at + 1:  # it overlaps later spans, and the end of the last may survive
+            spans[at] += spans[after - 1][end - starts[after - 1] :]
+            del starts[at + 1 : after], spans[at + 1 : after]
+    return list(zip(starts, map(bytes, spans), strict=True))
 
 
 def changed(parts: Iterable[bytes], length: int, pieces: list[Piece]) -> Iterator[bytes]:

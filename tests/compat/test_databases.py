@@ -21,7 +21,7 @@ from respkv.keyspace.system import (
     bucket_of,
     buckets_of,
     client_key,
-    part_key,
+    page_key,
     prefix_of,
     system_key,
 )
@@ -51,7 +51,7 @@ def test_no_bucket_is_shared_between_databases() -> None:
     assert sorted([*every, *HIDDEN]) == list(range(BUCKETS))
 
 
-@pytest.mark.parametrize("key", [part_key(b"familyid", 1), system_key(b"users"), RESERVED, RESERVED + b"\0x"])
+@pytest.mark.parametrize("key", [page_key(b"8-byteid", 1), system_key(b"users"), RESERVED, RESERVED + b"\0x"])
 def test_internal_keys_are_hidden(key: bytes) -> None:
     assert (client_key(key), bucket_of(key) in HIDDEN) == ((-1, key), True)
 
@@ -99,7 +99,7 @@ def test_flushdb_clears_one_database_durably_and_on_replicas(leader: Leader, tmp
 
 # --- reserved keys
 
-RESERVED_KEY = part_key(b"familyid", 1)
+RESERVED_KEY = page_key(b"8-byteid", 1)
 
 
 def test_reserved_keys_are_rejected_on_every_path(tmp_path: Path) -> None:

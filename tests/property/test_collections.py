@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from respkv.fileio.checksum import crc32
-from respkv.keyspace.collections import page_cache as memory
+from respkv.keyspace.collections import page_cache
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
@@ -24,7 +24,7 @@ from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import PARTS_BUCKET, part_of
+from respkv.keyspace.system import PAGES_BUCKET, parse_page_key
 from respkv.tunables import Tunables
 from tests.support.engines import open_test_engine, random_page_limits
 from tests.support.one_shard import writing
@@ -193,7 +193,7 @@ def test_collections_match_the_model(tmp_path: Path, seed: int) -> None:
             world.open()
     world.check()
     world.sweep()
-    assert len(world.engine.buckets[PARTS_BUCKET]) == world.count_parts()
+    assert len(world.engine.buckets[PAGES_BUCKET]) == world.count_parts()
     world.engine.close()
 
 
@@ -217,10 +217,10 @@ def test_part_numbers_are_never_reused(tmp_path: Path) -> None:
                 assert value.pop(gone) == fields.pop(gone)
                 fields[new] = b"v"
                 assert value.put(new, b"v")
-        world.db.pages = memory.PageCache(world.engine)
+        world.db.pages = page_cache.PageCache(world.engine)
         root = world.db.changing(HashValue, b"h").root
         assert isinstance(root, Root)
-        last = max(last, *(part_of(key)[1] for key in world.engine.buckets[PARTS_BUCKET]))
+        last = max(last, *(parse_page_key(key)[1] for key in world.engine.buckets[PAGES_BUCKET]))
         assert root.last == last
     assert dict(world.db.changing(HashValue, b"h").items()) == fields
     world.engine.close()

@@ -19,7 +19,7 @@ from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.digest import digest
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.system import BUCKETS, PARTS_BUCKET, part_key
+from respkv.keyspace.system import BUCKETS, PAGES_BUCKET, page_key
 from respkv.resp.encoder import encode
 from respkv.shard.protocol.entry import columns_of, decode_entry, is_entry
 from respkv.shard.protocol.operations import SWEEP_OP
@@ -201,7 +201,7 @@ class Scenario:
             engines[0].reclaim(wholly=True)
             compact(engines[0])
             assert len(set(map(_checksum, engines))) == 1
-            assert set(machine.engine.keys_in(PARTS_BUCKET)) == set(_reachable_pages(machine))
+            assert set(machine.engine.keys_in(PAGES_BUCKET)) == set(_reachable_pages(machine))
 
 
 def _comparable(line: str, reply: Any) -> Any:
@@ -232,14 +232,14 @@ def _checksum(engine: Any) -> bytes:
 def _reachable_pages(machine: Machine) -> Iterator[bytes]:
     def below(root: Root, order: int, node: Node) -> Iterator[bytes]:
         for at, number in enumerate(node.numbers):
-            yield part_key(root.family, number)
+            yield page_key(root.collection_id, number)
             if node.height:
                 yield from below(root, order, cache.child(root, order, node, at))
 
     cache = PageCache(machine.engine)
     for root in map(cache.applied, machine.engine):
         if isinstance(root, Root):
-            yield part_key(root.family, 0)
+            yield page_key(root.collection_id, 0)
             for order, top in enumerate(root.tops):
                 yield from below(root, order, top)
 

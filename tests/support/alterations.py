@@ -8,7 +8,7 @@ from typing import Any
 
 import redis
 
-from respkv.keyspace.system import LAYOUT, PARTS_BUCKET, RECORDS_BUCKET, prefix_of
+from respkv.keyspace.system import LAYOUT, PAGES_BUCKET, RECORDS_BUCKET, prefix_of
 from respkv.storage import record
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
@@ -60,7 +60,7 @@ ALTERATIONS: dict[str, tuple[Callable[[Any], bytes], Edit]] = {
     "missing key": (lambda _: b"key-a", lambda expire_ms, _, value: (expire_ms, b"plain", value)),
     "ttl": (lambda _: b"expiring", lambda expire_ms, key, value: (expire_ms + 1, key, value)),
     "base of a patched string": (lambda _: b"large", replacing(b"\xfe\xff", b"\xff\xfe")),
-    "collection page": (find_in(PARTS_BUCKET, b"value1234"), replacing(b"value1234", b"wrong1234")),
+    "collection page": (find_in(PAGES_BUCKET, b"value1234"), replacing(b"value1234", b"wrong1234")),
     "database 3": (lambda _: prefix_of(3) + b"other", replacing(b"value", b"wrong")),
     "script": (find_in(RECORDS_BUCKET, b"'script'"), replacing(b"'script'", b"'change'")),
 }

@@ -96,7 +96,7 @@ class ListValue(Collection):
     def find(self, item: bytes, count: int, *, backwards: bool = False) -> Iterator[int]:
         """Yields the positions of the items equal to `item` among the first `count` items or, if `backwards`, among the
         last `count` in reverse. The list must not change meanwhile."""
-        for start, data in self._parts_from_end() if backwards else self._parts():
+        for start, data in self._items_by_page_from_end() if backwards else self._items_by_page():
             at, end = -1, min(len(data), count)
             with suppress(ValueError):
                 while True:
@@ -106,7 +106,7 @@ class ListValue(Collection):
             if not count:
                 return
 
-    def _parts(self) -> Iterator[tuple[int, list[bytes]]]:
+    def _items_by_page(self) -> Iterator[tuple[int, list[bytes]]]:
         """Yields the items page by page, each page with the position of its first item."""
         root, start = self.root, 0
         if not isinstance(root, Root):
@@ -117,7 +117,7 @@ class ListValue(Collection):
             yield start, page.data
             start += len(page)
 
-    def _parts_from_end(self) -> Iterator[tuple[int, list[bytes]]]:
+    def _items_by_page_from_end(self) -> Iterator[tuple[int, list[bytes]]]:
         """Yields the pages from last to first: the list position of each page's last item, and its items reversed."""
         root, last = self.root, len(self) - 1
         if not isinstance(root, Root):
@@ -150,4 +150,4 @@ class ListValue(Collection):
 
     def __iter__(self) -> Iterator[bytes]:
         """Yields all items. The list must not change meanwhile."""
-        return (item for _, data in self._parts() for item in data)
+        return (item for _, data in self._items_by_page() for item in data)

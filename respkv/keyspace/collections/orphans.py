@@ -3,9 +3,9 @@
 Deleting, overwriting or expiring a collection removes only its root page, whatever its size. The leader later finds the
 remaining pages and removes them in separate Raft log entries, a few at a time (`respkv.shard.replica.gc`).
 
-A search checks the name page of each collection. If the engine has its keys in memory, the name parts are remembered
+A search checks the name page of each collection. If the engine has its keys in memory, the name pages are remembered
 too, and all page keys are scanned only at startup and when a collection has disappeared. Otherwise every search finds
-the name parts by scanning, and searches are spaced out by their cost.
+the name pages by scanning, and searches are spaced out by their cost.
 
 The pages that a slot migration is staging are not orphans, even if their root is missing.
 """
@@ -18,30 +18,30 @@ from typing import Final
 from respkv.keyspace.collections.pages import decode
 from respkv.keyspace.collections.values import CollectionOwner
 from respkv.keyspace.slots import load_slot_record, slot_of_stored
-from respkv.keyspace.system import PARTS_BUCKET, is_name, part_of
+from respkv.keyspace.system import PAGES_BUCKET, is_name, parse_page_key
 from respkv.keyspace.values import TREE_FLAG
 from respkv.storage.engine import Reader
 
-PARTS_MAX: Final = 256
+PAGES_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
 _KEYS_PER_STEP: Final = 5000  # keys examined per step
 _READS_PER_STEP: Final = 10  # roots read per step
 _STEPS_PER_ROUND: Final = 30  # about 3 % of the CPU at one round per second
-_Seen = tuple[int, bytes, int]  # the name part's version, the collection's key, and its root's base version
+_Seen = tuple[int, bytes, int]  # the name page's version, the collection's key, and its root's base version
 _UNSEEN: Final[_Seen] = (-1, b"", -1)
 
 
 class Orphans:
     """Finds the orphaned pages in one storage engine.
 
-    A collection's name part is removed last, so it exists as long as any other page does. The caller adds the internal
-    keys of the name parts of new large collections to `new_names`.
+    A collection's name page is removed last, so it exists as long as any other page does. The caller adds the internal
+    keys of the name pages of new large collections to `new_names`.
     """
 
     def __init__(self, engine: Reader, new_names: set[bytes]) -> None:
         self._engine = engine
         self._new_names = new_names
-        self._seen: dict[bytes, _Seen] = {}  # by name part
+        self._seen: dict[bytes, _Seen] = {}  # by name page
         self._has_names = False
         self._clean_at = -1  # the last applied index at which there were no orphans
         self._steps_owed = 0  # the cost of the last search on disk, minus what the skipped rounds have paid
@@ -64,7 +64,7 @@ class Orphans:
         for gone in self._gone_in_memory() if self._engine.has_keys_in_memory else self._gone_on_disk():
             if gone:
                 is_clean = False
-                yield from self._parts_of(gone)
+                yield from self._pages_of(gone)
             else:
                 yield []
         if is_clean:
@@ -74,8 +74,8 @@ class Orphans:
         """Like `_gone_in_memory`, but its memory does not grow with the number of collections."""
         gone: list[bytes] = []
         self._steps_owed = 0
-        for parts in self._all_parts():
-            names = list(filter(is_name, parts))
+        for pages in self._all_pages():
+            names = list(filter(is_name, pages))
             for start in range(0, max(1, len(names)), _READS_PER_STEP):
                 gone += filter(self._is_gone, names[start : start + _READS_PER_STEP])
                 self._steps_owed += 1
@@ -92,10 +92,10 @@ class Orphans:
         return version is not None and self._owner(name, version, _UNSEEN) is None
 
     def _gone_in_memory(self) -> Iterator[list[bytes]]:
-        """Yields the name parts of the collections that no longer exist, and an empty list after each step."""
+        """Yields the name pages of the collections that no longer exist, and an empty list after each step."""
         if not self._has_names:
-            for parts in self._all_parts():
-                self._seen.update(dict.fromkeys(filter(is_name, parts), _UNSEEN))
+            for pages in self._all_pages():
+                self._seen.update(dict.fromkeys(filter(is_name, pages), _UNSEEN))
                 yield []
             self._has_names = True
         self._seen.update(dict.fromkeys(self._new_names, _UNSEEN))
@@ -120,12 +120,12 @@ class Orphans:
             yield gone
 
     def _owner(self, name: bytes, version: int, seen: _Seen) -> _Seen | None:
-        """Checks the collection whose name part is `name`. Returns None if it no longer exists, and otherwise its key
+        """Checks the collection whose name page is `name`. Returns None if it no longer exists, and otherwise its key
         with the record versions of its name page and root. Pass the result to the next check as `seen`, so that
         unchanged pages are not read again."""
         engine = self._engine
         if seen[0] != version:
-            record = engine.get(name, PARTS_BUCKET)
+            record = engine.get(name, PAGES_BUCKET)
             assert record is not None
             seen = (version, record.value, -1)
         _, key, seen_base_version = seen
@@ -135,7 +135,7 @@ class Orphans:
         if base_version == seen_base_version:
             return seen
         base = engine.base(key, engine.bucket_of(key))
-        if base is None or not base.type & TREE_FLAG or decode(base.value)[0] != part_of(name)[0]:
+        if base is None or not base.type & TREE_FLAG or decode(base.value)[0] != parse_page_key(name)[0]:
             return seen if self._is_staged(key) else None
         return version, key, base_version
 
@@ -145,22 +145,22 @@ class Orphans:
             self._importing = self._engine.applied, load_slot_record(self._engine).importing
         return slot_of_stored(key) in self._importing[1]
 
-    def _all_parts(self) -> Iterator[list[bytes]]:
-        for _, parts in self._engine.scan(range(PARTS_BUCKET, PARTS_BUCKET + 1)):
-            yield list(parts)
+    def _all_pages(self) -> Iterator[list[bytes]]:
+        for _, pages in self._engine.scan(range(PAGES_BUCKET, PAGES_BUCKET + 1)):
+            yield list(pages)
 
-    def _parts_of(self, names: list[bytes]) -> Iterator[list[bytes]]:
-        """Yields all pages of the collections with these name parts, and the name parts last."""
-        gone = {part_of(name)[0] for name in names}
-        for parts in self._all_parts():
-            yield from _in_batches([key for key in parts if part_of(key)[0] in gone and not is_name(key)])
+    def _pages_of(self, names: list[bytes]) -> Iterator[list[bytes]]:
+        """Yields all pages of the collections with these name pages, and the name pages last."""
+        gone = {parse_page_key(name)[0] for name in names}
+        for pages in self._all_pages():
+            yield from _in_batches([key for key in pages if parse_page_key(key)[0] in gone and not is_name(key)])
             yield []
         yield from _in_batches(names)
 
 
 def _in_batches(keys: list[bytes]) -> Iterator[list[bytes]]:
-    for start in range(0, len(keys), PARTS_MAX):
-        yield keys[start : start + PARTS_MAX]
+    for start in range(0, len(keys), PAGES_MAX):
+        yield keys[start : start + PAGES_MAX]
 
 
 def remove_orphans(db: CollectionOwner, keys: list[bytes]) -> int:

@@ -26,7 +26,7 @@ from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, 
 from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Node, Root, count_items, items_in
 from respkv.keyspace.suspension import Check
-from respkv.keyspace.system import FAMILY_BYTES, TYPE, part_key, timer_key
+from respkv.keyspace.system import COLLECTION_ID_BYTES, TYPE, page_key, timer_key
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
 from respkv.storage.batch import GONE, Batch, is_expiry
 from respkv.storage.engine import Reader
@@ -83,9 +83,9 @@ class PageCache:
         self.finishing = b""  # the key that `finish` has reached, which identifies the command if it fails
         self._open: dict[bytes, Page] = {}  # roots changed by the last transaction, until it is applied
         self._expiry_changed: dict[bytes, Page] = {}  # roots of which the transaction changes only the expiry
-        self._names: list[bytes] = []  # name parts written by the last transaction
+        self._names: list[bytes] = []  # name pages written by the last transaction
         self.new_names: set[bytes] = set()
-        """The stored keys of the name parts that this replica's transactions have written, until the page garbage
+        """The stored keys of the name pages that this replica's transactions have written, until the page garbage
         collector (`respkv.keyspace.collections.orphans`) consumes them."""
 
     # --- memory
@@ -128,7 +128,7 @@ class PageCache:
             return None
         page = pages.popitem()[1]
         if isinstance(page, Root):
-            self._gone += page.parts, page.older
+            self._gone += page.newer, page.older
         return page
 
     def _evict_one(self) -> Page | None:
@@ -148,8 +148,8 @@ class PageCache:
             return None
         key = next(reversed(self._older))
         found = self._older[key]
-        if isinstance(found, Root) and found.parts:
-            page = found.parts.popitem()[1]
+        if isinstance(found, Root) and found.newer:
+            page = found.newer.popitem()[1]
             found.held_bytes -= page.counted_bytes
             self._older_bytes -= page.counted_bytes
             return page
@@ -183,15 +183,15 @@ class PageCache:
 
     def _remove(self, root: Root, number: int) -> None:
         """Removes page `number` of the collection `root` from the cache."""
-        page = root.parts.pop(number)
+        page = root.newer.pop(number)
         root.held_bytes -= page.counted_bytes
         self._newer_bytes -= page.counted_bytes
 
     def drop(self, key: bytes) -> None:
         """Discards all cached pages of `key`."""
         if (key in self._newer or key in self._older) and isinstance(root := self._take(key), Root):
-            self._gone += root.parts, root.older
-            root.parts, root.older, root.held_bytes = {}, {}, 0
+            self._gone += root.newer, root.older
+            root.newer, root.older, root.held_bytes = {}, {}, 0
 
     def _take(self, key: bytes) -> Page | None:
         root = self._newer.pop(key, None)
@@ -256,7 +256,7 @@ class PageCache:
         root = self._take(key)
         if root is not None:
             if isinstance(root, Root):
-                root.older, root.parts = root.parts, {}
+                root.older, root.newer = root.newer, {}
                 root.older_bytes, root.held_bytes = root.held_bytes, 0
                 self._older_bytes += root.older_bytes
                 self._aged.append(root)
@@ -277,28 +277,28 @@ class PageCache:
         """
         self.check()
         number = node.numbers[at]
-        child = root.parts.get(number)
+        child = root.newer.get(number)
         if child is None:
             child = root.older.pop(number, None)
             if child is None:
-                child = self._load(part_key(root.family, number), order, is_node=node.height > 0)
+                child = self._load(page_key(root.collection_id, number), order, is_node=node.height > 0)
             else:
                 root.older_bytes -= child.counted_bytes
                 self._older_bytes -= child.counted_bytes
                 child.counted_bytes = 0
-            root.parts[number] = child
+            root.newer[number] = child
             self._account(root, child)
             self._evict_for(child.counted_bytes)
         if type(child) is ListPage and not child.in_use:
             self._unpack(child)
         return child
 
-    def _unpack(self, part: ListPage) -> None:
+    def _unpack(self, page: ListPage) -> None:
         """Unpacks a page of a large list before it is read or changed. If more than `_IN_USE_MAX` such pages are then
         unpacked, packs the one that was unpacked first."""
-        part.in_use = True
-        part.unpack()
-        self._in_use.append(part)
+        page.in_use = True
+        page.unpack()
+        self._in_use.append(page)
         if len(self._in_use) > _IN_USE_MAX:
             oldest = self._in_use.popleft()
             oldest.in_use = False
@@ -318,9 +318,9 @@ class PageCache:
         """Replaces the list page that is child `at` of `node` with an empty one, without loading it. Returns the new
         page."""
         number = node.numbers[at]
-        page, before = ListPage(LIST, part_key(root.family, number), []), root.parts.get(number)
+        page, before = ListPage(LIST, page_key(root.collection_id, number), []), root.newer.get(number)
         page.counted_bytes = 0 if before is None else before.counted_bytes
-        root.parts[number] = page
+        root.newer[number] = page
         return page
 
     # --- write transactions
@@ -349,7 +349,7 @@ class PageCache:
         renamed = root.rekeyed(key)
         renamed.was_large = root.was_large
         if isinstance(root, Root) and isinstance(renamed, Root):
-            renamed.parts, renamed.held_bytes = root.parts, root.held_bytes
+            renamed.newer, renamed.held_bytes = root.newer, root.held_bytes
             self._gone.append(root.older)
             root.older = {}
         return renamed
@@ -409,7 +409,7 @@ class PageCache:
             self.drop(key)
             root = self._newer[key] = self._convert_to_tree(batch, key, root, pieces)
         if root.version is None:
-            name = part_key(root.family, 0)
+            name = page_key(root.collection_id, 0)
             batch.changes[name] = Record(TYPE, 0, key)
             self._names.append(name)
         for order, top in enumerate(root.tops):
@@ -440,7 +440,7 @@ class PageCache:
 
     def _convert_to_tree(self, batch: Batch, key: bytes, page: Page, pieces: int) -> Root:
         """Converts a single-page collection into a tree and returns the root."""
-        root = Root(page.type, key, os.urandom(FAMILY_BYTES), 0, [])
+        root = Root(page.type, key, os.urandom(COLLECTION_ID_BYTES), 0, [])
         root.was_large = page.was_large
         orders: list[Page] = [page]
         if page.type == SORTED_SET:
@@ -463,8 +463,8 @@ class PageCache:
             self.check()
             numbers.append(root.next_number())
             bounds.append(bound)
-            piece.key = part_key(root.family, numbers[-1])
-            root.parts[numbers[-1]] = piece
+            piece.key = page_key(root.collection_id, numbers[-1])
+            root.newer[numbers[-1]] = piece
             batch.put_record(piece.key, piece.record())
             if isinstance(piece, ListPage):
                 piece.pack()
@@ -481,7 +481,7 @@ class PageCache:
                 self.check()
             at = left.pop()
             before, number = node.changed.pop(at), node.numbers[at]
-            child = root.parts[number]
+            child = root.newer[number]
             if node.height:
                 assert isinstance(child, Node)
                 self._finish_node(batch, root, child)
@@ -507,7 +507,7 @@ class PageCache:
     def _merge_left(self, root: Root, node: Node, at: int, child: Page) -> bool:
         """Moves the items of an underfull child into its left sibling, if that is cached and has room. Returns whether
         it did."""
-        before = root.parts.get(node.numbers[at - 1]) if at else None
+        before = root.newer.get(node.numbers[at - 1]) if at else None
         if before is None or not before.has_capacity(child, self._tunables):
             return False
         if isinstance(child, Node):

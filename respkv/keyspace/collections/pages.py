@@ -568,8 +568,8 @@ class Ranks(Page):
                 member = _separator(self.members[start - 1], member)
             elif start:
                 member = b""
-            part = Ranks(self.type, b"", self.scores[start:end], self.members[start:end])
-            found.append(((part.scores[0], member), part))
+            piece = Ranks(self.type, b"", self.scores[start:end], self.members[start:end])
+            found.append(((piece.scores[0], member), piece))
         return found
 
 

@@ -16,7 +16,7 @@ from respkv.keyspace.collections.pages import Bound, Page, cuts, decode, encode,
 from respkv.keyspace.collections.pending import PendingIndex
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.suspension import Check
-from respkv.keyspace.system import FAMILY_BYTES, part_key
+from respkv.keyspace.system import COLLECTION_ID_BYTES, page_key
 from respkv.keyspace.values import STREAM
 from respkv.storage.record import Record
 
@@ -109,16 +109,16 @@ class StreamRoot(Root):
     @classmethod
     def new(cls, key: bytes) -> StreamRoot:
         tops = [Node(STREAM, b"", 0, [], [], [], []) for _ in range(2)]
-        return cls(STREAM, key, os.urandom(FAMILY_BYTES), 0, tops)
+        return cls(STREAM, key, os.urandom(COLLECTION_ID_BYTES), 0, tops)
 
     def add_first(self, top: Node, keys: list[bytes], rows: list[Any]) -> None:
         """Adds the first leaf page to the empty tree whose top node is `top`."""
         number = self.next_number()
-        page = self.parts[number] = Rows(STREAM, part_key(self.family, number), keys, rows)
+        page = self.newer[number] = Rows(STREAM, page_key(self.collection_id, number), keys, rows)
         top.replace(0, 0, [FIRST], [number], [page])
 
     def image(self) -> bytes:
-        return encode([self.family, self.last, self.head, *[top.as_list() for top in self.tops]])
+        return encode([self.collection_id, self.last, self.head, *[top.as_list() for top in self.tops]])
 
     def take_log(self) -> bytes:
         logs, self.log = [top.log for top in self.tops], ()
@@ -128,8 +128,8 @@ class StreamRoot(Root):
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> StreamRoot:
-        family, last, head, *tops = decode(records[0].value)
-        root = cls(STREAM, key, family, last, [Node.of(STREAM, b"", top) for top in tops])
+        collection_id, last, head, *tops = decode(records[0].value)
+        root = cls(STREAM, key, collection_id, last, [Node.of(STREAM, b"", top) for top in tops])
         root.head = head
         for record in records[1:]:
             if record.value:
@@ -141,6 +141,6 @@ class StreamRoot(Root):
         super().replay([last, *logs])
 
     def rekeyed(self, key: bytes) -> StreamRoot:
-        root = StreamRoot(STREAM, key, self.family, self.last, self.tops)
+        root = StreamRoot(STREAM, key, self.collection_id, self.last, self.tops)
         root.head, root.indexes = self.head, self.indexes
         return root

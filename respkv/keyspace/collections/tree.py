@@ -177,8 +177,8 @@ class Node(Page):
         found = []
         for start, end in cuts(len(self), count):
             bounds, numbers, counts = self.bounds[start:end], self.numbers[start:end], self.counts[start:end]
-            part = Node(self.type, b"", self.height, bounds, numbers, counts, self.child_due_ms[start:end])
-            found.append((part.bounds[0], part))
+            piece = Node(self.type, b"", self.height, bounds, numbers, counts, self.child_due_ms[start:end])
+            found.append((piece.bounds[0], piece))
         return found
 
 
@@ -203,34 +203,33 @@ def items_in(page: Page) -> int:
     return page.items if isinstance(page, Node) else len(page)
 
 
-def family_and_last(records: list[Record]) -> tuple[bytes, int]:
+def collection_id_and_last(records: list[Record]) -> tuple[bytes, int]:
     """The id and the highest page number of a large collection, given the image and the deltas of its root."""
-    family, last, *_ = _decode_root(records[0].value)
+    collection_id, last, *_ = _decode_root(records[0].value)
     newest = next((record.value for record in records[:0:-1] if record.value), None)
-    return family, last if newest is None else decode(newest)[0]
+    return collection_id, last if newest is None else decode(newest)[0]
 
 
-def with_family(image: bytes, family: bytes) -> bytes:
+def with_collection_id(image: bytes, collection_id: bytes) -> bytes:
     """The image of a root with another id."""
-    return encode([family, *_decode_root(image)[1:]])
+    return encode([collection_id, *_decode_root(image)[1:]])
 
 
 class Root(Page):
     """The root page of a large collection.
 
     Attributes:
-        family: the collection's id.
         last: the highest page number assigned so far.
         tops: the top node of each tree.
-        parts: the recently used cached pages below the top nodes, by page number.
+        newer: the recently used cached pages below the top nodes, by page number.
         older: the other cached pages, which the page cache evicts first.
         older_bytes: the memory that the page cache has charged against its limit for `older`.
     """
 
-    family: bytes
+    collection_id: bytes
     last: int
     tops: list[Node]
-    parts: dict[int, Page] = field(default_factory=dict)
+    newer: dict[int, Page] = field(default_factory=dict)
     older: dict[int, Page] = field(default_factory=dict)
     older_bytes: int = 0
 
@@ -242,7 +241,7 @@ class Root(Page):
         return self.tops[0].items
 
     def rekeyed(self, key: bytes) -> Root:
-        return Root(self.type & ~TREE_FLAG, key, self.family, self.last, self.tops)
+        return Root(self.type & ~TREE_FLAG, key, self.collection_id, self.last, self.tops)
 
     @property
     def memory_bytes(self) -> int:
@@ -254,7 +253,7 @@ class Root(Page):
         return self.last
 
     def image(self) -> bytes:
-        return encode([self.family, self.last, *[top.as_list() for top in self.tops]])
+        return encode([self.collection_id, self.last, *[top.as_list() for top in self.tops]])
 
     def take_log(self) -> bytes:
         """Encodes the pending operations of the top nodes as a delta, and clears them. A new value of `last` is
@@ -266,9 +265,9 @@ class Root(Page):
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Root:
-        family, last, *tops = _decode_root(records[0].value)
+        collection_id, last, *tops = _decode_root(records[0].value)
         kind = record_type & ~TREE_FLAG
-        root = cls(kind, key, family, last, [Node.of(kind, b"", top) for top in tops])
+        root = cls(kind, key, collection_id, last, [Node.of(kind, b"", top) for top in tops])
         for record in records[1:]:
             if record.value:
                 root.replay(decode(record.value))
@@ -279,3 +278,7 @@ class Root(Page):
         for top, log in zip(self.tops, logs, strict=True):
             top.replay(log)
         self.due_ms = self.tops[0].due_ms
+
+
+# Former names.
+family_and_last, with_family = collection_id_and_last, with_collection_id

@@ -127,7 +127,7 @@ class Collection:
         while True:
             at = bisect_right(node.bounds, target, 1) - 1
             path.append((node, at))
-            child = root.parts.get(node.numbers[at])
+            child = root.newer.get(node.numbers[at])
             if child is None:
                 child = pages.child(root, order, node, at)
             if not node.height:
@@ -145,7 +145,7 @@ class Collection:
             path.append((node, at))
             if not node.height:
                 return path, position
-            child = root.parts.get(node.numbers[at])
+            child = root.newer.get(node.numbers[at])
             node = self._db.pages.child(root, order, node, at) if child is None else child
 
     def _pages(self, root: Root, order: int, start: int = 0) -> Iterator[tuple[Any, int]]:

@@ -58,11 +58,11 @@ NEVER = float("-inf")
 SLICE_HEADERS = 500  # record headers read per slice, for sizes that the keydir lacks
 SMALL_FILES = 4
 """This many adjacent small files (at most an eighth of `segment_bytes` each) are merged even without dead bytes."""
-NO_SPACE_RUNS = 60
-"""The number of `Bitcask.maintain` runs that skip merges, or hints, after one ran out of space."""
-SWEEP_RUNS = 20
-"""The minimum number of `Bitcask.maintain` runs between two sweeps."""
-_SWEPT_KEYS_PER_RUN = 20_000  # a larger keydir is swept less often
+NO_SPACE_PASSES = 60
+"""The number of maintenance passes that skip merges, or hints, after one ran out of space."""
+SWEEP_PASSES = 20
+"""The minimum number of maintenance passes between two sweeps."""
+_SWEPT_KEYS_PER_PASS = 20_000  # a larger keydir is swept less often
 RECLAIM_DEAD_RATIO = 0.1
 """The dead fraction that justifies a merge on a nearly full disk, if no file exceeds `merge_dead_ratio`."""
 _END_DIVISOR = 16  # the active file is rotated early only if its dead bytes exceed a segment divided by this
@@ -80,19 +80,19 @@ class BitcaskMaintenance:
         self._task: Task | None = None
         self._tallied_at = NEVER  # `written_bytes` at the last tally
         self._choice_due = False
-        self._runs = 0
+        self._passes = 0
         self._swept_at = NEVER  # `written_bytes` at the last sweep
-        self._next_sweep_run = SWEEP_RUNS
-        self._quiet_from = 0  # the first run for which the recent writes average out to a light load
-        self._last_run_at = 0  # `written_bytes` at the start of the last run
-        self._merges_from = self._hints_from = 0  # the first run that may try each again
+        self._next_sweep_pass = SWEEP_PASSES
+        self._quiet_from = 0  # the first pass for which the recent writes average out to a light load
+        self._last_pass_at = 0  # `written_bytes` at the start of the last pass
+        self._merges_from = self._hints_from = 0  # the first pass that may try each again
         self._corrupt_files: set[Path] = set()
         self.reclaiming = False
         self.is_full_reclaim = False
 
     def run(self) -> Iterator[Task | None]:
         """Runs the work that is due. Yields None after each slice, or a blocking task to run before resuming."""
-        self._runs += 1
+        self._passes += 1
         if not self._closed:
             self._postpone_sweep()
         while not (self._closed or self._cask.failed):
@@ -111,7 +111,7 @@ class BitcaskMaintenance:
                 self._steps = self._task = None
                 if isinstance(error, Damaged):
                     self._corrupt_files.add(error.file)
-                    self._tallied_at = NEVER  # so that the next run chooses among the other files
+                    self._tallied_at = NEVER  # so that the next pass chooses among the other files
                 if error is not task_error:  # the caller has already seen a task's error
                     raise
             if self._task is None:
@@ -127,7 +127,7 @@ class BitcaskMaintenance:
         del self._cask  # break the reference cycle, so that no garbage collection is needed
 
     def expect_dead(self) -> None:
-        """Makes the next run tally and merge, even if the disk was recently full. Call it after mass deletes."""
+        """Makes the next pass tally and merge, even if the disk was recently full. Call it after mass deletes."""
         self._tallied_at = NEVER
         self._merges_from = self._hints_from = 0
 
@@ -144,10 +144,10 @@ class BitcaskMaintenance:
             elif self._tally_is_due():
                 yield from self._tally()
             elif self._choice_due:
-                run = self._choose(cask.merge_dead_ratio)
+                file_range = self._choose(cask.merge_dead_ratio)
                 self._choice_due = False  # if the merge fails, other work continues and the next tally retries
-                if run:
-                    yield from self._merge(run)
+                if file_range:
+                    yield from self._merge(file_range)
             elif self._sweep_is_due():
                 yield from self._sweep()
             elif unhinted := self._unhinted():
@@ -158,35 +158,35 @@ class BitcaskMaintenance:
     def _reclaim(self) -> Generator[Task | None, None, bool]:
         """Frees space on a nearly full disk with one merge. Returns whether there was something to merge."""
         cask = self._cask
-        if self._runs < self._merges_from:
+        if self._passes < self._merges_from:
             return False
         if self._tallied_at != cask.written_bytes:
             yield from self._tally()
         if not (yield from self._end_active_file(RECLAIM_DEAD_RATIO)):
             return False
         for dead_ratio in (cask.merge_dead_ratio, RECLAIM_DEAD_RATIO):
-            if run := self._choose(dead_ratio):
-                yield from self._merge(run)
+            if file_range := self._choose(dead_ratio):
+                yield from self._merge(file_range)
                 return True
         return False
 
     def _postpone_sweep(self) -> None:
-        """Postpones sweeps until the recent writes average out to a light load, but by at most `SWEEP_RUNS` runs."""
+        """Postpones sweeps until the recent writes average out to a light load, but by `SWEEP_PASSES` at most."""
         cask = self._cask
-        runs = (cask.written_bytes - self._last_run_at) * BUSY_PASSES // cask.segment_bytes
-        self._last_run_at = cask.written_bytes
-        self._quiet_from = min(max(self._quiet_from, self._runs) + runs, self._runs + SWEEP_RUNS)
+        passes = (cask.written_bytes - self._last_pass_at) * BUSY_PASSES // cask.segment_bytes
+        self._last_pass_at = cask.written_bytes
+        self._quiet_from = min(max(self._quiet_from, self._passes) + passes, self._passes + SWEEP_PASSES)
 
     def _sweep_is_due(self) -> bool:
         cask = self._cask
-        if self._runs < max(self._next_sweep_run, self._quiet_from, self._merges_from) or cask.is_busy:
+        if self._passes < max(self._next_sweep_pass, self._quiet_from, self._merges_from) or cask.is_busy:
             return False
         return self._swept_at != cask.written_bytes and cask.file_bytes > cask.segment_bytes // _END_DIVISOR
 
     def _sweep(self) -> Steps:
         cask = self._cask
         self._swept_at = cask.written_bytes
-        self._next_sweep_run = self._runs + max(SWEEP_RUNS, sum(map(len, cask.buckets)) // _SWEPT_KEYS_PER_RUN)
+        self._next_sweep_pass = self._passes + max(SWEEP_PASSES, sum(map(len, cask.buckets)) // _SWEPT_KEYS_PER_PASS)
         yield from self._tally()
         yield from self._end_active_file(cask.merge_dead_ratio)
 
@@ -211,16 +211,16 @@ class BitcaskMaintenance:
         yield from self._tally()
         return True
 
-    def _merge(self, run: list[DataFile]) -> Steps:
+    def _merge(self, file_range: list[DataFile]) -> Steps:
         cask = self._cask
-        needs_tombstones = not all(older.clean for older in cask.files[: cask.files.index(run[0])])
+        needs_tombstones = not all(older.clean for older in cask.files[: cask.files.index(file_range[0])])
         try:
-            yield from Merge(cask, run, needs_tombstones).steps()
+            yield from Merge(cask, file_range, needs_tombstones).steps()
             self._choice_due = True
         except OSError as error:
             self._raise_unless_disk_full(error)
-            log.warning("no_room_to_merge", file=str(run[0].path), files=len(run), error=str(error))
-            self._merges_from = self._runs + NO_SPACE_RUNS
+            log.warning("no_room_to_merge", file=str(file_range[0].path), files=len(file_range), error=str(error))
+            self._merges_from = self._passes + NO_SPACE_PASSES
             self._tallied_at = NEVER
 
     def _raise_unless_disk_full(self, error: OSError) -> None:
@@ -232,7 +232,7 @@ class BitcaskMaintenance:
 
     def _unhinted(self) -> list[DataFile]:
         """Returns the files that are ready to get a hint."""
-        if self._runs < self._hints_from:
+        if self._passes < self._hints_from:
             return []
         return [file for file in self._sealed_files() if not (file.hinted or file.path in self._corrupt_files)]
 
@@ -261,7 +261,7 @@ class BitcaskMaintenance:
                 raise
             self._raise_unless_disk_full(error)
             log.warning("no_room_for_hint", file=str(file.path), error=str(error))
-            self._hints_from = self._runs + NO_SPACE_RUNS
+            self._hints_from = self._passes + NO_SPACE_PASSES
             return
         file.hinted = True
         hint.copy_sizes_to(file)
@@ -306,7 +306,7 @@ class BitcaskMaintenance:
         """Whether enough bytes were written for another tally: `segment_bytes`, or half of that if a sealed file has no
         tally yet (so that it is tallied before it gets a hint), and at least an eighth of the log's size."""
         cask, sealed = self._cask, self._sealed_files()
-        if not sealed or self._runs < self._merges_from:
+        if not sealed or self._passes < self._merges_from:
             return False
         every_bytes = cask.segment_bytes if all(file.tallied for file in sealed) else cask.segment_bytes // 2
         return cask.written_bytes - self._tallied_at >= max(every_bytes, cask.file_bytes // 8)
@@ -345,28 +345,30 @@ class BitcaskMaintenance:
     def _choose(self, dead_ratio: float) -> list[DataFile]:
         """The adjacent files to merge next; empty if there are none."""
         cask = self._cask
-        run_bytes_max = min(cask.segment_bytes, cask.spare_bytes)
-        run: list[DataFile] = []
-        run_bytes = 0
-        needs_tombstones = hides_before_run = False
+        range_bytes_max = min(cask.segment_bytes, cask.spare_bytes)
+        file_range: list[DataFile] = []
+        range_bytes = 0
+        needs_tombstones = hides_before_range = False
         for file in cask.files:
             if not (file.sealed and file.tallied):
                 break
-            if not run:
-                hides_before_run = needs_tombstones
-            needed = self._needed(file, hides_before_run)
+            if not file_range:
+                hides_before_range = needs_tombstones
+            needed = self._needed(file, hides_before_range)
             is_due = self._is_dirty(file, needed, dead_ratio) or self._is_small(file)
             should_merge = is_due and self._can_merge(file, needed)
-            if run and not (should_merge and run_bytes + needed <= run_bytes_max):
-                if self._is_worthwhile(run, hides_before_run, dead_ratio):
-                    return run
-                run, run_bytes, hides_before_run = [], 0, needs_tombstones
+            if file_range and not (should_merge and range_bytes + needed <= range_bytes_max):
+                if self._is_worthwhile(file_range, hides_before_range, dead_ratio):
+                    return file_range
+                file_range, range_bytes, hides_before_range = [], 0, needs_tombstones
                 needed = self._needed(file, needs_tombstones)
             if should_merge and file.length < FILE_BYTES_MAX - (64 << 20):  # room for the copy's frames
-                run.append(file)
-                run_bytes += needed
+                file_range.append(file)
+                range_bytes += needed
             needs_tombstones = needs_tombstones or not file.clean
-        return run if self._is_worthwhile(run, hides_before_run, dead_ratio) else self._choose_unclean(dead_ratio)
+        if self._is_worthwhile(file_range, hides_before_range, dead_ratio):
+            return file_range
+        return self._choose_unclean(dead_ratio)
 
     def _needed(self, file: DataFile, needs_tombstones: bool) -> int:
         """Returns the bytes that a merge would copy from `file`: its live records and, with `needs_tombstones`, its
@@ -389,10 +391,10 @@ class BitcaskMaintenance:
     def _is_small(self, file: DataFile) -> bool:
         return file.length <= self._cask.segment_bytes // 8
 
-    def _is_worthwhile(self, run: list[DataFile], needs_tombstones: bool, dead_ratio: float) -> bool:
-        if len(run) >= SMALL_FILES:
+    def _is_worthwhile(self, file_range: list[DataFile], needs_tombstones: bool, dead_ratio: float) -> bool:
+        if len(file_range) >= SMALL_FILES:
             return True
-        return any(self._is_dirty(file, self._needed(file, needs_tombstones), dead_ratio) for file in run)
+        return any(self._is_dirty(file, self._needed(file, needs_tombstones), dead_ratio) for file in file_range)
 
     def _choose_unclean(self, dead_ratio: float) -> list[DataFile]:
         """Chooses a merge that lets tombstones be dropped. Files that are not clean force all later tombstones to be

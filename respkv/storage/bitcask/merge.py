@@ -47,19 +47,19 @@ _DENSE = 8
 
 
 class Merge:
-    """The merge of the files in `run`.
+    """The merge of the files in `sources`.
 
     `needs_tombstones` says whether their tombstones may hide records in older files.
     """
 
-    def __init__(self, cask: Log, run: list[DataFile], needs_tombstones: bool) -> None:
+    def __init__(self, cask: Log, sources: list[DataFile], needs_tombstones: bool) -> None:
         self._cask = cask
         self._disk = cask.disk
         self._slice_records = cask.tunables.maintenance_slice_records
-        self._run = run
+        self._sources = sources
         self._needs_tombstones = needs_tombstones
-        first, last = run[0], run[-1]
-        self._name = Name(first.name.first_id, last.name.last_id, max(file.name.generation for file in run) + 1)
+        first, last = sources[0], sources[-1]
+        self._name = Name(first.name.first_id, last.name.last_id, max(file.name.generation for file in sources) + 1)
         self._head = FileHead(
             first.head.salt, self._name.first_id, self._name.last_id, first.head.base_index, self._name.generation
         )
@@ -85,10 +85,12 @@ class Merge:
         yield Task(self._sync_directory)
         yield from self._relocate(merged.number)
         self._retire_originals()
-        for file in self._run:
+        for file in self._sources:
             yield from self._remove(file)
-        before = sum(file.length for file in self._run)
-        log.info("merged", file=str(merged.path), files=len(self._run), bytes_before=before, bytes_after=merged.length)
+        before = sum(file.length for file in self._sources)
+        log.info(
+            "merged", file=str(merged.path), files=len(self._sources), bytes_before=before, bytes_after=merged.length
+        )
 
     def _copy(self) -> Steps:
         for path in (self._data_tmp, self._hint_tmp):
@@ -98,18 +100,18 @@ class Merge:
         self._write(self._head.encode())
         yield from self._copy_live_records() if self._prefers_keydir_scan() else self._copy_by_file_scan()
         self._write(self._frame_head(0, SEAL_MAGIC))
-        last = self._run[-1]
+        last = self._sources[-1]
         self._hint.finish(self._length, last.index, last.term, last.clock_ms)
 
     def _prefers_keydir_scan(self) -> bool:
         """Whether scanning the keydir is faster than scanning the files, and no tombstones need to be copied."""
-        if self._needs_tombstones and any(file.tombstone_bytes for file in self._run):
+        if self._needs_tombstones and any(file.tombstone_bytes for file in self._sources):
             return False
-        dead = sum(file.rows * (1 - file.live_bytes / max(1, file.put_bytes)) for file in self._run)
+        dead = sum(file.rows * (1 - file.live_bytes / max(1, file.put_bytes)) for file in self._sources)
         return sum(map(len, self._cask.buckets)) <= self._cask.tunables.merge_keys_per_record * dead
 
     def _copy_live_records(self) -> Steps:
-        used = [file for file in self._run if file.live_bytes]  # `live_bytes` is never too low: the others are dead
+        used = [file for file in self._sources if file.live_bytes]  # `live_bytes` is never too low: the others are dead
         if used:
             found = yield from find(self._cask.buckets, used)
             for file in used:
@@ -151,7 +153,7 @@ class Merge:
         self._copy_rows(file, rows, records)
 
     def _copy_by_file_scan(self) -> Steps:
-        for file in self._run:
+        for file in self._sources:
             if not file.live_bytes and not (self._needs_tombstones and file.tombstone_bytes):
                 continue  # `live_bytes` is never too low, so nothing in the file is needed
             contents = file.contents()
@@ -216,8 +218,8 @@ class Merge:
 
     def _frame_head(self, body_bytes: int, *magic: bytes) -> bytes:
         """Encodes the header of a frame, a batch of records. Every frame has the Raft index of the last write in the
-        run's files, because the new file appears atomically."""
-        last = self._run[-1]
+        source files, because the new file appears atomically."""
+        last = self._sources[-1]
         numbers = (body_bytes, last.index, last.term, last.clock_ms, last.index)
         return encode_head(self._head.seed, self._length, *numbers, *magic)
 
@@ -245,7 +247,7 @@ class Merge:
         self._hint.copy_sizes_to(merged)
         merged.live_bytes = merged.put_bytes
         cask.numbered[merged.number] = merged
-        cask.replace_files(self._run, merged)
+        cask.replace_files(self._sources, merged)
         with suppress(OSError):  # on failure the hint is rebuilt later
             self._disk.rename(self._hint_tmp, merged.hint_path)
             merged.hinted = True
@@ -270,7 +272,7 @@ class Merge:
             yield None
 
     def _retire_originals(self) -> None:
-        for file in self._run:
+        for file in self._sources:
             self._cask.let_go(file)
 
     def _remove(self, file: DataFile) -> Steps:

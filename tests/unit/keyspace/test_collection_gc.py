@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from respkv.keyspace.collections.orphans import PARTS_MAX, Orphans, remove_orphans
+from respkv.keyspace.collections.orphans import PAGES_MAX, Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
-from respkv.keyspace.system import PARTS_BUCKET
+from respkv.keyspace.system import PAGES_BUCKET
 from tests.support.engines import compact
 from tests.support.one_shard import OneShard
 
@@ -22,7 +22,7 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 
 
 def parts(shard: OneShard) -> int:
-    return shard.engine.bucket_size(PARTS_BUCKET)
+    return shard.engine.bucket_size(PAGES_BUCKET)
 
 
 def add(shard: OneShard, key: bytes, count: int) -> None:
@@ -34,7 +34,7 @@ def sweep(shard: OneShard, orphans: Orphans, steps: int = 1 << 30) -> int:
     """Removes the orphaned parts found within `steps` steps and returns their number."""
     removed = 0
     for _, found in zip(range(steps), filter(None, orphans.find()), strict=False):
-        assert len(found) <= PARTS_MAX
+        assert len(found) <= PAGES_MAX
         with shard.batch():
             removed += remove_orphans(shard.db, found)
     return removed
@@ -98,8 +98,8 @@ def test_gc_tracks_collections_that_became_large_after_its_first_scan(shard: One
 def test_an_interrupted_gc_is_completed_by_the_next_one(shard: OneShard) -> None:
     add(shard, b"a", 200_000)
     everything = parts(shard)
-    assert everything > 2 * PARTS_MAX
+    assert everything > 2 * PAGES_MAX
     shard("DEL a")
-    assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names), steps=1) == PARTS_MAX
-    assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names)) == everything - PARTS_MAX
+    assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names), steps=1) == PAGES_MAX
+    assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names)) == everything - PAGES_MAX
     assert parts(shard) == 0

@@ -17,7 +17,7 @@ from respkv.control.verification.leader import next_range
 from respkv.keyspace.collections import orphans
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
-from respkv.keyspace.system import PARTS_BUCKET, script_key
+from respkv.keyspace.system import PAGES_BUCKET, script_key
 from respkv.keyspace.victims import keys_bytes
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
@@ -48,7 +48,7 @@ def add_large_sets(shard: OneShard, count: int) -> None:
         shard.db.set_string(b"other", b"")
         for number in range(count):
             shard.db.set_collection(SetValue, b"set%d" % number, b"a b c d e f g h i j".split())
-    assert shard.engine.bucket_size(PARTS_BUCKET) > 2 * count
+    assert shard.engine.bucket_size(PAGES_BUCKET) > 2 * count
 
 
 def test_an_export_does_not_list_all_keys_first(shard: OneShard) -> None:
@@ -73,7 +73,7 @@ def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(shard: OneSh
 
 def test_the_orphan_search_remembers_no_collections(shard: OneShard) -> None:
     add_large_sets(shard, 60)
-    parts = shard.engine.bucket_size(PARTS_BUCKET)
+    parts = shard.engine.bucket_size(PAGES_BUCKET)
     search = Orphans(shard.engine, shard.db.pages.new_names)
     assert not any(search.find())
     assert not search._seen
@@ -82,7 +82,7 @@ def test_the_orphan_search_remembers_no_collections(shard: OneShard) -> None:
     for keys in filter(None, search.find()):
         with shard.batch():
             remove_orphans(shard.db, keys)
-    assert shard.engine.bucket_size(PARTS_BUCKET) == parts // 3
+    assert shard.engine.bucket_size(PAGES_BUCKET) == parts // 3
     assert all(shard(f"SMISMEMBER set{number} a e j") == [1, 1, 1] for number in range(40, 60))
 
 

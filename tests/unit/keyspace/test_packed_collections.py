@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.keyspace.collections import page_cache as memory
+from respkv.keyspace.collections import page_cache
 from respkv.keyspace.collections.sets import SetValue
 from tests.support.one_shard import OneShard
 
@@ -23,7 +23,7 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 
 def create_others(shard: OneShard) -> None:
     """Creates enough collections for all earlier ones to be packed, and deletes them again."""
-    keys = [b"other%d" % number for number in range(memory.UNPACKED_NEW_MAX)]
+    keys = [b"other%d" % number for number in range(page_cache.UNPACKED_NEW_MAX)]
     with shard.batch():
         for key in keys:
             shard.db.set_collection(SetValue, key, [b"x"])

@@ -13,9 +13,9 @@ from respkv.commands.keys.keys import evict_keys
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import LAYOUT, PARTS_BUCKET, client_key
+from respkv.keyspace.system import LAYOUT, PAGES_BUCKET, client_key
 from respkv.keyspace.usage import GENERATION_MAX, LFU_INIT, LFU_MAX, NEVER, Frequency, Recency
-from respkv.keyspace.victims import EXPIRY_BYTES, KEY_BYTES, PART_BYTES, enough, keys_bytes, random_keys, victims
+from respkv.keyspace.victims import EXPIRY_BYTES, KEY_BYTES, PAGE_BYTES, enough, keys_bytes, random_keys, victims
 from respkv.storage import Bitcask
 from tests.support.one_shard import writing
 
@@ -115,15 +115,15 @@ def test_the_parts_of_a_large_collection_count_until_they_are_removed(db: Db) ->
     with writing(db):
         db.set_collection(HashValue, b"large", {b"%d" % number: b"" for number in range(300_000)})
         db.set_collection(HashValue, b"other", {b"%d" % number: b"" for number in range(3000)})
-    parts = len(db.engine.buckets[PARTS_BUCKET])
-    assert keys_bytes(db, RNG) == before + 2 * (KEY_BYTES + 5) + parts * PART_BYTES
+    pages = len(db.engine.buckets[PAGES_BUCKET])
+    assert keys_bytes(db, RNG) == before + 2 * (KEY_BYTES + 5) + pages * PAGE_BYTES
     with writing(db):
         assert evict_keys(db, [b"k1", b"large", b"none"]) == 2
-    assert len(db.engine.buckets[PARTS_BUCKET]) == parts
+    assert len(db.engine.buckets[PAGES_BUCKET]) == pages
     for found in Orphans(db.engine, set()).find():
         with writing(db):
             remove_orphans(db, found)
-    assert len(db.engine.buckets[PARTS_BUCKET]) < parts // 20
+    assert len(db.engine.buckets[PAGES_BUCKET]) < pages // 20
     assert len(list(db.collection(HashValue, b"other").fields())) == 3000  # type: ignore[union-attr]
 
 

@@ -201,14 +201,14 @@ def test_a_merge_that_runs_out_of_space_is_undone_and_retried_later(
         assert contents(cask) == before
         assert not list(tmp_path.glob("*.tmp"))
         assert all(file.hinted for file in cask.files[:-1])  # other maintenance continues
-        for _ in range(maintenance.NO_SPACE_RUNS - 1):
+        for _ in range(maintenance.NO_SPACE_PASSES - 1):
             keep_up(cask)
         assert full.hits == 1
         keep_up(cask)
         assert full.hits == 2
         full.active = False
         file_bytes = cask.file_bytes
-        for _ in range(maintenance.NO_SPACE_RUNS):
+        for _ in range(maintenance.NO_SPACE_PASSES):
             keep_up(cask)
         assert cask.file_bytes < file_bytes / 2
         assert contents(cask) == before
@@ -218,7 +218,7 @@ def test_a_hint_that_runs_out_of_space_is_retried_later(tmp_path: Path) -> None:
     disk, full = full_disk(".hint.tmp")
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
         fill(cask, keys=5000, count=5000)
-        for _ in range(maintenance.NO_SPACE_RUNS):
+        for _ in range(maintenance.NO_SPACE_PASSES):
             keep_up(cask)
         assert full.hits == 1
         full.active = False

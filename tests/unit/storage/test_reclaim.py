@@ -58,7 +58,7 @@ def test_a_sweep_waits_until_a_bursty_load_has_ended(tmp_path: Path) -> None:
             for _ in range(5):
                 keep_up(cask)
         assert cask.file_bytes > cask.written_bytes, "nothing was merged in the pauses"
-        for _ in range(maintenance.SWEEP_RUNS):
+        for _ in range(maintenance.SWEEP_PASSES):
             keep_up(cask)
         assert cask.file_bytes < cask.written_bytes // 10
 
@@ -170,7 +170,7 @@ def test_a_merge_that_reaches_the_reserve_is_undone_and_retried_later(tmp_path: 
         disk.free = free_of(DISK_BYTES)
         reclaim(cask)
         assert cask.file_bytes == file_bytes
-        for _ in range(maintenance.NO_SPACE_RUNS):
+        for _ in range(maintenance.NO_SPACE_PASSES):
             keep_up(cask)
         reclaim(cask)
         assert cask.file_bytes < 0.9 * file_bytes
@@ -197,7 +197,7 @@ def test_a_hint_does_not_use_the_reserve(tmp_path: Path) -> None:
         keep_up(cask)
         assert [file.hinted for file in cask.files] == [False, False]
         cask.reserve_bytes = 1 << 20
-        for _ in range(maintenance.NO_SPACE_RUNS):
+        for _ in range(maintenance.NO_SPACE_PASSES):
             keep_up(cask)
         assert [file.hinted for file in cask.files] == [True, False]
 

@@ -1,4 +1,4 @@
-"""Tests the collection cache: memory accounting, the budget of each shard, and eviction order."""
+"""Tests the page cache: memory accounting, the budget of each shard, and eviction order."""
 
 from __future__ import annotations
 
@@ -106,15 +106,15 @@ def test_a_large_list_stays_correct_while_its_parts_are_packed_and_unpacked(shar
                 del items[at]
             case _:
                 assert shard(b"LRANGE l %d %d" % (at, at + 700)) == items[at : at + 701]
-    with shard.batch():  # shrinks and merges parts that have been packed
+    with shard.batch():  # shrinks and merges pages that have been packed
         value = shard.db.changing(ListValue, b"l")
         value.remove([at for at in range(len(items) - 1, -1, -1) if at % 100 > 4])
         items = [item for at, item in enumerate(items) if at % 100 <= 4]
     assert shard(b"LRANGE l 0 -1") == items
     root = pages.applied(b"l")
     assert isinstance(root, Root)
-    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, ListPage)]
-    assert sum(map(len, parts)) == len(items)
+    pages = [page for page in (*root.newer.values(), *root.older.values()) if isinstance(page, ListPage)]
+    assert sum(map(len, pages)) == len(items)
 
 
 def test_most_parts_of_a_large_list_are_kept_packed(shard: OneShard) -> None:
@@ -123,9 +123,9 @@ def test_most_parts_of_a_large_list_are_kept_packed(shard: OneShard) -> None:
     shard(b"LRANGE l 0 -1")
     root = shard.db.pages.applied(b"l")
     assert isinstance(root, Root)
-    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, ListPage)]
-    assert len(parts) > 100
-    assert sum(bool(part.data) for part in parts) <= 64
+    pages = [page for page in (*root.newer.values(), *root.older.values()) if isinstance(page, ListPage)]
+    assert len(pages) > 100
+    assert sum(bool(page.data) for page in pages) <= 64
     assert shard.db.pages.used_bytes < 22 * len(root)
 
 
@@ -182,7 +182,7 @@ def test_memory_accounting_stays_exact_under_random_operations(shard: OneShard) 
                 shard(b"HGET h%d %d" % (key, rng.randrange(3000)))
         held = [*pages._newer.values(), *pages._older.values()]
         roots = [page for page in held if isinstance(page, Root)]
-        held += [page for root in roots for page in (*root.parts.values(), *root.older.values())]
+        held += [page for root in roots for page in (*root.newer.values(), *root.older.values())]
         assert pages.used_bytes == sum(page.counted_bytes for page in held), step
 
 
