@@ -216,8 +216,7 @@ def run_journal_scenario(root: Path, disk: Disk, synced: list[Any]) -> None:
     `synced` receives the states that recovery may find afterwards.
     """
     reported: list[BaseException] = []  # a node stops at the first error
-    journal = opened(root / "journal", (0,), segment_bytes=1024, disk=disk)
-    journal.on_failure = reported.append
+    journal = opened(root / "journal", (0,), segment_bytes=1024, disk=disk, on_failure=reported.append)
     shard_log = journal.logs[0]
     synced.append((states(journal), shard_log.voter_status))
     try:
@@ -336,12 +335,11 @@ def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -
 
 def test_a_rollover_on_a_full_disk_is_reported_and_loses_no_synced_data(tmp_path: Path) -> None:
     disk = Small(tmp_path)
-    journal = opened(tmp_path, (0,), segment_bytes=MIB, disk=disk)
+    reported: list[BaseException] = []
+    journal = opened(tmp_path, (0,), segment_bytes=MIB, disk=disk, on_failure=reported.append)
     grow(journal, 10)
     disk.size = disk.used()
     before = states(journal)
-    reported: list[BaseException] = []
-    journal.on_failure = reported.append
     journal.logs[0].add(b"\0" * MIB, journal.logs[0].last_index + 1, 1)
     journal.flush()
     assert [getattr(error, "errno", None) for error in reported] == [errno.ENOSPC]
