@@ -15,7 +15,7 @@ The keys of database 0 are stored unchanged, so `Db` itself serves as database 0
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
 from respkv import errors
@@ -23,23 +23,21 @@ from respkv.keyspace.collection_ops import CollectionOps
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.page_cache import PageCache
+from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.collections.values import C, Collection
 from respkv.keyspace.events import Observer
 from respkv.keyspace.keys import Keys
 from respkv.keyspace.sampling import CachedSample
-from respkv.keyspace.sizes import memory_usage
 from respkv.keyspace.string_ops import StringOps
 from respkv.keyspace.suspension import Suspender
-from respkv.keyspace.system import (
-    prefix_of,
-)
+from respkv.keyspace.system import page_key, prefix_of
 from respkv.keyspace.usage import Usage
 from respkv.keyspace.values import STRING
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import EXPIRY_MAX
 from respkv.storage.engine import Engine
-from respkv.storage.record import Record
+from respkv.storage.record import OVERHEAD_BYTES, Record
 
 __all__ = ["NO_EXPIRY", "Database", "Db"]
 
@@ -157,8 +155,38 @@ class Db(StringOps, CollectionOps):
 
     def memory_usage(self, key: bytes, samples: int) -> int:
         """The bytes that MEMORY USAGE with this SAMPLES count reports for `key`: the disk space of its records plus the
-        memory of its index entries; 0 if it is absent."""
-        return memory_usage(self, key, self.any_collection(key), samples) if self.exists(key) else 0
+        memory of its index entries; 0 if it is absent.
+
+        The size of a large collection is extrapolated from about `samples` leaf pages of each tree; 0 means all pages.
+        """
+        if not self.exists(key):
+            return 0
+        collection = self.any_collection(key)
+        if collection is None:
+            return self.engine.key_index_bytes(key) + OVERHEAD_BYTES + len(key) + (self.string_length(key) or 0)
+        root = collection.root
+        usage = self.engine.key_index_bytes(key) + (self.engine.stored_bytes(key) or len(root.image()))
+        if isinstance(root, Root):
+            for order, top in enumerate(root.tops):
+                items = pages_bytes = 0
+                for node, at in _sample_leaves(collection, root, order, samples):
+                    page = page_key(root.collection_id, node.numbers[at])
+                    items += node.counts[at]
+                    pages_bytes += self.engine.key_index_bytes(page) + self.engine.stored_bytes(page)
+                usage += pages_bytes * top.items // max(1, items)
+        return usage
+
+
+def _sample_leaves(collection: Collection, root: Root, order: int, samples: int) -> Iterator[tuple[Node, int]]:
+    """Yields about `samples` evenly spaced leaf pages of one of the collection's trees, each as its parent node and its
+    index in that node."""
+    count = root.tops[order].items  # for a stream: entries, or the rows of its groups
+    position, step = 0, count // samples if samples else 0
+    while position < count:
+        path, offset = collection.path_to(root, order, position)
+        node, at = path[-1]
+        yield node, at
+        position += max(step, node.counts[at] - offset)
 
 
 class Database:
