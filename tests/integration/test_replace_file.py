@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from respkv.fileio.disk import make_directory, replace_file
-from tests.sim.disk import ProcessDied, SimDisk
-from tests.support.fault_disk import FaultDisk
+from tests.support.fault_disk import FaultDisk, PowerLossDisk, ProcessDied
 from tests.support.running import respkv
 from tests.support.wire import Wire
 
@@ -20,25 +19,22 @@ OLD, NEW = b"old" * 3000, b"new" * 4000
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_replaced_file_survives_a_power_loss(tmp_path: Path, seed: int) -> None:
-    disk = SimDisk(tmp_path / "disk", random.Random(seed))
+    disk = PowerLossDisk(tmp_path / "disk", random.Random(seed))
     file = disk.root / "file"
     for content in (OLD, NEW):
         replace_file(file, content, disk=disk)
-        disk.on_process_exit()
         disk.lose_power()
         assert file.read_bytes() == content
 
 
-@pytest.mark.parametrize("step", range(1, 6))
+@pytest.mark.parametrize("step", range(5))
 def test_a_power_loss_during_replacement_leaves_the_old_or_the_new_file(tmp_path: Path, step: int) -> None:
     for seed in range(20):
-        disk = SimDisk(tmp_path / str(seed), random.Random(seed))
+        disk = PowerLossDisk(tmp_path / str(seed), random.Random(seed))
         file = disk.root / "file"
         replace_file(file, OLD, disk=disk)
-        disk.dies_in = step
-        with pytest.raises(ProcessDied):
+        with pytest.raises(ProcessDied), disk.die_after(step):
             replace_file(file, NEW, disk=disk)
-        disk.on_process_exit()
         disk.lose_power()
         assert file.read_bytes() in {OLD, NEW}
 

@@ -23,16 +23,8 @@ from respkv.storage.batch import Patch
 from respkv.storage.bitcask import chain
 from respkv.storage.columns import SIZE_MASK
 from tests.support.casks import abandon
-from tests.support.power_loss import (
-    LARGE_BYTES,
-    LAYOUT,
-    CrashDisk,
-    PowerCutError,
-    State,
-    WriteScenario,
-    contents,
-    open_cask,
-)
+from tests.support.fault_disk import PowerLossDisk, ProcessDied
+from tests.support.write_scenario import LARGE_BYTES, LAYOUT, State, WriteScenario, contents, open_cask
 
 Shape = dict[bytes, list[int]]
 
@@ -45,79 +37,70 @@ def shape(cask: Bitcask) -> Shape:
 # --- power loss at every call of a fixed scenario
 
 
-def _survives(image: Path, scenario: WriteScenario, rng: random.Random) -> None:
-    """Asserts that the directory opens to an earlier state and works, even after another power loss during recovery."""
+def _begin(root: Path, seed: int = 0) -> WriteScenario:
+    return WriteScenario(root, PowerLossDisk(root, random.Random(seed)))
+
+
+def _lose_power(disk: PowerLossDisk) -> None:
+    disk.close_all()
+    disk.lose_power(keeps_some=disk.rng.random() < 0.75)
+
+
+def _check_power_loss(scenario: WriteScenario) -> None:
+    """Asserts that the log opens to an earlier state and works, even after more power losses during recovery."""
+    disk = scenario.disk
+    abandon(scenario.cask)
+    _lose_power(disk)
     for _ in range(2):
-        disk = CrashDisk(image)
-        disk.calls_left = rng.randint(0, 6)
         try:
-            abandon(open_cask(image / "log", disk))
-        except PowerCutError:
-            again = image.with_name("again")
-            disk.power_cut(rng, again)
-            shutil.rmtree(image)
-            again.rename(image)
-    cask = open_cask(image / "log", CrashDisk(image))
+            with disk.die_after(disk.rng.randint(0, 6)):
+                abandon(open_cask(scenario.path, disk))
+        except ProcessDied:
+            _lose_power(disk)
+    cask = open_cask(scenario.path, disk)
     assert cask.applied >= scenario.synced
     assert contents(cask) == scenario.states[cask.applied]
     cask.put(b"more", b"1")
     cask.merge()
     assert contents(cask) == scenario.states[cask.applied - 1] | {b"more": Record(1, 0, b"1")}
     cask.close()
-    assert [one for one in check(image / "log", **LAYOUT) if one.kind != "leftover"] == []
-
-
-def _begin(tmp_path: Path, name: str) -> WriteScenario:
-    root = tmp_path / name
-    root.mkdir()
-    return WriteScenario(root, CrashDisk(root))
-
-
-def _cut_the_power(scenario: WriteScenario, rng: random.Random, tmp_path: Path) -> None:
-    """Simulates power loss after the process has ended, and checks the surviving log against the scenario."""
-    abandon(scenario.cask)
-    image = tmp_path / "image"
-    scenario.disk.power_cut(rng, image)
-    _survives(image, scenario, rng)
-    shutil.rmtree(image)
-    shutil.rmtree(scenario.disk.root)
+    assert [one for one in check(scenario.path, **LAYOUT) if one.kind != "leftover"] == []
+    shutil.rmtree(scenario.root)
 
 
 @pytest.mark.parametrize("part", range(4))
 def test_power_loss_at_any_call_recovers_a_committed_state(tmp_path: Path, part: int) -> None:
-    whole = _begin(tmp_path, "whole")
+    whole = _begin(tmp_path / "whole")
+    calls = whole.disk.record()
     whole.run()
-    calls = whole.disk.calls
-    assert calls > 150
-    for at in range(part, calls, 4):
-        scenario = _begin(tmp_path, str(at))
-        scenario.disk.calls_left = at
-        with pytest.raises(PowerCutError):
+    assert len(calls) > 150
+    for at in range(part, len(calls), 4):
+        scenario = _begin(tmp_path / str(at), seed=at)
+        with pytest.raises(ProcessDied), scenario.disk.die_after(at):
             scenario.run()
-        _cut_the_power(scenario, random.Random(at), tmp_path)
+        _check_power_loss(scenario)
 
 
 @pytest.mark.parametrize("part", range(4))
 def test_writes_dropped_by_a_failed_sync_are_durable_after_reopening(tmp_path: Path, part: int) -> None:
-    whole = _begin(tmp_path, "whole")
+    whole = _begin(tmp_path / "whole")
+    syncs = whole.disk.record("sync")
     whole.run()
-    syncs = whole.disk.syncs
-    assert syncs > 40
-    for at in range(part, syncs, 4):
-        rng = random.Random(at)
-        scenario = _begin(tmp_path, str(at))
-        scenario.disk.failing_sync = at
+    assert len(syncs) > 40
+    for at in range(part, len(syncs), 4):
+        scenario = _begin(tmp_path / str(at), seed=at)
+        disk = scenario.disk
+        disk.fail("sync", skip=at, times=1)
         with pytest.raises(OSError, match="Input/output error"):
             scenario.run()
         abandon(scenario.cask)
-        cask = scenario.cask = open_cask(scenario.path, scenario.disk)
+        cask = scenario.cask = open_cask(scenario.path, disk)
         assert contents(cask) == scenario.states[cask.applied]
         assert scenario.synced <= cask.applied == cask.synced
         scenario.synced = cask.synced
-        scenario.disk.calls_left = rng.randint(0, 12)
-        with contextlib.suppress(PowerCutError):
+        with contextlib.suppress(ProcessDied), disk.die_after(disk.rng.randint(0, 12)):
             cask.merge()
-        _cut_the_power(scenario, rng, tmp_path)
+        _check_power_loss(scenario)
 
 
 # --- random scenarios
@@ -144,9 +127,8 @@ class BitcaskMachine(RuleBasedStateMachine):
         self._open(self.root / "0")
 
     def _open(self, root: Path) -> None:
-        root.mkdir(exist_ok=True)
         self.here = root
-        self.disk = CrashDisk(root)
+        self.disk = PowerLossDisk(root)
         self.cask = open_cask(root / "log", self.disk)
 
     def _committed(self) -> None:
@@ -275,18 +257,13 @@ class BitcaskMachine(RuleBasedStateMachine):
     @rule(rng=st.randoms(use_true_random=False), calls=st.integers(0, 8))
     def lose_power(self, rng: random.Random, calls: int) -> None:
         synced = self.cask.synced
-        self.disk.calls_left = calls
-        try:
+        with contextlib.suppress(ProcessDied), self.disk.die_after(calls):
             self.cask.merge()
-        except PowerCutError:
-            pass
         synced = max(synced, self.cask.synced)
         abandon(self.cask)
-        self.generation += 1
-        image = self.root / str(self.generation)
-        self.disk.power_cut(rng, image)
-        shutil.rmtree(self.here)
-        self._open(image)
+        self.disk.rng = rng
+        _lose_power(self.disk)
+        self._open(self.here)
         assert synced <= self.cask.applied
         self.model = dict(self.states[self.cask.applied][0])
         assert shape(self.cask) == self.states[self.cask.applied][1]
@@ -315,8 +292,8 @@ class BitcaskMachine(RuleBasedStateMachine):
             for file in snapshot.files:
                 (root / "incoming" / file.name).write_bytes(os.pread(file.fd, file.length, 0))
         shutil.rmtree(self.here)
-        open_cask(root / "log", CrashDisk(root)).close()
-        Bitcask.install(root / "log", root / "incoming", CrashDisk(root))
+        open_cask(root / "log", PowerLossDisk(root)).close()
+        Bitcask.install(root / "log", root / "incoming", PowerLossDisk(root))
         self._open(root)
         self.states = {index: state for index, state in self.states.items() if index <= self.cask.applied}
 

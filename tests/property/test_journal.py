@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import check
 from respkv.raft.log import NO_OP, ShardLog, VoterStatus
-from tests.support.volatile_disk import VolatileDisk
+from tests.support.fault_disk import PowerLossDisk
 from tests.unit.raft.journals import opened
 
 SHARDS = (0, 1)
@@ -36,7 +36,7 @@ class JournalMachine(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
         self.path = Path(tempfile.mkdtemp(dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
-        self.disk = VolatileDisk()
+        self.disk = PowerLossDisk(self.path)
         self.journal = self._open()
         self.model = {shard: [0, None, [(NO_OP, 1, 0)]] for shard in SHARDS}
         self.turns = [(self.journal.sequence, self._model())]
@@ -140,9 +140,10 @@ class JournalMachine(RuleBasedStateMachine):
     @rule(seed=st.integers(0, 1 << 20), full=st.booleans())
     def crash(self, seed: int, full: bool) -> None:
         """Crashes and reopens the journal. With `full`, there is no space for a new segment at startup."""
-        self.disk.crash(Random(seed))
         self.journal._failed = True
         self.journal.close()
+        self.disk.rng = Random(seed)
+        self.disk.lose_power()
         assert {finding.kind for finding in check(self.path)[0]} <= {"torn"}
         self.disk.fail("allocate", errno.ENOSPC, times=int(full))
         self._recover([model for _, model in self.turns + self.rolls])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -76,14 +75,14 @@ class StateLossNode(WorldNode):
         if what != "journal":
             self.saved, self.synced = [], 0
         if what in {"journal", "both"}:
-            shutil.rmtree(self.path, ignore_errors=True)
+            self.disk.install({})
 
     @property
     def is_impaired(self) -> bool:
         """Whether the replica may not vote, or could not after a restart."""
         if self.up:
             return not (self.group.votes and self.group.log.state_durable)
-        if not self.path.exists():
+        if not any(self.path.iterdir()):
             return True
         shard_log = read_logs(self.path)[0][0]
         return shard_log.voter_status is not VoterStatus.VOTER or (not self.saved and shard_log.base_index > 1)

@@ -7,6 +7,7 @@ import shutil
 import struct
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -18,8 +19,7 @@ from respkv.raft.journal_reader import check
 from respkv.raft.log import NO_OP
 from respkv.raft.segment import MAGIC, JournalCorrupt, head_of, list_segments, scan
 from tests.support.clock import ManualTime
-from tests.support.fault_disk import CHANGES, FaultDisk
-from tests.support.volatile_disk import VolatileDisk
+from tests.support.fault_disk import FaultDisk, PowerLossDisk, ProcessDied
 from tests.unit.raft.journals import PAGE_BYTES, SEGMENT_BYTES, State, fill, opened, states, sync
 
 
@@ -635,18 +635,7 @@ def test_a_second_process_is_refused_and_a_closed_journal_is_free(tmp_path: Path
 # --- a crash at every call ---
 
 
-class Crash(BaseException):
-    """Ends the simulated process. It is not an `Exception`, so that the code under test cannot catch it."""
-
-
-def crashing_disk(calls: int) -> VolatileDisk:
-    """Returns a disk that crashes after this many changes."""
-    disk = VolatileDisk()
-    disk.fail(CHANGES, Crash(), skip=calls)
-    return disk
-
-
-def _live_on(path: Path, disk: VolatileDisk, synced: list[dict[int, State]]) -> None:
+def _live_on(path: Path, disk: PowerLossDisk, synced: list[dict[int, State]]) -> None:
     """Opens, rolls over, trims and releases a journal, appending each state that may be durable to `synced`."""
     journal = opened(path, disk=disk, segment_bytes=1024)
     try:
@@ -671,20 +660,24 @@ def _live_on(path: Path, disk: VolatileDisk, synced: list[dict[int, State]]) -> 
         journal.close()
 
 
-def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keeps_names", [False, True])
+def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Path, keeps_names: bool) -> None:
     calls, ended = 0, False
     while not ended:
-        path = tmp_path / f"at-{calls}"
-        disk, synced = crashing_disk(calls), []
+        path, synced = tmp_path / f"at-{calls}", []
         for _ in range(2):  # the second incarnation starts by recovering from the first
+            disk = PowerLossDisk(path, Random(calls))
             try:
-                _live_on(path, disk, synced)
+                with disk.die_after(calls):
+                    _live_on(path, disk, synced)
                 ended = True
-            except Crash:
+            except ProcessDied:
                 ended = False
-                for fd in list(disk.descriptors):
-                    disk.close(fd)
-                disk = crashing_disk(calls)
+                disk.close_all()
+                if keeps_names:
+                    disk.sync_dir(path)
+                    disk.drop_unsynced_writes()
+                disk.lose_power(keeps_some=keeps_names)
                 journal = opened(path, segment_bytes=1024)
                 if synced:
                     assert states(journal) in (synced[0], synced[-1]), f"crash at call {calls}"

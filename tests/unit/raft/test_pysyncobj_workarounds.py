@@ -167,7 +167,7 @@ def test_a_restarted_replica_votes_for_no_second_candidate_of_the_term(make: Mak
     term = voter.group.term + 5
     voter.group.receive("a", Vote(VOTE, 0, term, last[1], last[2], False))
     if power_cut:
-        voter.disk.pending.clear()  # nothing was flushed, so nothing may have been sent
+        voter.disk.drop_unsynced_writes()  # nothing was flushed, so nothing may have been sent
     else:
         world.run(0.1)
     said = [message for source, _, message in world.sent if source == "c" and message[0] == VOTED]

@@ -37,7 +37,7 @@ from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 from tests.sim.invariants import Broken
 from tests.sim.replica import SortedNodes
-from tests.support.volatile_disk import VolatileDisk
+from tests.support.fault_disk import PowerLossDisk
 from tests.unit.raft.journals import PAGE_BYTES
 
 TICK_S = 0.025
@@ -51,7 +51,7 @@ class WorldNode:
         self.world = world
         self.name = name
         self.path = world.root / name
-        self.disk = VolatileDisk()
+        self.disk = PowerLossDisk(self.path, world.rng)
         self.saved: list[tuple[int, int, bytes]] = []
         self.start_count = 0
         self.up = False
@@ -141,9 +141,9 @@ class WorldNode:
         world = self.world
         self.up = False
         self.start_count += 1
-        self.disk.crash(world.rng)
         self.journal._failed = True
         self.journal.close()
+        self.disk.lose_power()
         self.saved = self.history[: world.rng.randint(self.synced, len(self.history))]
         for other in world.nodes.values():
             if other is not self:

@@ -32,8 +32,8 @@ from respkv.raft.snapshot import SnapshotReceiver
 from respkv.storage import Bitcask, Damaged, Failed, check
 from tests.support.casks import abandon
 from tests.support.damaged_replica import lay_out, make_replica
-from tests.support.fault_disk import CHANGES, FaultDisk, Hook
-from tests.support.power_loss import CrashDisk, PowerCutError, WriteScenario, contents, open_cask
+from tests.support.fault_disk import CHANGES, FaultDisk, Hook, PowerLossDisk, ProcessDied
+from tests.support.write_scenario import WriteScenario, contents, open_cask
 from tests.unit.raft.journals import opened, states
 
 CALLS = f"{CHANGES} open"
@@ -271,12 +271,12 @@ def test_a_failed_call_is_reported_and_loses_no_synced_journal_data(tmp_path: Pa
     assert refused > 40
 
 
-class Small(CrashDisk):
+class Small(PowerLossDisk):
     """A disk with a capacity of `size` bytes. An allocation that does not fit reserves what is left, then fails."""
 
-    def __init__(self, root: Path, size: int = 1 << 40) -> None:
-        super().__init__(root)
-        self.size = size
+    def __init__(self, root: Path, seed: int = 0) -> None:
+        super().__init__(root, Random(seed))
+        self.size = 1 << 40
 
     def allocate(self, fd: int, size_bytes: int) -> None:
         free = max(0, self.size - self.used())
@@ -397,13 +397,11 @@ def tear(root: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_journal_on_a_full_disk_distrusts_cached_pages_after_a_failed_sync(tmp_path: Path, seed: int) -> None:
-    root, after = tmp_path / "root", tmp_path / "after"
-    root.mkdir()
-    disk = Small(root)
-    start = partial(opened, root, (0,), segment_bytes=MIB, disk=disk)
+    disk = Small(tmp_path, seed)
+    start = partial(opened, tmp_path, (0,), segment_bytes=MIB, disk=disk)
     journal = start()
     grow(journal, 30)
-    disk.failing_sync = disk.syncs
+    disk.fail("sync", times=1)
     with pytest.raises(OSError, match="Input/output error"):
         grow(journal, 1)
     journal.close()
@@ -411,9 +409,10 @@ def test_a_journal_on_a_full_disk_distrusts_cached_pages_after_a_failed_sync(tmp
     journal = start()
     assert journal.logs[0].durable == journal.logs[0].last_index == 32
     before = states(journal)
-    disk.power_cut(Random(seed), after)
+    journal._failed = True  # so that closing it writes nothing
     journal.close()
-    journal = opened(after, (0,), segment_bytes=MIB)
+    disk.lose_power(keeps_some=seed > 0)
+    journal = opened(tmp_path, (0,), segment_bytes=MIB)
     assert states(journal) == before
     journal.close()
 
@@ -422,7 +421,7 @@ def test_a_journal_on_a_full_disk_distrusts_cached_pages_after_a_failed_sync(tmp
 def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_path: Path, torn: bool) -> None:
     calls, started = 0, False
     while not started:
-        root, after = tmp_path / f"root-{calls}", tmp_path / f"after-{calls}"
+        root = tmp_path / str(calls)
         root.mkdir()
         start = partial(opened, shards=(0,), segment_bytes=1024)
         journal = start(root)
@@ -432,15 +431,16 @@ def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_p
         if torn:
             tear(root)
             before[0][2].pop()
-        disk = Small(root)
-        disk.size, disk.calls_left = disk.used() + 1200, calls
-        with suppress(PowerCutError):
+        disk = Small(root, seed=calls)
+        disk.size = disk.used() + 1200
+        with suppress(ProcessDied), disk.die_after(calls):
             journal = start(root, disk=disk)
             journal._failed = True  # so that closing it writes nothing
             journal.close()
             started = True
-        disk.power_cut(Random(calls), after)
-        journal = start(after)
+        disk.close_all()
+        disk.lose_power()
+        journal = start(root)
         assert states(journal) == before, f"power cut at call {calls}"
         journal.close()
         calls += 1
