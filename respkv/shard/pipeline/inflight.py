@@ -348,6 +348,7 @@ class InFlightBatches:
         forward = self.forwards[request]
         replies = decode_replies(encoded, len(forward.batch.sinks))
         if replies is None:
+            self._overtake_lost(forward)
             self._advance([forward], _ON_LOG_LOST)
         else:
             self.complete(self.remove_forwarded(request).batch, replies)

@@ -142,12 +142,13 @@ def test_an_overdue_proposal_is_never_retried():
     assert (node.inflight.queue, node.inflight.pending_bytes) == ([], 0)
 
 
-def test_a_lost_batch_is_not_retried_after_a_later_one_was_applied():
+@pytest.mark.parametrize("replies", [encode_replies([1], Tunables()), TOO_LARGE])
+def test_a_lost_batch_is_not_retried_after_a_later_one_was_applied(replies):
     node = Node()
     first = node.forward(1)
     node.happen("link")
     node.forward(2)
-    node.inflight.complete_forwarded(2, encode_replies([1], Tunables()))
+    node.inflight.complete_forwarded(2, replies)
     node.happen("term")
     assert (first.replies, node.inflight.queue) == ([NOT_RETRIED], [])
 
