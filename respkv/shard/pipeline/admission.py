@@ -3,9 +3,6 @@
 Reaching `maxmemory` refuses commands that add data. As the disk fills, more kinds of command are refused, and those
 that remove data are refused last. A command's *growth* (`Growth`) ranks how much space it can consume, from none to new
 data. A *restriction* rejects every command of at least a given growth.
-
-A batch is a group of client commands that is replicated as a unit. It consists of *runs*: sequences of commands, or of
-*plain SETs*, which have no options and are already encoded for storage.
 """
 
 from __future__ import annotations

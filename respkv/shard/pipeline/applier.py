@@ -1,8 +1,8 @@
 """Applies committed Raft entries to a replica's state, and delivers the replies in them to this node's clients.
 
 An entry holds the writes that the leader produced by executing commands. It also carries the replies to commands that
-other nodes forwarded to the leader, and to clients that were blocked in commands such as BLPOP. A *chunked* entry is a
-large one that was replicated in pieces; it is written to storage in slices, on another thread.
+other nodes forwarded to the leader, and to clients that were blocked in commands such as BLPOP. A chunked entry is
+written to storage in slices, on another thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Limits the memory that a node spends on large replies for a client that reads them slowly.
-
-A batch is a group of commands, possibly of several clients, that the shard's leader executes together.
-"""
+"""Limits the memory that a node spends on large replies for a client that reads them slowly."""
 
 from __future__ import annotations
 

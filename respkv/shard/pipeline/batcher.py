@@ -1,14 +1,9 @@
 """Collects the writes of a node's clients to one shard into batches.
 
-A batch is proposed to Raft as a unit or, if another node leads the shard, forwarded to that node.
+A batch is proposed to Raft as a unit or, if another node leads the shard, forwarded to that node. A `ClientBatch` holds
+the runs of commands of several callers, which are applied or fail together. The `Batcher` builds the open batch.
 
-A `Caller` waits for replies. A `ClientBatch` holds commands of several callers, which are applied or fail together. The
-`Batcher` builds the next batch, called the *open* batch. A *token* is the number by which a caller matches a reply to
-its command.
-
-A *plain SET* has no options. It is encoded here as a *record*, the form in which a write is replicated and stored. It
-gets a provisional `+OK` that is replaced with an error if the batch fails. A batch stores its commands as *runs*:
-sequences of plain SETs, or of other commands.
+A plain SET is encoded here as a record. It gets a provisional `+OK` that is replaced with an error if the batch fails.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Keeps requests that were routed by an outdated slot table from reading or writing a shard.
 
-A shard's *slot epoch* increases whenever it gains or loses slots (`respkv.shard.migration`). Three copies are compared:
+A shard's slot epoch increases whenever it gains or loses slots (`respkv.shard.migration`). Three copies are compared:
 
 - The *request's* epoch, from the cluster map by which its node routed it. Batches and reads keep it across retries.
 - The *record's* epoch, which the local replica has applied.

@@ -1,16 +1,12 @@
 """On the leader, executes the batches of all nodes together and proposes their records as one log entry.
 
-A *record* is the storage encoding of one write: the log replicates records, not commands.
+The log replicates records, not commands. An execution starts only when the whole log is applied; commands that arrive
+meanwhile are batched. A slow execution is suspended at the end of the loop iteration and resumed in the next one
+(`respkv.keyspace.suspension`). Other clients are served in between, and read the state from before the execution.
 
-A batch is a group of commands from one node; the *open* batch is the one that this node is still collecting. One
-execution of batches is called a *run*. A run starts only when the whole log is applied; commands that arrive meanwhile
-are batched. A slow run is suspended at the end of the event loop iteration and resumed in the next one
-(`respkv.keyspace.suspension`). Other clients are served in between, and read the state from before the run. A batch is
-*forwarded* if another node sent it here for its own clients.
-
-Plain SETs (without options) are already encoded as records and need no execution, so up to three entries of them may be
-in flight, each at least as large as the earlier ones together. Writes are also held back while clients are still
-sending, to form larger batches (`respkv.shard.pipeline.pace`).
+Plain SETs are already encoded as records and need no execution, so up to three entries of them may be in flight, each
+at least as large as the earlier ones together. Writes are also held back while clients are still sending, to form
+larger batches (`respkv.shard.pipeline.pace`).
 """
 
 from __future__ import annotations
@@ -46,14 +42,14 @@ from respkv.storage.errors import Damaged
 from respkv.tunables import Tunables
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
-NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow run after this long, and then once a second
+NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow execution after this long, and then once a second
 HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
 
 
 def _propose_changes(
     group: Group, now_ms: int, origins: list[Origin], changes: Changes, large_bytes: int
 ) -> tuple[int, Columns | None]:
-    """Proposes the records of a run.
+    """Proposes the records of an execution.
 
     `changes` holds them, `now_ms` is the entry's timestamp, and `origins` are the replies that the entry carries to
     other nodes and to blocked clients. Returns the entry's index and its records. The records are None if they
@@ -67,12 +63,12 @@ def _propose_changes(
 
 
 def served_origins(result: Result, tunables: Tunables) -> list[Origin]:
-    """Returns the replies that a run produced for blocked clients (BLPOP and similar), encoded for its log entry."""
+    """Returns the replies that an execution produced for blocked clients, encoded for its log entry."""
     return [Origin(node, -number, encode_replies([reply], tunables)) for (node, number), reply in result.served]
 
 
 def _may_stop(batches: list[ClientBatch], count: int) -> bool:
-    """Whether a run of `batches` may stop early, after the first `count` commands.
+    """Whether an execution of `batches` may stop early, after the first `count` commands.
 
     It may stop inside a batch that can be split, or after a batch that does not end with plain SETs. False after the
     last command.
@@ -127,10 +123,10 @@ class LeaderRole:
         self._acknowledged = 0  # the last entry that was acknowledged but is not yet applied
         self._needs_corrupt_record = False  # the next commands need a record that is corrupt here; leadership must move
         self.is_suspended = False
-        """Whether a run is suspended, because it is slow or waits for another shard. `pump` resumes it."""
+        """Whether an execution is suspended, because it is slow or waits for another shard. `pump` resumes it."""
         self.is_slow = False
-        """Whether the run was suspended for taking too long, and not only to wait for another shard."""
-        self._running: list[ClientBatch] = []  # the batches of the suspended run
+        """Whether the execution was suspended for taking too long, and not only to wait for another shard."""
+        self._running: list[ClientBatch] = []  # the batches of the suspended execution
         self._suspended_at = 0.0
         self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
 
@@ -165,7 +161,7 @@ class LeaderRole:
 
     @property
     def running_batches(self) -> list[ClientBatch]:
-        """The batches of the suspended run, which are neither queued nor proposed."""
+        """The batches of the suspended execution, which are neither queued nor proposed."""
         return self._running
 
     @property
@@ -180,7 +176,7 @@ class LeaderRole:
 
     @property
     def _reader(self) -> Machine:
-        """The state machine that serves reads: during a suspended run, a second instance on the same stored data."""
+        """The state machine that serves reads: during a suspended execution, a second one on the same data."""
         assert self._state.reader is not None
         return self._state.reader
 
@@ -237,7 +233,7 @@ class LeaderRole:
 
     @property
     def is_delayed(self) -> bool:
-        """Whether a run of client batches has been suspended for longer than `NOTIFY_AFTER_S`."""
+        """Whether an execution of client batches has been suspended for longer than `NOTIFY_AFTER_S`."""
         return bool(self._running) and self._batcher.now() >= self._suspended_at + NOTIFY_AFTER_S
 
     @property
@@ -335,7 +331,7 @@ class LeaderRole:
         return False
 
     def _on_suspended(self) -> None:
-        """Schedules a slow run to resume. A run that waits for another shard resumes when that shard responds."""
+        """Schedules a slow execution to resume. One that waits for another shard resumes when that shard responds."""
         self._reader.scripts.running = self._machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
         if self._machine.suspender.is_waiting:
             return
@@ -347,8 +343,8 @@ class LeaderRole:
     def propose_records(self, now_ms: int, origins: list[Origin], columns: Columns, result: Result | None) -> None:
         """Proposes the storage records `columns` as an entry that belongs to no batch, for a cross-shard commit.
 
-        `origins` has the replies that the entry carries to blocked clients. `result` is that of the run which wrote
-        `columns`, if any.
+        `origins` has the replies that the entry carries to blocked clients. `result` is that of the execution which
+        wrote `columns`, if any.
         """
         is_large = len(columns.records) > self._tunables.large_value_bytes
         if is_large:  # replicas write it to their data files on another thread
@@ -362,7 +358,7 @@ class LeaderRole:
     def _is_awaited(self, batch: ClientBatch) -> bool:
         """Whether the plain SETs in `batch` overwrite a key on which clients are blocked.
 
-        The SETs then need a run, because a blocked XREADGROUP must learn that its stream is gone.
+        The SETs then need an execution, because a blocked XREADGROUP must learn that its stream is gone.
         """
         awaited = self._machine.wait_queues.of_key.keys()
         return bool(awaited) and not all(awaited.isdisjoint(run.keys) for run in batch.runs)
@@ -377,7 +373,7 @@ class LeaderRole:
             index, columns = _propose_changes(
                 self._group, now_ms, origins, result.changes, self._tunables.large_value_bytes
             )
-        except Damaged:  # a patched string had to be read whole; without patches the next run finds the command
+        except Damaged:  # a patched string had to be read whole; without patches the next execution finds the command
             self._machine.discard_run()
             self._machine.db.patches = False
             self._inflight.put_back(batches)
@@ -395,7 +391,7 @@ class LeaderRole:
         self.proposed += 1
 
     def _resume(self) -> bool:
-        """Resumes the suspended run, and returns whether it has finished."""
+        """Resumes the suspended execution, and returns whether it has finished."""
         if not self._machine.suspender.resume():
             self._on_suspended()
             return False
@@ -404,7 +400,7 @@ class LeaderRole:
         return True
 
     def tick(self) -> None:
-        """While a run is suspended, extends the deadlines of waiting batches.
+        """While an execution is suspended, extends the deadlines of waiting batches.
 
         Once a script has run past the busy threshold, the queued batches fail with BUSY instead.
         """
@@ -428,18 +424,18 @@ class LeaderRole:
         if now >= self._notify_at:
             self._notify_at = now + 1
             waiting = (caller for batch in self._running + self._inflight.queue for caller in batch.callers)
-            for caller in dict.fromkeys(waiting):  # the order of a set would differ between runs of the simulation
+            for caller in dict.fromkeys(waiting):  # the order of a set would differ between simulations of one seed
                 caller.postpone()
 
     def _end_execution(self) -> None:
-        """Ends a suspended run: lifts BUSY, and switches reads back to the state machine that executed the run."""
+        """Ends a suspended execution: lifts BUSY, and switches reads back to the state machine that performed it."""
         self.is_suspended = self.is_slow = False
         self._running = []
         self._state.read_from(self._machine)
         self._set_busy(None)
 
     def abandon_execution(self) -> None:
-        """Abandons the suspended run, if any, and puts its batches back at the head of the queue.
+        """Abandons the suspended execution, if any, and puts its batches back at the head of the queue.
 
         That includes forwarded batches, which are returned to their nodes only once the term has ended. If they were
         returned while this node stays the leader, later batches of the same clients could overtake them.

@@ -30,7 +30,7 @@ class LeaderHint:
     and may receive no more entries.
 
     Attributes:
-        replicas: the nodes to which the cluster topology assigns the shard. The first is the *preferred leader*.
+        replicas: the nodes to which the cluster topology assigns the shard. The first is the preferred leader.
         is_shard_removed: the shard was removed from the cluster, so it will never have a leader again.
     """
 

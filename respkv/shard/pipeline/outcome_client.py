@@ -1,6 +1,6 @@
 """Recovers the outcomes of forwarded batches on a node that cannot read them from a Raft log of its own.
 
-Before such a node forwards a batch, it obtains the leader's *position*: its term and a recent log index. The batch is
+Before such a node forwards a batch, it obtains the *leader's position*: its term and a recent log index. The batch is
 valid only in that term, and its entry can only follow that index. If the connection to the leader breaks or the
 response is late, the node sends an *outcome query* to the shard's replicas, which search their logs from that index
 (`respkv.shard.pipeline.outcome_server`). An applied batch is completed with the replies from its entry, and one that

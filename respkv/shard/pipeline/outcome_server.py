@@ -4,7 +4,7 @@ A forwarded batch names a term and is only ever proposed in that term, in an ent
 number and the replies. Two kinds of replica can therefore give a final answer:
 
 - Any replica that has applied an entry of a later term, because no further entry of the batch's term can commit.
-- The leader of the batch's term. It *fences* a request that it reports as not applied: if the batch still arrives, it
+- The leader of the batch's term. It *fences a request* that it reports as not applied: if the batch still arrives, it
   is refused.
 
 A query gives a log index that precedes the batch's entry. Only later entries are searched, so a request number that the

@@ -1,6 +1,6 @@
 """Holds the reads of one shard that cannot be answered immediately.
 
-A read waits for the leader lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
+A read waits for the lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
 response, or for a large value to be read from disk. The *entry in flight* is the Raft entry that the leader has
 proposed and not yet applied. If that entry changes a collection, a read of the collection waits until the entry is
 applied, and is answered before the next entry is proposed. At its deadline a read gets `-CLUSTERDOWN`.
@@ -13,8 +13,6 @@ to the leader at a time.
 
 A read keeps the slot epoch by which it was routed (`respkv.shard.pipeline.epochs`), and shares a request or a batch
 only with commands of the same epoch.
-
-A *caller* is the object that receives replies for a client, and a *token* is its number for one command.
 """
 
 from __future__ import annotations
@@ -200,10 +198,10 @@ class Reads:
             return
         caller.pending += 1
         read = self._read(caller, token, args)
-        attempt = self._answer(read, machine)
-        if attempt is ReadResult.DEFERRED:
+        result = self._answer(read, machine)
+        if result is ReadResult.DEFERRED:
             self.waiting.append(read)
-        elif attempt is ReadResult.NEEDS_LOG:
+        elif result is ReadResult.NEEDS_LOG:
             self._batcher.write(caller, token, args)
             finish(caller)
 
@@ -300,11 +298,11 @@ class Reads:
                 continue
             must_wait = read.asked_at > confirmed or read.deferred_at == applied
             if read.slot_epoch in mismatched:
-                attempt = self._refuse_or_hold(read)
+                result = self._refuse_or_hold(read)
             else:
-                attempt = ReadResult.DEFERRED if must_wait else self._answer(read, machine)
-            if attempt is not ReadResult.HANDLED:
-                held_in[client] = kept if attempt is ReadResult.DEFERRED else need_log
+                result = ReadResult.DEFERRED if must_wait else self._answer(read, machine)
+            if result is not ReadResult.HANDLED:
+                held_in[client] = kept if result is ReadResult.DEFERRED else need_log
                 held_in[client].append(read)
         self.waiting[:0] = kept
         if need_log:

@@ -1,9 +1,8 @@
 """The internal operations that add a blocked client to the leader's wait queues and remove it again.
 
-An *internal operation* is a command that only the server can send to a shard. A blocked client waits in BLPOP or a
-similar command, and is *served* when a log entry executes that command. It is identified by its `node` and a `number`
-that the node never reuses. `known` is the last log index up to which the sender knows that the client was not served,
-or negative if no leader has queued the client yet: -1, or `REROUTED`.
+A blocked client waits in BLPOP or a similar command, and is *served* when a log entry executes that command. It is
+identified by its `node` and a `number` that the node never reuses. `known` is the last log index up to which the sender
+knows that the client was not served, or negative if no leader has queued the client yet: -1, or `REROUTED`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The internal operations and the stored intent of cross-shard transactions (`respkv.shard.cross_shard`).
 
-An *internal operation* is a command that only the server can send to a shard. Those here need cluster version 2 (of the
-peer protocol and file formats). A *round* is one two-phase commit, which shard 0's leader coordinates. An *intent*
-holds the writes that a shard has prepared. A `Transaction` is the watched keys and the commands of a MULTI/EXEC, and a
-*step* is the part of a multi-key command that one shard executes. A *stored key* includes its database prefix.
+These operations need cluster version 2. A `Transaction` is the watched keys and the commands of a MULTI/EXEC, and a
+command step is what one shard executes of a multi-key command.
 
 | operation        | arguments                        | reply                                                          |
 | ---------------- | -------------------------------- | -------------------------------------------------------------- |

@@ -1,17 +1,15 @@
 """The format of a shard's Raft entries, which hold the records that the leader's execution of commands wrote.
 
-A *record* is one write as the storage engine stores it: a key with its value, or a deletion. An entry is a zero byte
-followed by the MessagePack array `[now_ms, origins, writes]`:
+An entry is a zero byte followed by the MessagePack array `[now_ms, origins, writes]`:
 
 - `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.peers.codec`, and
   is empty if it would exceed `entry_replies_bytes_max`. `request` is the number that `node` gave the request. If the
   entry completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
-- `writes`: storage records in *columns* (parallel lists), as `[0, buckets, keys, sizes, records, fields]`
-  (`storage.batch.Columns`). A bucket is the storage engine's group for a key, usually its hash slot. `records` is the
-  concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker for a
-  deletion or a flush. SETs without options appear as the client's node encoded them, without `fields`.
+- `writes`: records in columns, as `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). `records` is
+  the concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker
+  for a deletion or a flush. Plain SETs appear as the client's node encoded them, without `fields`.
 
 Large records go into the log in chunks before the entry (`respkv.raft.chunking`), whose `records` is then empty.
 

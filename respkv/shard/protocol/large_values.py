@@ -1,9 +1,8 @@
 """Handles large values without ever copying one as a whole.
 
-A batch of commands consists of segments called *runs*. A plain SET (without options) of `large_value_bytes` or more
-becomes a `LargePut` run of its own. The values of all such runs in a batch are the batch's *body*, which is a list of
-byte strings called *parts*. The body travels next to the runs and is written to the Raft log and to storage piece by
-piece. A log entry with such a body is a *chunked* entry.
+A plain SET of `large_value_bytes` or more becomes a `LargePut` run of its own. The values of all such runs in a batch
+are the *batch body*, which is a list of byte strings, its parts. The body travels next to the runs and is written to
+the Raft log and to storage piece by piece. A log entry with such a body is a *chunked entry*.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ def in_chunks(columns: Columns, records: list[bytes | LargeRecord]) -> tuple[Col
 
 
 class ChunkedApplier:
-    """Applies chunked entries one at a time. The work is split into *slices*: jobs that run on another thread.
+    """Applies chunked entries one at a time. Each is written in slices, by jobs that run on another thread.
 
     Args:
         offload: `offload(job, done)` runs the job on a thread, and then calls `done(error or None)` on the event loop.

@@ -1,13 +1,12 @@
 """The format of log entries written by version 0.1.0, which hold commands instead of the resulting writes.
 
 Any Raft log can still contain such entries. Each is a zero byte followed by the MessagePack array
-`[now_ms, seed, origins, runs]`; in a large entry, which is replicated in chunks, the array is the *head* that
+`[now_ms, seed, origins, runs]`; in a large entry, which is replicated in chunks, the array is the head that
 accompanies them. `now_ms` is the entry's Unix time. `seed` (for random choices) and `origins` (the requests that the
 commands came from) are not used any more.
 
-A *run* holds consecutive commands of one kind: SETs without options, one large SET, or other commands
-(`respkv.shard.protocol.runs`). This format also has the run `[3, [[name, arg...]]]` for a transaction that watches
-keys.
+Besides the runs of `respkv.shard.protocol.runs`, this format has the run `[3, [[name, arg...]]]` for a transaction that
+watches keys.
 """
 
 from __future__ import annotations

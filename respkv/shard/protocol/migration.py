@@ -24,7 +24,7 @@ ACCEPTED: Final = 1
 NOT_YET: Final = 0
 """The reply to `Import` while the target is dropping keys. The source repeats the request."""
 REFUSED: Final = -1
-"""The reply to `Import` or `Stage` if the attempt cannot continue. The source starts a new one."""
+"""The reply to `Import` or `Stage` if the copy attempt cannot continue. The source starts a new one."""
 PURGED: Final = -1
 """In the reply to `Stage`: no bucket remains to be purged."""
 
@@ -54,7 +54,7 @@ class Purge(_Struct):
 
 
 class Stage(_Struct):
-    """To the target: writes the part `number`, counted from 0, of the attempt. It has `rows`, a `chunk` or a `purge`.
+    """To the target: writes part `number`, counted from 0, of a copy attempt. It has `rows`, a `chunk` or a `purge`.
 
     If the part has a `purge` or the target has been flushed, the reply is a list instead of `ACCEPTED`: the bucket at
     which the purge must continue or `PURGED`, followed by the flushed databases. Release 0.2 ignores `purge` as a
@@ -69,14 +69,14 @@ class Stage(_Struct):
 
 
 class Import(_Struct):
-    """To the target: supersedes older attempts, and opens this one once the keys that they staged are dropped."""
+    """To the target: supersedes older copy attempts, and opens this one once the keys that they staged are dropped."""
 
     attempt: CopyAttempt
     slots: Slots
 
 
 class Cancel(_Struct):
-    """To the target: ends all attempts of the migrations up to this id. What they have staged is dropped."""
+    """To the target: ends all copy attempts of the migrations up to this id. What they have staged is dropped."""
 
     migration: int
 

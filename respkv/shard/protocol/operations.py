@@ -3,8 +3,6 @@
 An internal operation is encoded like a command whose name starts with a zero byte, so no client can send one. To add
 one, give it a row in `OPERATIONS` and a handler in `respkv.shard.state.executor`. Older nodes close the peer connection
 if they are forwarded an operation that they do not know.
-
-A *stored key* is a client's key with the prefix of its database, which is empty for database 0.
 """
 
 from __future__ import annotations

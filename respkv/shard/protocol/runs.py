@@ -1,4 +1,4 @@
-"""The format of a batch of client commands: a list of *runs*, each holding consecutive commands of one kind.
+"""The format of a batch of client commands: a list of runs.
 
 A node builds its batches in this format, and forwards them in it to the shard's leader.
 
@@ -8,9 +8,9 @@ A node builds its batches in this format, and forwards them in it to the shard's
 | `Ops`      | `[1, [[name, arg...], ...]]`       | other commands                                      |
 | `LargePut` | `[2, slot, key, value_bytes]`      | a plain SET whose large value travels in the body   |
 
-A plain SET is a SET without options; it is encoded as a storage record on arrival and needs no execution. Columns are
-parallel lists, here of each SET's hash slot, key and record size; `records` is the concatenation of the records. The
-body is the list of a batch's large values, which is sent next to the runs.
+A plain SET is encoded as a record on arrival and needs no execution. The columns list each SET's hash slot, key and
+record size; `records` is the concatenation of the records. The batch body is sent next to the runs
+(`respkv.shard.protocol.large_values`).
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Validates forwarded commands and replicated entries before they reach the Raft log.
 
 The leader checks that the commands of a forwarded batch exist, run on a shard and have a valid number of arguments. A
-follower checks that an entry can be decoded and that its columns (parallel lists of keys, sizes and records) are
-consistent. The records, which are the entry's writes in the storage format, are not parsed, which would be slow.
-Bitcask verifies their CRCs when it reads them; RocksDB relies on its own block checksums. Entries written by respkv
-0.1.0 hold commands instead of records, and are checked like forwarded commands.
+follower checks that an entry can be decoded and that its columns are consistent. The records are not parsed, which
+would be slow. Bitcask verifies their CRCs when it reads them; RocksDB relies on its own block checksums. Entries
+written by respkv 0.1.0 hold commands instead of records, and are checked like forwarded commands.
 """
 
 from __future__ import annotations
