@@ -4,8 +4,8 @@ Each function creates a new `RespError`, because a shared instance would accumul
 or return it. Client-supplied text is truncated as in Redis (at 128 bytes or a NUL), and its line breaks are replaced so
 that it cannot terminate the reply early.
 
-In a cluster, the error code states the outcome: `CLUSTERDOWN` and `MISCONF` mean that the command was *not applied* and
-can be retried; `TIMEOUT` means that it *may have been applied*.
+In a cluster, the error code states the outcome: `CLUSTERDOWN` and `MISCONF` mean that the command was not applied and
+can be retried; `TIMEOUT` means that it may have been applied.
 """
 
 from __future__ import annotations

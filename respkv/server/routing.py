@@ -1,9 +1,7 @@
 """Routing: which shard owns a key, and which node a Redis Cluster client should use for a shard.
 
-A shard is a Raft group that owns a set of hash slots. In the *standalone view* (`port`), a node acts as a single
-Redis server and serves every key. In the *cluster view* (`cluster-port`), it acts as a Redis Cluster node. A *handle*
-submits this node's commands to a shard, whichever node leads it. The *cluster version* selects the peer protocol and
-disk formats; version 1 has no cross-shard transactions.
+In the standalone view (`port`), a node serves every key, whichever node leads its shard. In the cluster view
+(`cluster-port`), it redirects clients. Cluster version 1 has no cross-shard transactions.
 """
 
 from __future__ import annotations
@@ -24,11 +22,11 @@ from respkv.shard.handle import ShardHandle
 
 
 class SlotRouter:
-    """Holds the current topology (the nodes, and each shard's slots and replicas) and lookup tables derived from it.
+    """Holds the current topology and the lookup tables derived from it.
 
     Args:
         node: the ID of this node.
-        handles: this node's interface to each shard, indexed by shard ID. The caller extends it before `follow`.
+        handles: indexed by shard ID. The caller extends it before `follow`.
         links: the IDs of the nodes that this node is currently connected to.
         moved: builds the MOVED error for a slot, a node and a client.
         has_transactions: returns whether the cluster version allows cross-shard transactions, or is about to.

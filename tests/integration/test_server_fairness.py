@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from respkv.admin.client import parse_info
-from respkv.server.dispatch.runner import SEGMENT_COMMANDS, SEGMENTS_IN_FLIGHT_MAX
+from respkv.server.dispatch.runner import BURST_COMMANDS, BURSTS_IN_FLIGHT_MAX
 from tests.support.cluster import wait_until
 from tests.support.wire import Wire
 
@@ -60,15 +60,15 @@ def test_a_long_pipeline_has_a_bounded_number_of_writes_in_flight(port: int) -> 
         while done < 19_000:
             other.send("GET n", "INCR other", "GET n")
             at_once, _, done = (int(other.reply()) for _ in range(3))
-            assert done - at_once <= SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS
+            assert done - at_once <= BURSTS_IN_FLIGHT_MAX * BURST_COMMANDS
 
 
 def test_a_second_pipeline_waits_while_the_first_fills_the_limit_of_writes_in_flight(port: int) -> None:
-    limit = SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS
+    limit = BURSTS_IN_FLIGHT_MAX * BURST_COMMANDS
     with Wire(port) as one, Wire(port) as other:
         for _ in range(30):
             one("SET n 0")
-            for _ in range(4):  # separate reads, each of which ends with a full segment
+            for _ in range(4):  # separate reads, each of which ends with a full burst
                 one.send(*["INCR n"] * limit)
             done = 0
             while done < 4 * limit:

@@ -1,6 +1,6 @@
 """Tells the shards how many bytes of undelivered replies the node holds for a connection or for another node.
 
-A reply is *undelivered* from when it is produced until it has been sent. Shards use the figure to limit large replies.
+Shards use the figure to limit large replies (`respkv.reply_limit`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Batches of commands that wait for replies from shards.
 
 A shard delivers each reply with `put(token, reply)`, where the token is the command's index in the batch. A plain SET
-(one without options) gets a provisional OK when it is submitted, which `fail` replaces if the write fails. A client's
-*reply queue* holds the batches whose replies have not been written to it yet, oldest first.
+gets a provisional OK when it is submitted, which `fail` replaces if the write fails.
 """
 
 from __future__ import annotations

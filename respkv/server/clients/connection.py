@@ -1,15 +1,9 @@
 """One client connection: parses the input, has the commands executed in order, and writes the replies in order.
 
 A small chunk of input waits until all ready sockets have been read, so that the commands of many clients are executed
-together. Replies that are not available immediately wait in the connection's `ReplyQueue`, in *batches* that each cover
-consecutive commands. `FlowControl` stops reading while the client does not consume its replies or has too much in
-flight. Commands that were parsed but must wait form the connection's *backlog*.
-
-Simple key commands are executed in bulk (the *batched route*). While a client has a *slow-path reason*, such as an open
-MULTI or ACL restrictions, its commands are checked and executed one at a time (the *general route*).
-
-The *session* is the client's protocol state: its user, database, open transaction and so on. To *flush* is to write the
-complete batches at the head of the reply queue. A *loop iteration* is one iteration of the event loop.
+together. Replies that are not available immediately wait in the connection's `ReplyQueue`, in pipeline batches.
+`FlowControl` stops reading while the client does not consume its replies or has too much in flight. Commands that were
+parsed but must wait form the connection's *backlog*.
 """
 
 from __future__ import annotations

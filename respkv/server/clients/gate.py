@@ -5,7 +5,7 @@ PAUSE. A command that is between two of its steps continues through `Gate.run`. 
 slots are withdrawn from the source's wait queues, and are routed again when the gate opens.
 
 The gate is *drained* when this node has no request in flight to the source, the target or shard 0, which executes all
-cross-shard transactions. The *coordinator*, shard 0's leader, starts the handover once every node has confirmed that.
+cross-shard transactions. The coordinator starts the handover once every node has confirmed that.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class _Closure:
 
 
 class Gate:
-    """The gate of one node. `handles` has its interface to each shard, by shard number.
+    """The gate of one node. `handles` is indexed by shard number.
 
     Attributes:
         unsubmitted: the transactions that have been routed, but will submit some of their parts later. They do not wait

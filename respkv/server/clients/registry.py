@@ -29,7 +29,7 @@ class ClientRegistry(Mapping[int, Connection]):
 
     Attributes:
         slow_path_reasons: a bit mask of node-wide conditions, such as MONITOR or CLIENT PAUSE, that make every
-            client, including future ones, execute its commands one at a time instead of in bulk.
+            client, including future ones, take the slow path.
         on_unsubscribe: callbacks that end a client's subscriptions, tracking and monitoring.
         on_remove: callbacks that release the other resources of a client that has disconnected.
     """

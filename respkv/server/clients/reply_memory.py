@@ -7,8 +7,8 @@ undelivered replies are disconnected.
 
 Only clients with a large reply (over 64 KiB) or a full write buffer are tracked, so ordinary commands pay nothing.
 
-A reply is *undelivered* until it has been sent. A client is *stalled* if it has read nothing for `STALLED_POLLS` calls
-of `ReplyMemory.poll`. To *evict* a client is to disconnect it.
+A client is *stalled* if it has read nothing for `STALLED_POLLS` calls of `ReplyMemory.poll`. To *evict* a client is to
+disconnect it.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Socket writes are cheaper back to back than spread over the iteration: a client process that waits for several replies
 on another core is not put to sleep and woken again for each of them.
 
-Each connection has a *reply queue*, in which replies wait for earlier commands to complete. To *flush* it is to pass
-the replies that are ready to this writer.
+A connection that flushes its reply queue passes the replies to this writer.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The reasons, as bits, that put a client on the slow path.
-
-Simple key commands are normally executed in bulk (the batched route). On the slow path, each command is checked and
-executed individually (the general route).
-"""
+"""The reasons, as bits, that put a client on the slow path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands that a node executes itself, not on a shard, such as CLIENT, CONFIG, INFO and CLUSTER.
+"""The server commands, such as CLIENT, CONFIG, INFO and CLUSTER.
 
 Importing this package registers them in the command table. Each is a function `fn(call, *components) -> Reply | Later`,
 declared with `kind="server"`. `call` holds the command's arguments and the client's connection. Each further parameter

@@ -1,9 +1,8 @@
 """TIME, FAILOVER and SHUTDOWN; SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE.
 
 With `appendfsync always` there is nothing to save: every acknowledged write is on disk on a majority of replicas.
-Otherwise SAVE syncs this node's journal (the write-ahead log that holds its Raft logs) before it replies, and BGSAVE
-starts a sync. BGREWRITEAOF merges (compacts) the Bitcask data files, including those with too little garbage for an
-automatic merge.
+Otherwise SAVE syncs this node's journal before it replies, and BGSAVE starts a sync. BGREWRITEAOF merges the Bitcask
+data files, including those with too little garbage for an automatic merge.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """BACKUP: reads point-in-time snapshots of the shards' data files, for `respkv export`.
 
-BACKUP BEGIN takes a snapshot of one shard on its leader. BACKUP CUT takes a *cut*: snapshots of all shards at one point
-in time, which stay on the leaders until BACKUP CLAIM asks for them. A snapshot holds every write that was acknowledged
-before the command that took it.
+BACKUP BEGIN takes a snapshot of one shard on its leader. BACKUP CUT takes a cut, whose snapshots stay on the leaders
+until BACKUP CLAIM asks for them. A snapshot holds every write that was acknowledged before the command that took it.
 
-A connection has at most one snapshot, which is released when it closes. Writes and merges (Bitcask's compaction)
-continue meanwhile. The user needs read access to all keys, and CUT and CLAIM also need permission for BEGIN
-(`respkv.acl.selector`).
+A connection has at most one snapshot, which is released when it closes. Writes and merges continue meanwhile. The user
+needs read access to all keys, and CUT and CLAIM also need permission for BEGIN (`respkv.acl.selector`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""CLIENT, which inspects, names, pauses and closes connections, and MONITOR.
-
-A node has two client ports: the standalone view (`port`) acts as a single Redis server, and the cluster view
-(`cluster-port`) as a Redis Cluster node.
-"""
+"""CLIENT, which inspects, names, pauses and closes connections, and MONITOR."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """CLUSTER: the topology as Redis Cluster clients expect it.
 
-The command works on both client ports: the standalone view (`port`), which acts as a single Redis server, and the
-cluster view (`cluster-port`), which acts as a Redis Cluster node.
+The command works in both the standalone view and the cluster view.
 
 A node is shown as the master of the slots of all shards that it currently leads, as far as this node knows. A node that
 leads none is shown as a replica of a node that leads one of its shards. No node is shown as both, because clients would

@@ -2,9 +2,9 @@
 
 The CLI commands `respkv node`, `respkv shard` and `respkv change` send it.
 
-The reply is JSON. STATUS describes the nodes, the shards and the running change. Any other request returns its *plan*,
-a description of what it changes. PLAN is a dry run. CONFIRM takes the token that identifies a plan, and fails with
-TRYAGAIN if the request would now have another plan.
+The reply is JSON. STATUS describes the nodes, the shards and the running change. Any other request returns its plan.
+PLAN is a dry run. CONFIRM takes the token that identifies a plan, and fails with TRYAGAIN if the request would now have
+another plan.
 """
 
 from __future__ import annotations

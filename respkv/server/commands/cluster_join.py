@@ -1,4 +1,4 @@
-"""CLUSTER JOIN: adds the sender's node to the cluster map, the replicated record of nodes and shards.
+"""CLUSTER JOIN: adds the sender's node to the cluster map.
 
 The request and the response are signed with the cluster secret; see `respkv.cluster.join`.
 """

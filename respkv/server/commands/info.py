@@ -1,9 +1,9 @@
 """INFO: this node's state and statistics, in Redis's sections and the extra `raft`, `respkv` and `membership`.
 
 All values are local to this node. `keyspace` counts the keys of the shards that the node has a replica of. That is the
-whole keyspace only if every node has every shard; DBSIZE always covers the cluster. In the cluster view (the Redis
-Cluster port), a node that leads shards counts only those, so that the counts of all masters add up. The fields are
-defined in `respkv.server.metrics.info`, `respkv.server.metrics.info_respkv` and `respkv.control.status_info`.
+whole keyspace only if every node has every shard; DBSIZE always covers the cluster. In the cluster view, a node that
+leads shards counts only those, so that the counts of all masters add up. The fields are defined in
+`respkv.server.metrics.info`, `respkv.server.metrics.info_respkv` and `respkv.control.status_info`.
 """
 
 from __future__ import annotations

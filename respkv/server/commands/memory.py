@@ -1,8 +1,8 @@
 """The MEMORY subcommands other than USAGE, which report the process's memory in Redis's terms.
 
 The values match INFO memory. `total.allocated` is the resident size without file-backed pages, since values are stored
-in files. `overhead.hashtable.main` is the size of the dicts in the keydir, Bitcask's in-memory index of keys. The
-allocator is the C library's, so the allocator fields only repeat what the operating system reports.
+in files. `overhead.hashtable.main` is the size of the dicts in the keydir. The allocator is the C library's, so the
+allocator fields only repeat what the operating system reports.
 """
 
 from __future__ import annotations

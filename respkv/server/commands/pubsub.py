@@ -1,8 +1,7 @@
 """The pub/sub commands, which work across all nodes (`respkv.server.events.pubsub`).
 
 As in Redis, subscription confirmations are sent even with CLIENT REPLY OFF, and after any messages already pending for
-the client. In the cluster view (the Redis Cluster port), a shard channel belongs to the master of its hash slot and
-to that master's replicas.
+the client. In the cluster view, a shard channel belongs to the master of its hash slot and to that master's replicas.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Command dispatch: routes each parsed command to a shard or to a handler on this node.
 
-`runner` decides when a client's commands run and picks one of two routes for each. The `batched` route handles simple
-key commands in bulk. The `general` route handles any command, one at a time. Both use `shards` for admission
-control (such as the OOM check) and for reads from this node's replicas.
+`runner` decides when a client's commands run, and picks one of two routes for each. The *batched route* executes simple
+key commands in bulk. The *general route* executes any command, one at a time; a *call* is one such command. It passes
+whatever may use several shards to the *cross-shard route*, where shard 0 makes it atomic. All use `shards` for
+admission control and for reads from this node's replicas.
+
+A parameter named `batch` is a pipeline batch (`respkv.server.clients`), not a shard's batch.
 """

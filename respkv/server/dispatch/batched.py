@@ -3,9 +3,7 @@
 The route handles commands that execute on a shard and whose keys directly follow the name, and scripts with one key
 (unless they are pipelined and there are several shards). Its command table is derived from the command declarations, so
 a new command needs no code here. It never reports a routing error or a refusal such as OOM: it declines the command,
-and the general route, which executes any command one at a time, then produces the error. A *plain* SET is one without
-options. A shard's *batch* is the set of writes that it will execute and replicate together, whereas a parameter named
-`batch` holds client commands and collects their replies. Times are monotonic seconds.
+and the general route then produces the error. Times are monotonic seconds.
 
 The caller resolves each command name to a `KeyedCommand` once, and passes it along with the arguments. Writes are
 grouped in three ways, which all end in `_submit`:

@@ -1,9 +1,9 @@
 """Decides which shards a command without keys, such as SCAN or FLUSHALL, applies to in the cluster view.
 
-A client sends such a command to each master in its *slot map*, the reply to CLUSTER SLOTS or the like. The command
-names no slot, so nothing redirects a client whose map is outdated, and leaders move far more often than Redis masters
-do. A connection's *former shards* are those that this node has ceased to be the master of since the connection was
-opened or last asked for the map. Its client may still expect them here.
+A client sends such a command to each master in its slot map. The command names no slot, so nothing redirects a client
+whose map is outdated, and leaders move far more often than Redis masters do. A connection's *former shards* are those
+that this node has ceased to be the master of since the connection was opened or last asked for the map. Its client may
+still expect them here.
 
 - A command that may apply to a shard twice, such as SCAN or FLUSHALL, also covers the former shards.
 - A command that may not, such as DBSIZE, is refused once with CLUSTERDOWN, on which clients reload their map.
@@ -41,7 +41,7 @@ _TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaSc
 class ViewRouter:
     """Remembers which shards this node has been the master of, and routes keyless commands accordingly.
 
-    A *generation* is a number that grows whenever this node ceases to be the master of some slots.
+    A *master generation* is a number that grows whenever this node ceases to be the master of some slots.
 
     Attributes:
         has_several_shards: this node was listed for more than one shard when `observe` was last called.

@@ -37,7 +37,7 @@ READ_ATTEMPTS: Final = 2  # how often a read is tried without locks
 
 
 class SplitRead:
-    """Read-only commands, split into *parts*: commands that each read from one shard.
+    """Read-only commands, split into parts that each read from one shard.
 
     Attributes:
         parts: the commands for each shard.

@@ -1,7 +1,6 @@
 """Executes commands that need several round trips to shards before they can reply, in particular EXEC.
 
-A shard delivers each result with `put(token, result)`, where the token is a number chosen at submission, and calls
-`done` after the last one. *Server commands*, such as PING or CLIENT, run on this node instead of on a shard.
+A shard delivers each result with `put(token, result)`, and calls `done` after the last one.
 """
 
 from __future__ import annotations

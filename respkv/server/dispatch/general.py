@@ -1,14 +1,11 @@
 """The general route: resolves one command, checks it, and executes it on this node, on one shard or on several.
 
-It handles whatever the batched route, which executes simple key commands in bulk, does not. A *batch* here is a
-sequence of one client's commands whose replies are written together, and a *call* is one command that is being
-executed.
+It handles whatever the batched route does not.
 
-The standalone view (`port`) acts as a single Redis server: it routes by key, and passes whatever may use several shards
-to the *cross-shard route*, which executes it atomically. The cluster view (`cluster-port`) answers MOVED and CROSSSLOT
-as a Redis Cluster node does, and its keyspace-wide commands cover this node's shards. After READONLY, a client of the
-cluster view also reads from this node's follower replicas, which may be stale. The reads that those cannot serve, such
-as blocking ones and transactions, are forwarded to the leader.
+The standalone view routes by key, and passes whatever may use several shards to the cross-shard route. The cluster view
+answers MOVED and CROSSSLOT as a Redis Cluster node does, and its keyspace-wide commands cover this node's shards. After
+READONLY, a client of the cluster view also reads from this node's follower replicas, which may be stale. The reads that
+those cannot serve, such as blocking ones and transactions, are forwarded to the leader.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Calls the handlers of server commands, and passes each the components that it declares.
 
-*Server commands*, such as PING or CLIENT, run on this node instead of on a shard. A *component* is a node-wide object,
-such as the client registry.
+A *component* is a node-wide object, such as the client registry.
 
 A handler's first parameter is the `Call`, which holds the command's arguments and connection. Each further parameter is
 annotated with the class of a component, and receives the node's instance of that class:

@@ -1,4 +1,4 @@
-"""The extra steps for commands on the slow path, where they are executed one at a time instead of in bulk.
+"""The extra steps for commands on the slow path.
 
 They implement CLIENT PAUSE, CLIENT REPLY, client-side caching, MONITOR and the restrictions on RESP2 subscribers.
 """

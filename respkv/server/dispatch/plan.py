@@ -1,14 +1,13 @@
 """Plans a transaction: decides which shard executes each of its commands.
 
 If all keys, including watched ones, are on one shard, that shard executes the commands as one atomic operation.
-Otherwise they take the *cross-shard route* together: shard 0 coordinates a two-phase commit. Server commands, such as
-PING or CLIENT, run on this node at the end.
+Otherwise they take the cross-shard route together. Server commands run on this node at the end.
 
-Redis Cluster clients take the cross-shard route only for scripts, and a cluster that still uses version 1 of the peer
-protocol and disk formats has none, so all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN,
-RANDOMKEY, FLUSHALL, FLUSHDB) is then split into one *part* per shard. The shard with the keys goes first, and executes
-its parts atomically with the other commands. Unless it aborts the transaction, each other shard then executes its own
-parts as one operation. A transaction with only server commands may watch keys on several shards.
+Redis Cluster clients take the cross-shard route only for scripts, and cluster version 1 has none, so all keys must be
+on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL, FLUSHDB) is then split into one part per
+shard. The shard with the keys goes first, and executes its parts atomically with the other commands. Unless it aborts
+the transaction, each other shard then executes its own parts as one operation. A transaction with only server commands
+may watch keys on several shards.
 """
 
 from __future__ import annotations

@@ -2,10 +2,8 @@
 
 Most clients send one small command and wait for its reply. Such commands are collected until every ready socket has
 been read, and are then executed as if they were one pipeline. That saves about a tenth of the CPU time of a GET and a
-fifth of that of a SET. A long pipeline is executed in *segments* of up to `SEGMENT_COMMANDS` commands, so that other
+fifth of that of a SET. A long pipeline is executed in *bursts* of up to `BURST_COMMANDS` commands, so that other
 clients are served in between.
-
-The batched route executes simple key commands in bulk. The general route executes any command, one at a time.
 """
 
 from __future__ import annotations
@@ -29,9 +27,9 @@ from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
 
-SEGMENT_COMMANDS: Final = 512
-SEGMENTS_IN_FLIGHT_MAX: Final = 2  # per client
-REPLY_BYTES_MAX: Final = 1 << 20  # a segment ends here, so that the client consumes large replies before more are made
+BURST_COMMANDS: Final = 512
+BURSTS_IN_FLIGHT_MAX: Final = 2  # per client
+REPLY_BYTES_MAX: Final = 1 << 20  # a burst ends here, so that the client consumes large replies before more are made
 _STOP_REASONS: Final = HELD | WRITE_BLOCKED
 
 
@@ -175,7 +173,7 @@ class CommandRunner:
     # -- one client
 
     def execute(self, connection: Connection, commands: list[list[bytes]], size: int) -> list[list[bytes]]:
-        """Executes a client's commands, `size` bytes on the wire, in segments. Returns those that have to wait.
+        """Executes a client's commands, `size` bytes on the wire, in bursts. Returns those that have to wait.
 
         Execution stops when the client must wait for an earlier command or for CLIENT PAUSE, has too much in flight,
         does not consume its replies, or has used up its time slice.
@@ -191,10 +189,10 @@ class CommandRunner:
                     flow.pause(YIELDED)
                     shares.defer_commands(connection)
                     break
-                segment_size = size * SEGMENT_COMMANDS // max(len(commands), SEGMENT_COMMANDS)
-                rest = self.execute_segment(connection, commands[:SEGMENT_COMMANDS], segment_size, until)
-                commands = rest + commands[SEGMENT_COMMANDS:]
-                if not commands or (rest and connection.reply_queue) or _has_many_segments_in_flight(connection):
+                burst_size = size * BURST_COMMANDS // max(len(commands), BURST_COMMANDS)
+                rest = self.execute_burst(connection, commands[:BURST_COMMANDS], burst_size, until)
+                commands = rest + commands[BURST_COMMANDS:]
+                if not commands or (rest and connection.reply_queue) or _has_many_bursts_in_flight(connection):
                     break
                 self._writer.send_queued()
         finally:
@@ -209,10 +207,10 @@ class CommandRunner:
         self._stats.batched_s += self._now() - began_at
         return rest
 
-    def execute_segment(
+    def execute_burst(
         self, connection: Connection, commands: list[list[bytes]], size: int, until: float
     ) -> list[list[bytes]]:
-        """Executes one segment of `size` bytes, stopping at the deadline `until`. Returns the commands that remain."""
+        """Executes one burst of `size` bytes, stopping at the deadline `until`. Returns the commands that remain."""
         batched, general, session, now = self._batched, self._general, connection.session, self._now()
         session.last_at, session.last_args = now, commands[-1][:2]
         replies: list[Any] = []
@@ -245,10 +243,10 @@ class CommandRunner:
         return commands[len(replies) :]
 
 
-def _has_many_segments_in_flight(connection: Connection) -> bool:
-    """Returns whether a client has at least `SEGMENTS_IN_FLIGHT_MAX` segments queued, the last still unanswered."""
+def _has_many_bursts_in_flight(connection: Connection) -> bool:
+    """Returns whether a client has at least `BURSTS_IN_FLIGHT_MAX` bursts queued, the last still unanswered."""
     queue = connection.reply_queue
-    if len(queue) < SEGMENTS_IN_FLIGHT_MAX:
+    if len(queue) < BURSTS_IN_FLIGHT_MAX:
         return False
     last = queue[-1]
     return isinstance(last, PipelineBatch) and last.replies[-1:] == [b""]
@@ -259,11 +257,11 @@ def _must_wait(connection: Connection, count: int) -> bool:
 
     They wait while a script is in flight that may be rolled back and resubmitted as a cross-shard transaction, because
     they could overtake it. They also wait if they would exceed the limit on commands in flight. That limit counts
-    commands, not segments, so a few short pipelines may be in flight together.
+    commands, not bursts, so a few short pipelines may be in flight together.
     """
     if type(connection.reply_queue[0]) is ScriptBatch:
         return True
-    if count == 1 or not _has_many_segments_in_flight(connection):
+    if count == 1 or not _has_many_bursts_in_flight(connection):
         return False
     in_flight = sum(len(entry.replies) for entry in connection.reply_queue if isinstance(entry, PipelineBatch))
-    return in_flight + min(count, SEGMENT_COMMANDS) > SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS
+    return in_flight + min(count, BURST_COMMANDS) > BURSTS_IN_FLIGHT_MAX * BURST_COMMANDS

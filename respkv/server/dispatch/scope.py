@@ -1,7 +1,7 @@
 """Checks on commands that access data other than their declared keys.
 
-SELECT, MOVE, COPY and SWAPDB name other databases, whose number is limited by `databases`, or by `cluster-databases`
-for clients of the Redis Cluster port (`cluster-port`). SORT with BY or GET derives key names from the data.
+SELECT, MOVE, COPY and SWAPDB name other databases, whose number is limited by `databases`, or by `cluster-databases` in
+the cluster view. SORT with BY or GET derives key names from the data.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The rules for using a shard: admission control, read ordering and local reads.
 
-Admission control refuses writes while memory, disk space or file descriptors are low. The rules are shared by the
-batched route (simple key commands in bulk) and the general route (any command, one at a time). A *handle* submits this
-node's commands to one shard. A *batch* is a sequence of one client's commands whose replies are written together.
+Admission control refuses writes while memory, disk space or file descriptors are low. The batched route and the general
+route share these rules.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The INFO fields and Prometheus counters of cross-shard transactions. A *round* is one two-phase commit."""
+"""The INFO fields and Prometheus counters of cross-shard transactions."""
 
 from __future__ import annotations
 

@@ -18,8 +18,7 @@ from respkv.shard.replica.replica import Replica
 def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     """Returns this node's Prometheus metrics, which read their values from `sources` at each scrape.
 
-    `sources` holds the node's components. `fsync_seconds` has the durations of the syncs of the *journal*, the
-    write-ahead log that holds the Raft logs of all shards.
+    `sources` holds the node's components. `fsync_seconds` has the durations of the syncs of the journal.
     """
     metrics, stats = Metrics(), sources.stats
     metrics.register("commands_total", "Commands received from clients.", lambda: stats.commands, kind="counter")

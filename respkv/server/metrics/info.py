@@ -175,8 +175,7 @@ def human(count: int) -> str:
 def persistence(sources: MetricSources) -> Fields:
     """Returns the persistence section.
 
-    The AOF fields describe the journal, which is the node's write-ahead log for Raft. The RDB fields report no unsaved
-    changes.
+    The AOF fields describe the journal. The RDB fields report no unsaved changes.
     """
     journal = sources.journal
     return {

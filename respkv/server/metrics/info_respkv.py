@@ -1,8 +1,8 @@
 """The INFO sections specific to respkv: `raft`, `respkv` and `membership`.
 
-`raft` has one line per replica on this node. The journal is the Raft log on disk. The voter status says what durable
-Raft state a replica has lost: nothing (`voter`), log entries or data (`learner`), also its term and vote (`stranger`),
-or not known yet (`new`). Only a `voter` votes.
+`raft` has one line per replica on this node. The voter status says what durable Raft state a replica has lost: nothing
+(`voter`), log entries or data (`learner`), also its term and vote (`stranger`), or not known yet (`new`). Only a
+`voter` votes.
 
 | field of `raft`               | meaning                                                                            |
 | ----------------------------- | ---------------------------------------------------------------------------------- |

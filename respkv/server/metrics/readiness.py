@@ -43,8 +43,8 @@ GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
 class _LeaderContact:
     """Tracks when this node last had evidence of one shard's leader.
 
-    A *probe* is a read (DBSIZE) that it forwards to the leader through `handle`, this node's interface to the shard.
-    `timeout_s` is the election timeout.
+    A *leader probe* is a read (DBSIZE) that it forwards to the leader through `handle`. `timeout_s` is the election
+    timeout.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class Readiness:
     """The readiness of one node.
 
     Args:
-        handles: this node's interface to each shard, by shard number.
+        handles: indexed by shard number.
         access: the ACL users, which the node must have received before it is ready.
         links: the ids of the nodes to which there is a link; a live view.
 

@@ -1,9 +1,8 @@
 """A node's command statistics since startup or CONFIG RESETSTAT.
 
 As in Redis, a command's time is the time for which it occupied the event loop; waiting for the disk, other nodes or
-other clients is excluded. Commands that are dispatched one at a time are timed individually. *Batched* calls, which are
-simple key commands executed in bulk, share their total time equally. A write's execution time on the shard's leader is
-added only if it was slow.
+other clients is excluded. Commands on the general route are timed individually. Those on the batched route share their
+total time equally. A write's execution time on the shard's leader is added only if it was slow.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Passes command timings to the statistics, the slow log and the latency monitor.
 
-Commands on the general route, which executes them one at a time, are timed individually. Those on the batched route,
-which executes simple key commands in bulk, are too cheap for that: they are counted, and every `SHARE_S` their total
-time is divided equally among them. Batched reads that miss the read cache are timed individually. If the slow log's
-threshold is below `EXACT_BELOW_US`, all commands take the general route (`exact`).
+Commands on the general route are timed individually. Those on the batched route are too cheap for that: they are
+counted, and every `SHARE_S` their total time is divided equally among them. Batched reads that miss the read cache are
+timed individually. If the slow log's threshold is below `EXACT_BELOW_US`, all commands take the general route
+(`exact`).
 
 A write is executed and timed by its shard's leader, which adds it to its own slow log if it is slow. For a command
 forwarded to a leader on another node, this node times only its own work. A transaction is timed as a whole.

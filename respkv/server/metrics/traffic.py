@@ -1,4 +1,4 @@
-"""Network traffic to and from clients and peers (the other nodes of the cluster).
+"""Network traffic to and from clients and peers.
 
 Client byte counts come from the kernel (Linux's TCP_INFO), so reads and writes need no counting. Bytes sent exclude
 those that the client has not yet acknowledged. The counts are zero for non-TCP sockets and on systems without TCP_INFO.

@@ -1,1 +1,4 @@
-"""Per-client state without I/O: identity, options, subscriptions and the open transaction."""
+"""Per-client state without I/O.
+
+A *session* is a client's protocol state: its user, database, options, subscriptions and open transaction.
+"""

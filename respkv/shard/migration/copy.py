@@ -1,10 +1,10 @@
-"""Tracks what one attempt has yet to copy, and builds its parts, each in a few milliseconds.
+"""Tracks what one copy attempt has yet to send, and builds its parts, each in a few milliseconds.
 
 The slots are scanned once. Then the *dirty* keys, which were written after the attempt began, are copied in passes. The
 pages of a large collection are copied, and tracked, from the moment when its root is first read.
 
-A database is *stale* once it has been flushed on either shard, and its keys are then skipped. The next pass begins with
-a *purge*, in which the target deletes its staged keys of the stale databases, and scans those databases again.
+A *stale database* is one that has been flushed on either shard. Its keys are then skipped. The next pass begins with a
+*purge*, in which the target deletes its staged keys of the stale databases, and scans those databases again.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from respkv.keyspace.slots import CopyAttempt, slot_set
 from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, client_key, is_name, part_key, part_of
 from respkv.shard.migration.rows import RowReader, StringStream
 from respkv.shard.protocol.migration import PURGED, Purge, Row, Stage
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 from respkv.storage.record import CLEAR_FIELD, Columns
 
 PART_BYTES = 256 << 10
@@ -30,7 +30,7 @@ PASSES_MAX: Final = 10
 
 
 class SlotCopy:
-    """One attempt to copy `slots` from `engine`. The caller passes every entry that is applied to `note`.
+    """One copy attempt of `slots` from `engine`. The caller passes every entry that is applied to `note`.
 
     `announce_stall` is called one part before a read that may block the event loop.
 
@@ -42,7 +42,7 @@ class SlotCopy:
     """
 
     def __init__(
-        self, engine: Engine, attempt: CopyAttempt, slots: frozenset[int], announce_stall: Callable[[], None]
+        self, engine: Reader, attempt: CopyAttempt, slots: frozenset[int], announce_stall: Callable[[], None]
     ) -> None:
         self.attempt = attempt
         self.slots = slots
@@ -84,7 +84,7 @@ class SlotCopy:
             self._mark_dirty(bucket, key)
 
     def _on_flush(self, databases: Iterable[int]) -> None:
-        """Rule 7: a flush does not name the keys that it deletes, so its databases are copied again."""
+        """Marks the flushed databases to be copied again, because a flush does not name the keys that it deletes."""
         self._mark_stale(databases)
 
     def _mark_stale(self, databases: Iterable[int]) -> None:
@@ -92,9 +92,9 @@ class SlotCopy:
         self.is_ready = self._purges >= PASSES_MAX
 
     def _mark_dirty(self, bucket: int, key: bytes) -> None:
-        """Rule 6: a written key, timer or page is copied again."""
+        """Marks a written key, timer or page to be copied again."""
         if bucket == PARTS_BUCKET:
-            is_copied = part_of(key)[0] in self._reader.families and not is_name(key)
+            is_copied = part_of(key)[0] in self._reader.staged_ids and not is_name(key)
         else:
             is_copied = bucket in self._slot_set.whole_buckets or self._slot_set.covers(key)
         if is_copied:
@@ -155,7 +155,7 @@ class SlotCopy:
             self._queue[stream.key] = self._large = self._stream = None
 
     def final_rows(self) -> list[Row] | None:
-        """Rule 9: returns all records that the acknowledged parts lack, or None if they are too many for a handover.
+        """Returns all records that the acknowledged parts lack, or None if they are too many for a handover.
 
         The attempt's state does not change, because the handover may still be aborted.
         """
@@ -191,9 +191,9 @@ class SlotCopy:
         self._reader.forget_streamed(databases)
         self._scan = self._slot_set.scan(self._engine, databases)
 
-    def _scan_pages(self, families: set[bytes]) -> Iterator[list[bytes]]:
+    def _scan_pages(self, collection_ids: set[bytes]) -> Iterator[list[bytes]]:
         for _, keys in self._engine.scan(range(PARTS_BUCKET, PARTS_BUCKET + 1)):
-            yield [key for key in keys if part_of(key)[0] in families and not is_name(key)]
+            yield [key for key in keys if part_of(key)[0] in collection_ids and not is_name(key)]
 
     def _read_queue(self, rows_max: int, bytes_max: int, large_bytes: int) -> list[Row]:
         """Reads queued keys until a limit is reached, or until one exceeds `large_bytes` and becomes `_large`."""
@@ -215,16 +215,16 @@ class SlotCopy:
         self.copied_keys += 1
         for row in rows:
             self.copied_bytes += len(row[0]) + len(row[3])
-        if self._reader.new_families:
-            self._queue_pages(*self._reader.new_families.pop())
+        if self._reader.new_collections:
+            self._queue_pages(*self._reader.new_collections.pop())
         return rows
 
-    def _queue_pages(self, family: bytes, last: int) -> None:
+    def _queue_pages(self, collection_id: bytes, last: int) -> None:
         """Schedules the pages of a collection whose root has been read for the first time."""
         if last > self._tunables.migration_probed_pages_max:
-            self._unscanned.add(family)
+            self._unscanned.add(collection_id)
             return
-        keys = (part_key(family, number) for number in range(1, last + 1))
+        keys = (part_key(collection_id, number) for number in range(1, last + 1))
         self._queue.update((key, None) for key in keys if self._engine.has(key, PARTS_BUCKET))
 
     def _read_large(self, key: bytes, part: Stage) -> None:

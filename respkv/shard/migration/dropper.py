@@ -18,7 +18,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.throttle import Throttle
 from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args
 from respkv.shard.protocol.operations import SWEEP_OP
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 
 _SWEEP_STEPS: Final = 4  # steps of the search for orphans per request
@@ -26,7 +26,7 @@ _SWEEP_STEPS: Final = 4  # steps of the search for orphans per request
 Requests = Iterator[list[bytes]]
 
 
-def _requests(engine: Engine, record: SlotRecord) -> Requests:
+def _requests(engine: Reader, record: SlotRecord) -> Requests:
     """Yields the operations that complete the drop. Each must be committed before the next one is built."""
     keys_max = engine.tunables.migration_delete_keys
     for keys in slot_set(record.dropping).scan(engine):
@@ -40,16 +40,16 @@ def _requests(engine: Engine, record: SlotRecord) -> Requests:
 
 
 class Dropper:
-    """Drops the keys of one shard while this node leads it. `handle` is this node's interface to the shard."""
+    """Drops the keys of one shard while this node leads it."""
 
     def __init__(self, handle: ShardHandle, throttle: Throttle) -> None:
         self._handle = handle
         self._throttle = throttle
         self._is_in_flight = False
         self._requests: Requests | None = None
-        self._started_for: tuple[Engine, int, int] | None = None
+        self._started_for: tuple[Reader, int, int] | None = None
 
-    def _due(self) -> tuple[Engine, int, int] | None:
+    def _due(self) -> tuple[Reader, int, int] | None:
         """Identifies the drop that this node should run now, by engine, term and drop id. None if there is none."""
         group, machine = self._handle.group, self._handle.state.writer
         if group is None or machine is None or not group.readable or machine.engine.closed:

@@ -1,6 +1,6 @@
-"""The handover: the cross-shard transaction that transfers the ownership of a migration's slots.
+"""Executes the handover of a migration's slots.
 
-Shard 0's leader executes it. Shard 0 may itself be the source or the target.
+It runs on the coordinator. Shard 0 may itself be the source or the target.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def _execute(coordinator: TransactionCoordinator, handover: Handover, local: Loc
 
 
 def _update_map(local: LocalShard, handover: Handover) -> None:
-    """Rule 11: aborts the handover unless the map is still the one for which it was planned."""
+    """Aborts the handover unless the map is still the one for which it was planned."""
     if isinstance(local.run(system_op(CLUSTER_MAP, handover.known_revision, handover.cluster_map)), list):
         raise Ended(errors.generic("the cluster map has changed since the handover was planned"))
 

@@ -57,7 +57,7 @@ class Status(NamedTuple):
 class Mover:
     """Copies and drops the slots of one shard. It is idle unless this node leads the shard.
 
-    `handle` is this node's interface to the shard. `handle_of` returns its interface to another shard, or None.
+    `handle_of` returns the handle of another shard, or None.
     """
 
     def __init__(self, handle: ShardHandle, handle_of: Callable[[int], ShardHandle | None]) -> None:
@@ -82,7 +82,7 @@ class Mover:
             self.close()
 
     def close(self) -> None:
-        """Ends the attempt in progress, if any, and closes the file that it may hold open."""
+        """Ends the copy attempt in progress, if any, and closes the file that it may hold open."""
         if self._sender is not None:
             self._sender.close()
             self._sender = self._sender_for = None
@@ -147,7 +147,7 @@ class Mover:
         return CopyAttempt(migration, self._handle.leadership.term, self._attempts)
 
     def _cancel_ended(self) -> None:
-        """Cancels the attempts of ended migrations, including those whose `Import` may still arrive."""
+        """Cancels the copy attempts of ended migrations, including those whose `Import` may still arrive."""
         move, machine = self._move, self._leading()
         if machine is None or self._is_request_in_flight:
             return

@@ -1,6 +1,6 @@
-"""Reads the stored records of single keys for an attempt, as the rows or chunks that the target writes.
+"""Reads the stored records of single keys for a copy attempt, as the rows or chunks that the target writes.
 
-Values are not decoded, except for the root of a large collection, which holds the id (`family`) of its pages. The
+Values are not decoded, except for the root of a large collection, which holds the collection id of its pages. The
 target gets those pages under another id, and the collection's name part (page 0) together with each copy of its root.
 """
 
@@ -15,7 +15,7 @@ from respkv.keyspace.system import FAMILY_BYTES, PARTS_BUCKET, TYPE, client_key,
 from respkv.keyspace.values import STRING, TREE_FLAG
 from respkv.shard.protocol.migration import Chunk, Row
 from respkv.storage import delta
-from respkv.storage.engine import Engine, LargeValueReader
+from respkv.storage.engine import LargeValueReader, Reader
 from respkv.storage.record import TOMBSTONE, Record
 
 
@@ -44,13 +44,13 @@ class RowReader:
     """Reads the applied state of `engine` for `attempt`. Its methods raise `Damaged` if a record is corrupt.
 
     Attributes:
-        families: the target's id for each large collection whose root has been read, by the source's id.
-        new_families: the id and highest page number of those whose pages the caller has yet to look up.
+        staged_ids: the target's id for each large collection whose root has been read, by the source's id.
+        new_collections: the id and highest page number of those whose pages the caller has yet to look up.
     """
 
-    def __init__(self, engine: Engine, attempt: CopyAttempt) -> None:
-        self.families: dict[bytes, bytes] = {}
-        self.new_families: list[tuple[bytes, int]] = []
+    def __init__(self, engine: Reader, attempt: CopyAttempt) -> None:
+        self.staged_ids: dict[bytes, bytes] = {}
+        self.new_collections: list[tuple[bytes, int]] = []
         self._engine = engine
         self._salt = b"%d %d %d" % (attempt.migration, attempt.term, attempt.counter)
         self._streamed: dict[bytes, int | None] = {}  # the base version of each large string that the target has
@@ -58,7 +58,7 @@ class RowReader:
     def clone(self) -> RowReader:
         """Returns a reader in the same state, whose reads do not affect this one."""
         clone = copy(self)
-        clone.families, clone.new_families, clone._streamed = dict(self.families), [], dict(self._streamed)
+        clone.staged_ids, clone.new_collections, clone._streamed = dict(self.staged_ids), [], dict(self._streamed)
         return clone
 
     def size_of(self, key: bytes) -> int:
@@ -79,8 +79,8 @@ class RowReader:
         if not records:
             records = [engine.get(key, bucket) or Record(TOMBSTONE, 0, b"")]
         if bucket == PARTS_BUCKET:
-            family, number = part_of(key)
-            key = part_key(self.families[family], number)
+            collection_id, number = part_of(key)
+            key = part_key(self.staged_ids[collection_id], number)
         elif records[0].type & TREE_FLAG and records[0].type != TYPE:
             return self._root_rows(key, records)
         return [(key, *record) for record in records]
@@ -88,17 +88,17 @@ class RowReader:
     # -- large collections
 
     def _root_rows(self, key: bytes, records: list[Record]) -> list[Row]:
-        family, last = family_and_last(records)
-        if family not in self.families:
-            self.families[family] = self._staged_family(family)
-            self.new_families.append((family, last))
-        staged, (base, *deltas) = self.families[family], records
+        collection_id, last = family_and_last(records)
+        if collection_id not in self.staged_ids:
+            self.staged_ids[collection_id] = self._staged_id(collection_id)
+            self.new_collections.append((collection_id, last))
+        staged, (base, *deltas) = self.staged_ids[collection_id], records
         base = base._replace(value=with_family(base.value, staged))
         return [(part_key(staged, 0), TYPE, 0, key), *[(key, *record) for record in (base, *deltas)]]
 
-    def _staged_family(self, family: bytes) -> bytes:
-        """Rule 15: the target may still be sweeping pages that it got under the same id in an earlier migration."""
-        return blake2b(family + self._salt, digest_size=FAMILY_BYTES).digest()
+    def _staged_id(self, collection_id: bytes) -> bytes:
+        """Returns a new id for each copy attempt: the target may still be sweeping the pages of an earlier one."""
+        return blake2b(collection_id + self._salt, digest_size=FAMILY_BYTES).digest()
 
     # -- large strings
 

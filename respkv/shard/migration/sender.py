@@ -1,4 +1,4 @@
-"""Runs the attempts of one migration on the source's leader.
+"""Runs the copy attempts of one migration on the source's leader.
 
 One request is in flight at a time. While there is a backlog, each acknowledgment triggers the next part, so the copy
 advances at the target's commit rate, and clients of both shards are served between two parts. Otherwise a part is sent
@@ -34,8 +34,8 @@ RESTARTS_REPORTED: Final = 2
 class Sender:
     """Copies `slots` from `machine`, the state machine of the source's leader, until it is closed.
 
-    `target` returns this node's interface to the target shard, or None to pause the copy. `new_attempt` returns an
-    attempt above all earlier ones.
+    `target` returns the target's handle, or None to pause the copy. `new_attempt` returns a copy attempt above all
+    earlier ones.
 
     Attributes:
         copy: the current attempt, if any.

@@ -1,8 +1,7 @@
 """Tracks this node's clients that are blocked on keys of one shard, in BLPOP and similar commands.
 
-A client is *served* when a Raft log entry executes its command, for example by popping an element for it. To *register*
-a client is to send its command to the leader as a `Block` operation, which serves the client or queues it as a
-*waiter*. To *withdraw* it is to ask the leader to remove it from the wait queues.
+A client's *registration* sends its command to the leader as a `Block` operation, which serves the client or queues it
+as a waiter. Its *withdrawal* asks the leader to remove it from the wait queues.
 
 The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken
 connection to a peer, this node therefore registers its unserved clients again. Its own log, or else a leader's last

@@ -1,4 +1,4 @@
-"""The receivers of a shard's replies. A *token* is the number by which a caller matches a reply to its command."""
+"""The receivers of a shard's replies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Accounts for *undelivered elements*: those that a blocking command has popped for a client that cannot receive them.
+"""Accounts for undelivered elements.
 
 The client's node pushes such an element back (`respkv.shard.pipeline.blocked`). So that it is neither lost nor
 duplicated, a pop or push that times out in flight is tracked until its outcome is known, and a push is repeated only if

@@ -1,9 +1,10 @@
-"""Garbage collection for deleted large collections. Such a collection is stored as many *pages*, one storage record
-each. Deleting it removes only the record of the key itself. Every replica frees the cached pages, and the leader
-proposes Raft entries that remove their records. Both are done in short slices, so that even a huge collection does not
-block the event loop.
+"""Garbage collection for deleted large collections.
 
-A *round* removes the records and then frees the cached pages. One starts about once a second, and takes a few
+Deleting such a collection removes only the record of the key itself, not those of its pages. Every replica frees the
+cached pages, and the leader proposes Raft entries that remove their records. Both are done in short slices, so that
+even a huge collection does not block the event loop.
+
+A *collection pass* removes the records and then frees the cached pages. One starts about once a second, and takes a few
 milliseconds if there is nothing to do.
 """
 
@@ -25,15 +26,14 @@ if TYPE_CHECKING:
 
 
 class GarbageCollector:
-    """Runs the garbage collection rounds of one replica. `fatal` is called with any unexpected error.
+    """Runs the garbage collection passes of one replica. `fatal` is called with any unexpected error.
 
     Attributes:
-        round: the task of the latest round.
-        is_removing: whether that round may still propose removals.
+        is_removing: whether the current pass may still propose removals.
     """
 
     def __init__(self, handle: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
-        self.round: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self.is_removing = False
         self._handle = handle
         self._worker = worker
@@ -41,23 +41,23 @@ class GarbageCollector:
         self._is_waiting = self._must_search = False
 
     def start(self) -> None:
-        """Starts a round unless one is in progress."""
-        if self.round is None or self.round.done():
+        """Starts a pass unless one is in progress."""
+        if self._task is None or self._task.done():
             self.collect()
 
     def collect(self) -> None:
-        """Removes the pages of all collections deleted so far. A round in progress searches again."""
+        """Removes the pages of all collections deleted so far. A pass in progress searches again."""
         self.is_removing = self._must_search = True
-        if self.round is None or self.round.done():
-            self.round = asyncio.get_running_loop().create_task(self._run_round())
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(self._run_pass())
 
     def stop(self) -> None:
-        if self.round is not None:
-            self.round.cancel()
-            self.round = None
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
         self.is_removing = False
 
-    async def _run_round(self) -> None:
+    async def _run_pass(self) -> None:
         try:
             while self._must_search:
                 self._must_search = False

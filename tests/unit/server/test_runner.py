@@ -467,7 +467,7 @@ def test_plain_sets_keep_their_order_relative_to_other_writes(world: World) -> N
 
 
 def run(world: World, client: Client, *commands: list[bytes]) -> list[list[bytes]]:
-    return world.runner.execute_segment(client, list(commands), 100, FOREVER)
+    return world.runner.execute_burst(client, list(commands), 100, FOREVER)
 
 
 def test_pipelined_reads_are_answered_immediately_unless_they_follow_a_write(world: World) -> None:
@@ -525,7 +525,7 @@ def test_each_command_is_looked_up_once_and_counted_once(world: World, lines: st
 def test_a_large_value_in_a_pipeline_is_submitted_as_a_plain_set(world: World) -> None:
     client = world.client()
     sets = [[b"SET", b"a", value] for value in (bytes(LARGE_BYTES), b"1", bytes(LARGE_BYTES + 1), b"2")]
-    assert world.runner.execute_segment(client, [*sets, [b"INCR", b"a"]], 2 * LARGE_BYTES + 100, FOREVER) == []
+    assert world.runner.execute_burst(client, [*sets, [b"INCR", b"a"]], 2 * LARGE_BYTES + 100, FOREVER) == []
     batch = world.shard(b"a").seal()
     assert [type(found).__name__ for found in batch.runs] == ["LargePut", "Puts", "LargePut", "Ops"]
     assert [batch.runs[0].key, *batch.runs[1].keys, batch.runs[2].key] == [b"a"] * 3
@@ -558,5 +558,5 @@ def test_the_rest_of_a_pipeline_waits_when_the_time_slice_ends() -> None:
     world = World(clock=Clock(lambda: next(ticks) * COSTLY_S, lambda: 0.0))
     client = world.client()
     commands = [[b"STRLEN", b"a"] for _ in range(3)]
-    assert world.runner.execute_segment(client, commands, 100, (next(ticks) + 3.5) * COSTLY_S) == commands[2:]
+    assert world.runner.execute_burst(client, commands, 100, (next(ticks) + 3.5) * COSTLY_S) == commands[2:]
     assert client.replies() == b":1\r\n" * 2

@@ -1,4 +1,4 @@
-"""The rounds of garbage collection."""
+"""The passes of garbage collection."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from respkv.shard.replica.gc import GarbageCollector
 
 
 @pytest.mark.parametrize("steps", range(1, 6))
-def test_a_round_in_progress_searches_again_for_a_collection_that_is_evicted_meanwhile(steps: int) -> None:
+def test_a_pass_in_progress_searches_again_for_a_collection_that_is_evicted_meanwhile(steps: int) -> None:
     """Eviction waits while `is_removing` is set. Otherwise it would take the orphans for live data and evict more."""
 
     async def scenario() -> None:
