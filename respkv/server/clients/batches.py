@@ -6,7 +6,6 @@ gets a provisional OK when it is submitted, which `fail` replaces if the write f
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from itertools import islice, takewhile
 from typing import Any, cast
@@ -18,7 +17,6 @@ from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.session.session import REPLY_ON
-from respkv.shard.pipeline.callers import Caller
 
 
 class PipelineBatch(QueuedReplies):
@@ -181,27 +179,3 @@ class CrossClientBatch(QueuedReplies):
     def encoded_for(self, connection: object) -> bytes | list[bytes]:
         reply: Any = self.replies[self.connections.index(cast("Connection", connection))]
         return reply if type(reply) is bytes else list(parts_of([reply]))
-
-
-class InternalBatch(Caller):
-    """Commands that the server itself sends to shards.
-
-    The future `completed` resolves when `replies` holds the reply or the error for every token.
-    """
-
-    __slots__ = ("completed", "replies")
-
-    def __init__(self, size: int = 0) -> None:
-        super().__init__(size)
-        self.completed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.replies: dict[int, Reply] = {}
-
-    def put(self, token: int, value: Reply) -> None:
-        self.replies[token] = value
-
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Does nothing: this batch has no provisional replies, and `put` receives every error."""
-
-    def done(self) -> None:
-        if not self.completed.done():  # the waiter may have cancelled it
-            self.completed.set_result(None)
