@@ -21,6 +21,7 @@ from respkv.server.dispatch.call import Call
 from respkv.server.host.memory import process_memory
 from respkv.server.host.process import ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
+from respkv.storage.engine import Statistics
 from respkv.system import platform
 
 _PEAK_RATIO: Final = 1.5
@@ -87,7 +88,8 @@ def _databases(replicas: LocalReplicas) -> dict[bytes, Reply]:
     for number in range(DATABASES_MAX):
         main = expires = keys = 0
         for replica in replicas:
-            buckets, engine = buckets_of(number), replica.engine
+            buckets = buckets_of(number)
+            engine: Statistics = replica.engine
             keys += engine.key_count(buckets)
             main += engine.index_bytes(buckets)
             expiring, _ = replica.machine.db.database(number).keys.expiry_figures()

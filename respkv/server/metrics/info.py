@@ -20,6 +20,7 @@ from respkv.keyspace.system import DATABASES_MAX
 from respkv.server.host.memory import process_memory, usable_bytes
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
+from respkv.storage.engine import Statistics
 from respkv.system.platform import thread_usage
 from respkv.version import REDIS_VERSION, __version__
 
@@ -280,7 +281,7 @@ def _stale_percent(sources: MetricSources) -> float:
     """Returns the percentage of keys with an expiry that have expired but are not yet removed."""
     stale = expiring = 0
     for replica in sources.replicas:
-        engine = replica.engine
+        engine: Statistics = replica.engine
         stale += engine.deadlines.estimate_due(range(engine.bucket_count), replica.machine.time.now_ms())
         expiring += engine.expiring_count
     return 100 * stale / max(1, expiring)

@@ -33,6 +33,7 @@ from respkv.server.metrics.migration import migration_fields
 from respkv.server.metrics.shortages import rejecting_resources, shortage_fields
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
+from respkv.storage.engine import Statistics
 
 Fields = dict[str, Any]
 
@@ -45,7 +46,8 @@ def raft(sources: MetricSources) -> Fields:
 
 
 def _replica_fields(replica: Replica) -> Fields:
-    group, engine, locks = replica.group, replica.engine, replica.machine.locks
+    group, locks = replica.group, replica.machine.locks
+    engine: Statistics = replica.engine
     fields = {
         "role": "leader" if group.leader else "follower" if group.votes else "learner",
         "term": group.term,
