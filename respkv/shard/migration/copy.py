@@ -15,7 +15,7 @@ from itertools import compress
 from typing import Final
 
 from respkv.keyspace.slots import CopyAttempt, slot_set
-from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, client_key, is_name, part_key, part_of
+from respkv.keyspace.system import DATABASES_MAX, PAGES_BUCKET, client_key, is_name, page_key, parse_page_key
 from respkv.shard.migration.rows import RowReader, StringStream
 from respkv.shard.protocol.migration import PURGED, Purge, Row, Stage
 from respkv.storage.engine import Reader
@@ -53,7 +53,7 @@ class SlotCopy:
         self._part_rows = engine.tunables.migration_part_rows
         self._announce_stall = announce_stall
         self._slot_set = slot_set(slots)
-        self._buckets = self._slot_set.whole_buckets | self._slot_set.shared_buckets | {PARTS_BUCKET}
+        self._buckets = self._slot_set.whole_buckets | self._slot_set.shared_buckets | {PAGES_BUCKET}
         self._reader = RowReader(engine, attempt)
         self._scan: Iterator[list[bytes]] | None = self._slot_set.scan(engine)
         self._unscanned: set[bytes] = set()  # ids of collections whose pages need a scan
@@ -93,8 +93,8 @@ class SlotCopy:
 
     def _mark_dirty(self, bucket: int, key: bytes) -> None:
         """Marks a written key, timer or page to be copied again."""
-        if bucket == PARTS_BUCKET:
-            is_copied = part_of(key)[0] in self._reader.staged_ids and not is_name(key)
+        if bucket == PAGES_BUCKET:
+            is_copied = parse_page_key(key)[0] in self._reader.staged_ids and not is_name(key)
         else:
             is_copied = bucket in self._slot_set.whole_buckets or self._slot_set.covers(key)
         if is_copied:
@@ -192,8 +192,8 @@ class SlotCopy:
         self._scan = self._slot_set.scan(self._engine, databases)
 
     def _scan_pages(self, collection_ids: set[bytes]) -> Iterator[list[bytes]]:
-        for _, keys in self._engine.scan(range(PARTS_BUCKET, PARTS_BUCKET + 1)):
-            yield [key for key in keys if part_of(key)[0] in collection_ids and not is_name(key)]
+        for _, keys in self._engine.scan(range(PAGES_BUCKET, PAGES_BUCKET + 1)):
+            yield [key for key in keys if parse_page_key(key)[0] in collection_ids and not is_name(key)]
 
     def _read_queue(self, rows_max: int, bytes_max: int, large_bytes: int) -> list[Row]:
         """Reads queued keys until a limit is reached, or until one exceeds `large_bytes` and becomes `_large`."""
@@ -224,8 +224,8 @@ class SlotCopy:
         if last > self._tunables.migration_probed_pages_max:
             self._unscanned.add(collection_id)
             return
-        keys = (part_key(collection_id, number) for number in range(1, last + 1))
-        self._queue.update((key, None) for key in keys if self._engine.has(key, PARTS_BUCKET))
+        keys = (page_key(collection_id, number) for number in range(1, last + 1))
+        self._queue.update((key, None) for key in keys if self._engine.has(key, PAGES_BUCKET))
 
     def _read_large(self, key: bytes, part: Stage) -> None:
         """Fills `part` with the next chunk of a large string, or with all records of another large key."""

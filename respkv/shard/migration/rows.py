@@ -9,9 +9,9 @@ from __future__ import annotations
 from copy import copy
 from hashlib import blake2b
 
-from respkv.keyspace.collections.tree import family_and_last, with_family
+from respkv.keyspace.collections.tree import collection_id_and_last, with_collection_id
 from respkv.keyspace.slots import CopyAttempt
-from respkv.keyspace.system import FAMILY_BYTES, PARTS_BUCKET, TYPE, client_key, part_key, part_of
+from respkv.keyspace.system import COLLECTION_ID_BYTES, PAGES_BUCKET, TYPE, client_key, page_key, parse_page_key
 from respkv.keyspace.values import STRING, TREE_FLAG
 from respkv.shard.protocol.migration import Chunk, Row
 from respkv.storage import delta
@@ -78,9 +78,9 @@ class RowReader:
         records = [] if engine.is_short(key) else engine.versions(key, bucket)
         if not records:
             records = [engine.get(key, bucket) or Record(TOMBSTONE, 0, b"")]
-        if bucket == PARTS_BUCKET:
-            collection_id, number = part_of(key)
-            key = part_key(self.staged_ids[collection_id], number)
+        if bucket == PAGES_BUCKET:
+            collection_id, number = parse_page_key(key)
+            key = page_key(self.staged_ids[collection_id], number)
         elif records[0].type & TREE_FLAG and records[0].type != TYPE:
             return self._root_rows(key, records)
         return [(key, *record) for record in records]
@@ -88,17 +88,17 @@ class RowReader:
     # -- large collections
 
     def _root_rows(self, key: bytes, records: list[Record]) -> list[Row]:
-        collection_id, last = family_and_last(records)
+        collection_id, last = collection_id_and_last(records)
         if collection_id not in self.staged_ids:
             self.staged_ids[collection_id] = self._staged_id(collection_id)
             self.new_collections.append((collection_id, last))
         staged, (base, *deltas) = self.staged_ids[collection_id], records
-        base = base._replace(value=with_family(base.value, staged))
-        return [(part_key(staged, 0), TYPE, 0, key), *[(key, *record) for record in (base, *deltas)]]
+        base = base._replace(value=with_collection_id(base.value, staged))
+        return [(page_key(staged, 0), TYPE, 0, key), *[(key, *record) for record in (base, *deltas)]]
 
     def _staged_id(self, collection_id: bytes) -> bytes:
         """Returns a new id for each copy attempt: the target may still be sweeping the pages of an earlier one."""
-        return blake2b(collection_id + self._salt, digest_size=FAMILY_BYTES).digest()
+        return blake2b(collection_id + self._salt, digest_size=COLLECTION_ID_BYTES).digest()
 
     # -- large strings
 
