@@ -51,10 +51,10 @@ def aim_at_migration(world: World, rng: random.Random) -> None:
 
 def miss_the_gate(world: World, rng: random.Random) -> None:
     """Disconnects a node from the coordinator when the gates next close. It still reaches the other nodes."""
-    name, seconds = rng.choice(world.names), rng.random() * LASTS_S
+    names, seconds = rng.sample(world.names, len(world.names)), rng.random() * LASTS_S
 
     def disconnect(coordinator: SimNode, _kind: str) -> None:
-        if name != coordinator.name:
+        if name := next((each for each in names if each != coordinator.name), None):
             world.event_log.record(name, "misses the gate")
             world.at(world.now, None, partial(world.network.cut_off, coordinator.name, name, notice=True))
             world.at(world.now + seconds, None, world.network.heal)

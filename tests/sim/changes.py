@@ -10,17 +10,19 @@ import itertools
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from respkv.cluster.map import NEWEST_VERSION, ClusterMap
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap, Transfer
 from respkv.control.planning import planner, shard_planner
 from respkv.control.planning.planner import Decision, Request
+from respkv.keyspace.hash_slot import as_ranges, slot_of
 from respkv.reply import RespError
 from tests.sim import data_loss
+from tests.sim.cross_shard_workload import KEY_SLOTS
 from tests.sim.invariants import Broken
-from tests.sim.parameters import MIGRATION_SLOTS
+from tests.sim.model import keys_of
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 NODES_MAX = 6
 SHARDS_MAX = 4
 FINISH_S = 60.0
+MIGRATION_SLOTS = 16
 
 
 class Operator:
@@ -49,7 +52,7 @@ class Operator:
             "address": self._set_address,
             "add shard": self._add_shard,
             "remove shard": self._remove_shard,
-            "rebalance": lambda _seen: partial(shard_planner.rebalance, slots_max=MIGRATION_SLOTS),
+            "rebalance": lambda _seen: self._with_few_slots(shard_planner.rebalance),
             "cancel": lambda _seen: partial(planner.cancel, rolls_back=self._rng.random() < 0.6),
         }
 
@@ -131,14 +134,38 @@ class Operator:
     def _add_shard(self, seen: ClusterMap) -> Request:
         if len(seen.topology.live_shards) >= max(SHARDS_MAX, self._world.parameters.shards + 1):
             return self._remove_shard(seen)
-        return partial(shard_planner.add, shard=len(seen.topology.shards), slots_max=MIGRATION_SLOTS)
+        return self._with_few_slots(partial(shard_planner.add, shard=len(seen.topology.shards)))
 
     def _remove_shard(self, seen: ClusterMap) -> Request:
         if len(seen.topology.live_shards) == 1:
             return self._add_shard(seen)
-        return partial(
-            shard_planner.remove, shard=self._rng.choice(seen.topology.live_shards[1:]).id, slots_max=MIGRATION_SLOTS
-        )
+        return partial(shard_planner.remove, shard=self._rng.choice(seen.topology.live_shards[1:]).id)
+
+    def _with_few_slots(self, request: Request) -> Request:
+        """Returns `request`, changed so that its first target gets only a share of the slots that clients use.
+
+        The planned transfers would take many migrations, nearly all of whose slots are empty.
+        """
+        used = {slot_of(key) for each in self._world.history.operations for key in keys_of(each.args)}
+        shuffled = sorted({*KEY_SLOTS, *used})
+        self._rng.shuffle(shuffled)
+
+        def plan(current: ClusterMap, view: Any) -> Decision:
+            decision = request(current, view)
+            changed = decision.map
+            if decision.plan.state != "new" or changed.change is None or not changed.change.transfers:
+                return decision
+            topology, target = changed.topology, changed.change.transfers[0].target
+            share = sorted(shuffled[: len(shuffled) // len(topology.live_shards)])
+            transfers = []
+            for source in topology.owning_shards:
+                slots = [slot for slot in share if topology.slots[slot] == source.id != target]
+                parts = (slots[at : at + MIGRATION_SLOTS] for at in range(0, len(slots), MIGRATION_SLOTS))
+                transfers += [Transfer(source.id, target, as_ranges(part)) for part in parts]
+            change = replace(changed.change, transfers=tuple(transfers) or changed.change.transfers[:1])
+            return Decision(decision.plan, replace(changed, change=change))
+
+        return plan
 
     def _set_address(self, seen: ClusterMap) -> Request:
         node = self._rng.choice(seen.topology.nodes)

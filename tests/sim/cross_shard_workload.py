@@ -11,11 +11,13 @@ import random
 from collections.abc import Callable
 from functools import cache
 
-from respkv.keyspace.hash_slot import slot_of
+from respkv.cluster import ring
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from tests.sim.model import NEXT, READS, SCRIPTS
-from tests.sim.parameters import SLOTS
 
 GROUP_KEYS = 3
+# Few enough that keys share slots and buckets, and spread so that every migration of 1,024 slots has some.
+KEY_SLOTS = tuple(slot for slot in range(SLOTS) if slot % 1024 < 4)
 _FIELDS = tuple(b"%c" % letter for letter in b"abcdefghijkl")
 
 Value = Callable[[], bytes]
@@ -25,9 +27,11 @@ Generator = Callable[[list[bytes], Value, random.Random], list[bytes]]
 
 @cache
 def key_on(shard: int, shards: int, stem: bytes) -> bytes:
-    """Returns a key that starts with `stem` and belongs to `shard` in a simulated cluster with `shards` shards."""
+    """Returns a key that starts with `stem` and is in the `KEY_SLOTS` of `shard`, among `shards` founding shards."""
+    owners = ring.owners(ring.tokens(shards))
+    slots = {slot for slot in KEY_SLOTS if owners[slot] == shard}
     names = (b"%s%d." % (stem, suffix) for suffix in itertools.count())
-    return next(name for name in names if slot_of(name) % SLOTS % shards == shard)
+    return next(name for name in names if slot_of(name) in slots)
 
 
 def _some(keys: list[bytes], rng: random.Random) -> list[bytes]:

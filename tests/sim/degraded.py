@@ -5,13 +5,12 @@ from __future__ import annotations
 import itertools
 
 from respkv.config import Config
+from respkv.keyspace.hash_slot import slot_of
 from tests.sim.clients import Client
 from tests.sim.disk import AMPLE_BYTES
 from tests.sim.invariants import Broken
 from tests.sim.model import Failure
 from tests.sim.node import SimNode
-from tests.sim.parameters import SLOTS
-from tests.sim.seams import few_slots
 from tests.sim.world import World
 
 RECOVERY_S = 30.0
@@ -35,9 +34,7 @@ def is_written(world: World, through: SimNode, shard: int = 0) -> bool:
     if not client.connect(through):
         return False
     keys = (b"probe%d.%d" % (client.number, number) for number in itertools.count())
-    client.send(
-        [[b"SET", next(key for key in keys if world.cluster_map.topology.slots[few_slots(key)] == shard), b"v"]]
-    )
+    client.send([[b"SET", next(key for key in keys if world.cluster_map.topology.slots[slot_of(key)] == shard), b"v"]])
     (operation,) = client.waiting
     world.run_until(lambda: not client.waiting, REPLY_S, "a write is answered")
     return operation.outcome == "applied" and not isinstance(operation.reply, Failure)
@@ -65,7 +62,7 @@ def check_availability(world: World) -> None:
 def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
     """Whether a healthy node leads `shard` and a write through node `name` succeeds, or neither can be expected."""
     topology, leader = world.cluster_map.topology, world.leader_of(shard)
-    if shard not in {topology.slots[slot] for slot in range(SLOTS)} or name not in world.nodes:
+    if not topology.slot_count(shard) or name not in world.nodes:
         return True
     voters = set(world.cluster_map.placement[shard] if leader is None else leader.group.configuration.voters)
     healthy = {replica.node for replica in world.replicas_of(shard) if replica.node != victim.name}

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.control.planning.planner import Decision, Plan
+from respkv.keyspace.hash_slot import slot_of
 from respkv.raft.log import NO_OP, VoterStatus
 from respkv.raft.messages import (
     ACK,
@@ -35,7 +36,6 @@ from respkv.raft.snapshot import CHUNK_BYTES
 from tests.sim.clients import Client
 from tests.sim.data_loss import wipe
 from tests.sim.invariants import Broken
-from tests.sim.seams import few_slots
 
 if TYPE_CHECKING:
     from tests.sim.changes import Operator
@@ -169,7 +169,7 @@ class Stage:
         client.connect(world.nodes[through])
         world.clients.append(client)
         keys = (b"directed%d.%d" % (client.number, number) for number in itertools.count())
-        client.send([[b"SET", next(key for key in keys if world.topology.slots[few_slots(key)] == SHARD), value]])
+        client.send([[b"SET", next(key for key in keys if world.topology.slots[slot_of(key)] == SHARD), value]])
         (operation,) = client.waiting
         world.run_until(lambda: operation.outcome == "applied", WRITE_S, "a write is acknowledged")
 

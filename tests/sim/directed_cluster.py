@@ -7,16 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from respkv.cluster import ring
 from respkv.control.planning import planner
 from respkv.control.planning.planner import Decision, Request
 from respkv.fileio.disk import Disk
-from respkv.keyspace.system import LAYOUT
-from respkv.node.recovery import plan, rewrite, slot_owners, survey
+from respkv.node.recovery import plan, rewrite, survey
 from respkv.raft.messages import APPEND
 from respkv.raft.rejoin import is_voting
 from respkv.reply import RespError
@@ -24,8 +21,6 @@ from tests.sim.data_loss import wipe
 from tests.sim.directed import ALL, SHARD, Stage, script
 from tests.sim.invariants import Broken
 from tests.sim.node import address_of
-from tests.sim.parameters import SLOTS
-from tests.sim.seams import few_buckets
 
 
 def _send(stage: Stage, request: Request, through: str = "a") -> Callable[[], bool]:
@@ -250,10 +245,8 @@ def _stop_all(stage: Stage) -> None:
 def _recover(stage: Stage, survivors: str) -> None:
     """Does what `respkv recover` does with the directories of these stopped nodes."""
     nodes = [stage.world.nodes[name] for name in survivors]
-    with patch.dict(LAYOUT, bucket_of=few_buckets):
-        summaries = [survey.survey(node.disk.root, node.config()) for node in nodes]
-    with patch.object(slot_owners, "SLOTS", SLOTS), patch.object(ring, "SLOTS", SLOTS):
-        recovered = plan.make_plan(summaries)
+    summaries = [survey.survey(node.disk.root, node.config()) for node in nodes]
+    recovered = plan.make_plan(summaries)
     for node, summary in zip(nodes, summaries, strict=True):
         root, pending = node.disk.root, rewrite.Pending(recovered, node.name)
         rewrite.begin(root, pending, Disk())

@@ -27,7 +27,7 @@ def write_while_the_gate_is_closed(controls: Migrations) -> None:
     world, node = controls.world, controls.world.nodes["d"]
     controls.copy()
     controls.begin_slow_handover()
-    write = controls.begin("d", "SET s{m} 1")
+    write = controls.begin("d", "SET s{g} 1")
     earlier_term = world.nodes["a"].replicas[0].group.term - 1
     world.at(world.now, node, partial(node.deliver, "a", OpenGate(0, earlier_term).wire()))
     controls.expect_success(write, 0.5)
@@ -38,7 +38,7 @@ def write_in_flight_as_the_gate_closes(controls: Migrations) -> None:
     """The write delays the handover, and reaches the target only with it."""
     controls.copy()
     controls.hold("db")
-    write = controls.send("d", "SET s{m} 1")
+    write = controls.send("d", "SET s{g} 1")
     controls.run_until_step("gate_closed")
     controls.world.run(2 * STEP_S)
     controls.release("db")
@@ -52,10 +52,10 @@ def delayed_confirmation(controls: Migrations) -> None:
     controls.copy()
     controls.hold("da", GateDrained)
     controls.run_until_step("gate_closed")
-    controls.expect_success(controls.send("d", "SET s{m} 0"), 0.6)
+    controls.expect_success(controls.send("d", "SET s{g} 0"), 0.6)
     world.run(0.5)
     controls.hold("db")
-    write = controls.send("d", "SET s{m} 1")
+    write = controls.send("d", "SET s{g} 1")
     controls.run_until_step("gate_closed")
     controls.release("da")
     world.run(2 * STEP_S)
@@ -71,7 +71,7 @@ def coordinator_fails_with_the_gates_closed(controls: Migrations) -> None:
     controls.world.run(STEP_S)
     controls.world.nodes["a"].kill()
     controls.drop_held("da")
-    controls.expect_success(controls.send("b", "SET s{m} 1"), GATE_TIMEOUT_S + STEP_S)
+    controls.expect_success(controls.send("b", "SET s{g} 1"), GATE_TIMEOUT_S + STEP_S)
 
 
 @script
@@ -81,7 +81,7 @@ def failover_with_the_gates_closed(controls: Migrations) -> None:
     controls.copy()
     controls.kill_coordinator_during_handover()
     controls.is_delayed = lambda _target, message: message[0] in (reports.REPORT, reports.MARK_REQUEST)
-    write = controls.send("b", "SET s{m} 1")
+    write = controls.send("b", "SET s{g} 1")
     controls.wait(lambda: world.leader_of(0), "shard 0 has a new leader")
     world.run(0.5)
     controls.heal()
@@ -100,7 +100,7 @@ def coordinator_is_deposed(controls: Migrations) -> None:
 
     controls.copy()
     controls.run_until_step("handover_proposed", isolate_leader)
-    write = controls.send("b", "SET s{m} 1")
+    write = controls.send("b", "SET s{g} 1")
     controls.wait(lambda: world.leader_of(0) is None, "the coordinator steps down")
     world.run(STEP_S)
     controls.heal()
@@ -119,7 +119,7 @@ def slow_command_on_the_source(controls: Migrations) -> None:
     controls.world.run(0.4)
     controls.allow_handover()
     for _ in range(8):
-        controls.expect_success(controls.begin("c", "INCR c{t}"), STEP_S)
+        controls.expect_success(controls.begin("c", "INCR c{two}"), STEP_S)
 
 
 @script
@@ -145,7 +145,7 @@ def gate_opens_during_a_pause(controls: Migrations) -> None:
     admin = controls.connect("d", cluster_view=True)
     controls.copy()
     controls.begin_slow_handover()
-    write = controls.begin("d", "SET s{m} 1")
+    write = controls.begin("d", "SET s{g} 1")
     admin.execute("CLIENT PAUSE 60000 WRITE")
     controls.finish()
     if write.completed < math.inf:
@@ -159,7 +159,7 @@ def pause_ends_while_the_gate_is_closed(controls: Migrations) -> None:
     admin = controls.connect("d", cluster_view=True)
     controls.copy()
     admin.execute("CLIENT PAUSE 60000 WRITE")
-    write = controls.begin("d", "SET s{m} 1")
+    write = controls.begin("d", "SET s{g} 1")
     controls.begin_slow_handover()
     admin.execute("CLIENT UNPAUSE")
     controls.expect_success(write)
@@ -178,10 +178,10 @@ def _deliver_during_the_handover(controls: Migrations) -> None:
 @script
 def script_needs_another_shard(controls: Migrations) -> None:
     """Shard 2 rolls the script back, so that it must be submitted to shard 0, which is the target."""
-    controls.call("d", "SET s{t} 0")
+    controls.call("d", "SET s{two} 0")
     controls.copy(target=0)
     controls.hold("cd")
-    transaction = controls.begin("d", "SCRIPT_ONE_KEY - | SET s{t} 1 | SET s{m} 1")
+    transaction = controls.begin("d", "SCRIPT_ONE_KEY - | SET s{two} 1 | SET s{g} 1")
     _deliver_during_the_handover(controls)
     controls.expect_success(transaction)
 
@@ -189,10 +189,10 @@ def script_needs_another_shard(controls: Migrations) -> None:
 @script
 def read_awaits_validation(controls: Migrations) -> None:
     """MGET has read from the source before the gate closes, and from shard 2 afterwards."""
-    controls.call("d", "MSET s{m} 0 s{t} 0")
+    controls.call("d", "MSET s{g} 0 s{two} 0")
     controls.copy(target=0)
     controls.hold("cd")
-    read = controls.begin("d", "MGET s{m} s{t}")
+    read = controls.begin("d", "MGET s{g} s{two}")
     _deliver_during_the_handover(controls)
     controls.expect_success(read)
 
@@ -201,10 +201,10 @@ def read_awaits_validation(controls: Migrations) -> None:
 def blocked_read_is_woken(controls: Migrations) -> None:
     """XREAD waits on the source and on shard 2, for keys that do not move. Shard 2 triggers its next attempt."""
     reader = controls.connect("d")
-    reader.send("XREAD BLOCK 0 STREAMS x{s} x{t} 0 0")
+    reader.send("XREAD BLOCK 0 STREAMS x{s} x{two} 0 0")
     controls.copy(target=0)
     controls.hold("cd")
-    controls.connect("c").execute("XADD x{t} 1-1 field value")
+    controls.connect("c").execute("XADD x{two} 1-1 field value")
     _deliver_during_the_handover(controls)
     if not isinstance(reply := reader.reply(), list):
         raise Broken(f"a client sees the handover: {reply}")
@@ -214,16 +214,16 @@ def blocked_read_is_woken(controls: Migrations) -> None:
 def undelivered_element(controls: Migrations) -> None:
     """A blocked client disconnects before its element arrives. The gate then delays the push that returns it."""
     client, other = controls.connect("d"), controls.connect("c")
-    client.send("BLPOP q{m} 0")
+    client.send("BLPOP q{g} 0")
     controls.copy()
     controls.hold("bd")
-    other.execute("RPUSH q{m} element")
+    other.execute("RPUSH q{g} element")
     client.close()
     controls.run_until_step("gate_closed")
     controls.world.run(STEP_S)
     controls.release("bd")
     controls.finish()
-    if other.execute("LRANGE q{m} 0 -1") != [b"element"]:
+    if other.execute("LRANGE q{g} 0 -1") != [b"element"]:
         raise Broken("an undelivered element is lost")
 
 
@@ -233,10 +233,10 @@ def push_back_times_out(controls: Migrations) -> None:
     other = controls.connect("b")
     for is_lost in (True, False):
         client = controls.connect("d")
-        client.send("BLPOP q{m} 0")
+        client.send("BLPOP q{g} 0")
         controls.world.run(STEP_S)
         controls.hold("bd")
-        other.execute("RPUSH q{m} element")
+        other.execute("RPUSH q{g} element")
         client.close()
         controls.world.run(STEP_S)
         controls.hold("db")
@@ -245,20 +245,20 @@ def push_back_times_out(controls: Migrations) -> None:
         if is_lost:
             controls.reconnect("db")
         controls.release("db")
-        _expect_one_element(controls, other, "q{m}")
+        _expect_one_element(controls, other, "q{g}")
 
 
 @script
 def pop_times_out(controls: Migrations) -> None:
     """A pop on one shard, on the leading key of several shards, and in a transaction is answered too late."""
     client, other = controls.connect("d"), controls.connect("b")
-    for link, keys in (("bd", "q{m}"), ("bd", "q{m} q{t}"), ("ad", "q{t} q{m}")):
-        other.execute("RPUSH q{m} element")
+    for link, keys in (("bd", "q{g}"), ("bd", "q{g} q{two}"), ("ad", "q{two} q{g}")):
+        other.execute("RPUSH q{g} element")
         controls.hold(link, ForwardResponse)
         if not str(client.execute(f"BLPOP {keys} 0")).startswith("TIMEOUT"):
             raise Broken("the pop has not timed out")
         controls.release(link)
-        _expect_one_element(controls, other, "q{m}")
+        _expect_one_element(controls, other, "q{g}")
 
 
 def _expect_one_element(controls: Migrations, client: RawClient, key: str) -> None:
@@ -272,11 +272,11 @@ def _expect_one_element(controls: Migrations, client: RawClient, key: str) -> No
 
 def _connect_to_leader_of_two_shards(controls: Migrations, target: int) -> RawClient:
     """Stages a key of shard 1. Returns a cluster client of `c`, for which SCAN covers the shards 1 and 2."""
-    controls.call("c", "SET s{m} 0")
+    controls.call("c", "SET s{g} 0")
     controls.transfer_leadership(1, "c")
     controls.copy(target=target)
     client = controls.connect("c", cluster_view=True)
-    client.execute("MULTI", "INCR c{t}", "SCAN 0 MATCH s{m}* COUNT 100000")
+    client.execute("MULTI", "INCR c{two}", "SCAN 0 MATCH s{g}* COUNT 100000")
     return client
 
 
@@ -315,11 +315,11 @@ def exec_misses_the_gate(controls: Migrations) -> None:
 @script
 def blocked_clients(controls: Migrations) -> None:
     """Clients of two nodes wait for a list that moves. One of the nodes misses the gate."""
-    pops = [controls.begin(through, "BLPOP q{m} 0") for through in "cd"]
+    pops = [controls.begin(through, "BLPOP q{g} 0") for through in "cd"]
     controls.copy()
     controls.disconnect_from_coordinator("d")
     controls.finish()
-    controls.call("c", "RPUSH q{m} one two")
+    controls.call("c", "RPUSH q{g} one two")
     for pop in pops:
         controls.expect_success(pop, 1.0)
 
@@ -328,18 +328,18 @@ def blocked_clients(controls: Migrations) -> None:
 def blocked_clients_register_late(controls: Migrations) -> None:
     """The clients of `d` reach the target after a later client, and after an entry was added to their stream."""
     first, reader, later, writer = map(controls.connect, "ddcc")
-    reader.send("XREAD BLOCK 0 STREAMS x{m} $")
-    first.send("BLPOP q{m} 0")
+    reader.send("XREAD BLOCK 0 STREAMS x{g} $")
+    first.send("BLPOP q{g} 0")
     controls.copy()
-    later.send("BLPOP q{m} 0")
+    later.send("BLPOP q{g} 0")
     controls.withhold_maps("d")
     controls.hand_over()
-    writer.execute("XADD x{m} 1-1 field value")
+    writer.execute("XADD x{g} 1-1 field value")
     controls.heal()
     controls.wait_for_map("d")
     controls.world.run(2 * STEP_S)
     if not reader.socket.received:
         raise Broken("XREAD skips an entry that was added while it was rerouted")
-    writer.execute("RPUSH q{m} one two")
+    writer.execute("RPUSH q{g} one two")
     if first.reply()[1] != b"one":
         raise Broken("a blocked client has lost its position in the wait queue")

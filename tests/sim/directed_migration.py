@@ -20,7 +20,7 @@ from tests.sim.node import SimNode
 
 _FIELDS = " ".join(f"{field} 0" for field in "abcdefghijkl")
 # These fill many parts, so that a power failure is unlikely to spare all unsynced ones.
-_MANY_SETS = [f"SET s{number}{{m}} {'v' * 200}" for number in range(40)]
+_MANY_SETS = [f"SET s{number}{{g}} {'v' * 200}" for number in range(40)]
 
 
 # -- copying
@@ -29,9 +29,9 @@ _MANY_SETS = [f"SET s{number}{{m}} {'v' * 200}" for number in range(40)]
 @script
 def writes_during_the_copy(controls: Migrations) -> None:
     """A staged key is listed and rewritten."""
-    controls.call("d", "SET s{m} 0")
+    controls.call("d", "SET s{g} 0")
     controls.copy()
-    controls.call("d", "KEYS s{m}*", "SET s{m} 1")
+    controls.call("d", "KEYS s{g}*", "SET s{g} 1")
     controls.catch_up()
 
 
@@ -39,10 +39,10 @@ def writes_during_the_copy(controls: Migrations) -> None:
 def source_restarts(controls: Migrations) -> None:
     """A staged key is deleted between two attempts."""
     source = controls.world.nodes["b"]
-    controls.call("d", "MSET s1{m} 0 s2{m} 0")
+    controls.call("d", "MSET s1{g} 0 s2{g} 0")
     controls.copy()
     controls.hold("bc")
-    controls.call("d", "DEL s1{m}")
+    controls.call("d", "DEL s1{g}")
     source.kill()
     controls.drop_held("bc")
     source.start()
@@ -52,17 +52,17 @@ def source_restarts(controls: Migrations) -> None:
 def flush_of_the_source(controls: Migrations) -> None:
     """In the cluster view, FLUSHALL empties only the shards that the node leads."""
     client = controls.connect("d")
-    client.execute("SET s{m} 0")
+    client.execute("SET s{g} 0")
     controls.copy()
     controls.connect("b", cluster_view=True).execute("FLUSHALL")
     controls.finish()
-    if client.execute("GET s{m}") is not None:
+    if client.execute("GET s{g}") is not None:
         raise Broken("a flushed key has reappeared")
 
 
 @script
 def flush_of_the_target(controls: Migrations) -> None:
-    controls.call("d", "SET s{m} 0")
+    controls.call("d", "SET s{g} 0")
     controls.copy()
     controls.connect("c", cluster_view=True).execute("FLUSHALL")
 
@@ -70,11 +70,11 @@ def flush_of_the_target(controls: Migrations) -> None:
 @script
 def collection_leaves_and_returns(controls: Migrations) -> None:
     """For one garbage collection round of the target, the staged pages have no root."""
-    controls.call("d", f"HSET h{{m}} {_FIELDS}")
+    controls.call("d", f"HSET h{{g}} {_FIELDS}")
     controls.copy()
-    controls.call("d", "RENAME h{m} h{s}")
+    controls.call("d", "RENAME h{g} h{s}")
     controls.world.run(2.2)
-    controls.call("d", "RENAME h{s} h{m}")
+    controls.call("d", "RENAME h{s} h{g}")
 
 
 @script
@@ -98,17 +98,17 @@ def target_loses_parts(controls: Migrations) -> None:
 @script
 def move_from_a_staged_list(controls: Migrations) -> None:
     """LMOVE is validated on its destination's shard, which has staged its source."""
-    controls.call("d", "RPUSH q{m} one two")
+    controls.call("d", "RPUSH q{g} one two")
     controls.copy()
-    controls.call("d", "LMOVE q{m} q{t} LEFT RIGHT")
+    controls.call("d", "LMOVE q{g} q{two} LEFT RIGHT")
 
 
 @script
 def store_from_a_deleted_set(controls: Migrations) -> None:
     """SUNIONSTORE executes on the target, where the deletion of its source is not staged yet."""
-    controls.call("d", "SADD u{m} member")
+    controls.call("d", "SADD u{g} member")
     controls.copy()
-    controls.call("d", "TRANSACTION - | DEL u{m} | SUNIONSTORE u{t} u{m}")
+    controls.call("d", "TRANSACTION - | DEL u{g} | SUNIONSTORE u{two} u{g}")
 
 
 @script
@@ -116,11 +116,11 @@ def part_shares_an_entry_with_a_copy(controls: Migrations) -> None:
     """Shard 0 is the target. One entry stages a key, and then executes a COPY with a temporary copy of that key."""
     controls.copy(target=0)
     controls.slow_disk("a", 0.4)
-    controls.begin("a", "INCR c{z}")
+    controls.begin("a", "INCR c{a}")
     controls.repair_disk("a")
-    controls.call("b", "SET s{m} 0")
+    controls.call("b", "SET s{g} 0")
     controls.world.run(0.2)
-    controls.call("a", "COPY s{m} s{z}")
+    controls.call("a", "COPY s{g} s{a}")
     controls.catch_up()
 
 
@@ -130,10 +130,10 @@ def part_shares_an_entry_with_a_copy(controls: Migrations) -> None:
 @script
 def delayed_part(controls: Migrations) -> None:
     controls.record_requests()
-    controls.call("d", "SET s{m} 0")
+    controls.call("d", "SET s{g} 0")
     controls.copy()
     parts = [(shard, args) for shard, args in controls.requests if args[0] == STAGE_OP]
-    controls.call("d", "SET s{m} 1")
+    controls.call("d", "SET s{g} 1")
     controls.catch_up()
     for part in parts:
         controls.repeat(*part)
@@ -144,11 +144,11 @@ def delayed_part(controls: Migrations) -> None:
 def requests_of_ended_migrations(controls: Migrations) -> None:
     """A migration is cancelled and then repeated. Afterwards, every request of both arrives once more."""
     controls.record_requests()
-    controls.call("d", "SET s{m} 0", f"HSET h{{m}} {_FIELDS}")
+    controls.call("d", "SET s{g} 0", f"HSET h{{g}} {_FIELDS}")
     controls.copy()
     controls.cancel()
     controls.move()
-    controls.call("d", "SET s{m} 1")
+    controls.call("d", "SET s{g} 1")
     for request in list(controls.requests):
         controls.repeat(*request)
         controls.world.run(0.01)
@@ -158,13 +158,13 @@ def requests_of_ended_migrations(controls: Migrations) -> None:
 def delayed_end_of_a_drop(controls: Migrations) -> None:
     """Shard 2 has dropped the keys of a cancelled migration. The last request returns as it hands over a slot."""
     controls.record_requests()
-    controls.call("d", "MSET s{m} 0 s{t} 0")
+    controls.call("d", "MSET s{g} 0 s{two} 0")
     controls.copy()
     controls.cancel()
     (end,) = [
         args for _, args in controls.requests if args[0] == SLOTS_OP and type(decode_request(args[1])) is FinishDrop
     ]
-    controls.copy("t", 1)
+    controls.copy("two", 1)
     controls.run_until_step("handover_proposed", partial(controls.repeat, 2, end))
 
 
@@ -174,7 +174,7 @@ def delayed_end_of_a_drop(controls: Migrations) -> None:
 @script
 def cancellation_before_the_handover(controls: Migrations) -> None:
     """The handover is requested while the cancellation is being synced."""
-    controls.call("d", "SET s{m} 0")
+    controls.call("d", "SET s{g} 0")
     controls.copy()
     controls.withhold_maps("bc")
     controls.hold("da", GateDrained)
@@ -190,23 +190,23 @@ def cancellation_before_the_handover(controls: Migrations) -> None:
 @script
 def write_during_a_slow_handover(controls: Migrations) -> None:
     """Shard 0 is the source, and the gate times out while it syncs the handover."""
-    controls.copy("z")
+    controls.copy("a")
     controls.run_until_step("acquire_proposed", partial(controls.slow_disk, "a", GATE_TIMEOUT_S + 0.2))
     controls.world.run(GATE_TIMEOUT_S)
     controls.repair_disk("a")
-    controls.begin("a", "SET s{z} 1")
+    controls.begin("a", "SET s{a} 1")
 
 
 @script
 def source_stays_prepared(controls: Migrations) -> None:
     """The target accepts a write while the source has heard neither the outcome nor the new map."""
-    controls.call("d", "SET s{m} 0")
+    controls.call("d", "SET s{g} 0")
     controls.copy()
     controls.withhold_maps("b")
     controls.hold("ab", Outcome)
     controls.hand_over()
-    controls.call("c", "SET s{m} 1")
-    controls.send("b", "GET s{m}")
+    controls.call("c", "SET s{g} 1")
+    controls.send("b", "GET s{g}")
     controls.world.run(GATE_TIMEOUT_S)
 
 
@@ -216,12 +216,12 @@ def source_clock_is_ahead(controls: Migrations) -> None:
     source.kill()
     source.wall_offset_s += 0.9
     source.start()
-    controls.call("d", "SET e{m} 0 EX 100")
+    controls.call("d", "SET e{g} 0 EX 100")
     controls.copy()
     client = controls.connect("a")
-    before_ms = client.execute("PTTL e{m}")
+    before_ms = client.execute("PTTL e{g}")
     controls.hand_over()
-    if (after_ms := client.execute("PTTL e{m}")) > before_ms:
+    if (after_ms := client.execute("PTTL e{g}")) > before_ms:
         raise Broken(f"a key's time to live has grown from {before_ms} ms to {after_ms} ms")
 
 
@@ -229,11 +229,11 @@ def source_clock_is_ahead(controls: Migrations) -> None:
 def watched_key_leaves_and_returns(controls: Migrations) -> None:
     """The key is created and deleted while another shard owns it."""
     client = controls.connect("d")
-    client.execute("WATCH s{m}")
+    client.execute("WATCH s{g}")
     controls.move()
-    controls.call("c", "SET s{m} 1", "DEL s{m}")
+    controls.call("c", "SET s{g} 1", "DEL s{g}")
     controls.move(target=1)
-    if client.execute("MULTI", "GET s{m}", "EXEC") is not None:
+    if client.execute("MULTI", "GET s{g}", "EXEC") is not None:
         raise Broken("EXEC succeeds although its watched key was written")
 
 
@@ -252,14 +252,14 @@ def target_loses_power(controls: Migrations) -> None:
 @script
 def outdated_requests(controls: Migrations) -> None:
     """Node `d` misses the gate, and its requests reach the source after the keys are dropped."""
-    controls.call("d", "MSET s1{m} 0 s2{m} 0")
+    controls.call("d", "MSET s1{g} 0 s2{g} 0")
     controls.copy()
-    controls.call("d", "SET s1{m} 1")
+    controls.call("d", "SET s1{g} 1")
     controls.disconnect_from_coordinator("d")
     controls.hold("db")
     controls.withhold_maps("d")
-    controls.send("d", "GET s1{m}")
-    controls.send("d", "SET s2{m} 1")
+    controls.send("d", "GET s1{g}")
+    controls.send("d", "SET s2{g} 1")
     controls.finish()
     controls.release("db")
     controls.world.run(STEP_S)
@@ -268,12 +268,12 @@ def outdated_requests(controls: Migrations) -> None:
 @script
 def new_map_during_an_open_batch(controls: Migrations) -> None:
     """Node `d` misses the gate. A larger batch in flight keeps its next batch open until it has the new map."""
-    controls.call("d", "SET s{m} 0")
+    controls.call("d", "SET s{g} 0")
     controls.copy()
     controls.disconnect_from_coordinator("d")
     controls.hold("db")
     controls.begin("d", f"SET s{{s}} {'v' * 200}")
-    controls.begin("d", "SET s{m} 1")
+    controls.begin("d", "SET s{g} 1")
     controls.hand_over()
     controls.wait_for_map("d")
     controls.release("db")
@@ -283,14 +283,14 @@ def new_map_during_an_open_batch(controls: Migrations) -> None:
 @script
 def new_map_while_reads_are_queued(controls: Migrations) -> None:
     """Node `d` misses the gate. Two reads of the old epoch are still queued when commands of the new one arrive."""
-    controls.call("d", "SET s{m} 0")
+    controls.call("d", "SET s{g} 0")
     controls.copy()
     controls.disconnect_from_coordinator("d")
     controls.hold("db")
     controls.begin("d", "GET s{s}")
-    controls.begin("d", "GET s{m}")
+    controls.begin("d", "GET s{g}")
     client = controls.connect("d")
-    client.send("GET s{m}")
+    client.send("GET s{g}")
     controls.finish()
     controls.wait_for_map("d")
     client.send("SET other{s} 1")
@@ -304,13 +304,13 @@ def new_map_while_reads_are_queued(controls: Migrations) -> None:
 @script
 def source_lacks_the_new_map(controls: Migrations) -> None:
     """The source has applied the handover, but its node still routes the slot to it when the gate times out."""
-    controls.call("d", "MSET s1{m} 0 s2{m} 0")
+    controls.call("d", "MSET s1{g} 0 s2{g} 0")
     controls.copy()
     controls.withhold_maps("b")
     controls.hand_over()
     controls.world.run(GATE_TIMEOUT_S)
-    controls.begin("b", "GET s1{m}")
-    controls.begin("d", "SCRIPT_ONE_KEY - | GET s{s} | SET s2{m} 1")
+    controls.begin("b", "GET s1{g}")
+    controls.begin("d", "SCRIPT_ONE_KEY - | GET s{s} | SET s2{g} 1")
 
 
 def _fail_over_during_the_handover(controls: Migrations, tag: str, command: str) -> None:
@@ -319,7 +319,7 @@ def _fail_over_during_the_handover(controls: Migrations, tag: str, command: str)
     It cannot publish the new map either, because `b` does not report that it has synced it.
     """
     world = controls.world
-    controls.call("a", "MSET s{t} 0 s{z} 0")
+    controls.call("a", "MSET s{two} 0 s{a} 0")
     controls.copy(tag, target=1)
     controls.kill_coordinator_during_handover()
     controls.is_delayed = lambda _target, message: message[:2] == [PREVOTE, 0]
@@ -342,9 +342,9 @@ def _fail_over_during_the_handover(controls: Migrations, tag: str, command: str)
 
 @script
 def write_after_a_failover(controls: Migrations) -> None:
-    _fail_over_during_the_handover(controls, "z", "SET s{z} 1")
+    _fail_over_during_the_handover(controls, "a", "SET s{a} 1")
 
 
 @script
 def transaction_after_a_failover(controls: Migrations) -> None:
-    _fail_over_during_the_handover(controls, "t", "MSET s{t} 1 s{z} 1")
+    _fail_over_during_the_handover(controls, "two", "MSET s{two} 1 s{a} 1")

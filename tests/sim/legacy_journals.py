@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from respkv.keyspace.hash_slot import slot_of
 from respkv.raft.chunking import Body, ChunkedAppend
 from respkv.raft.log import NO_OP, VoterStatus
 from respkv.shard.protocol.legacy import Guarded
@@ -22,7 +23,6 @@ from respkv.shard.replica.repair import open_journal
 from respkv.storage.record import STRING, Record, encode_puts, fingerprint_of
 from respkv.system.clock import Clock
 from tests.sim import model
-from tests.sim.seams import few_slots
 
 if TYPE_CHECKING:
     from respkv.raft.log import ShardLog
@@ -98,7 +98,7 @@ class _LegacyWorkload:
             keys = model.keys_of(args)
             if not keys or args[0] in {b"TRANSACTION", b"SCRIPT", *model.READS}:
                 continue
-            at = few_slots(keys[0]) % len(self._world.topology.shards)
+            at = self._world.topology.slots[slot_of(keys[0])]
             shard = at if shard < 0 else shard
             if at == shard:
                 commands.append(args)
@@ -121,10 +121,10 @@ class _LegacyWorkload:
             is_put = args[0] == b"SET" and len(args) == 3
             if is_put and len(args[2]) >= self._world.parameters.mib:
                 self._run(args)
-                return _Entry(self._now_ms, [*runs, LargePut(few_slots(args[1]), args[1], len(args[2]))], args[2])
+                return _Entry(self._now_ms, [*runs, LargePut(slot_of(args[1]), args[1], len(args[2]))], args[2])
             self._run(args)
             if is_put:
-                runs.append(Puts([few_slots(args[1])], [args[1]], *encode_puts([args[1]], [args[2]])))
+                runs.append(Puts([slot_of(args[1])], [args[1]], *encode_puts([args[1]], [args[2]])))
             else:
                 runs.append(Ops([list(args)]))
         return _Entry(self._now_ms, runs)

@@ -1,24 +1,18 @@
 """The controls of the scripts in `tests.sim.directed_migration` and `tests.sim.directed_gate`.
 
 They use the cluster of `tests.sim.directed_cross_shard`: shards 0, 1 and 2 are on the nodes `a`, `b` and `c`, and `d`
-has no replica. In commands, the hash tags `{m}` and `{s}` stand for two slots of shard 1, of which `m` usually moves
-and `s` stays. `{z}` is a slot of shard 0, and `{t}` one of shard 2.
+has no replica. `tests.sim.slot_moves` lists the hash tags. Usually `{g}` goes to another shard, and `{s}` stays.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
-from msgspec.structs import replace
-
-from respkv.cluster.map import Change, ClusterMap, Transfer
 from respkv.control.planning import planner
-from respkv.control.planning.planner import Decision, Plan, Request
-from respkv.keyspace import hash_slot as slots
+from respkv.control.planning.planner import Request
 from respkv.peers.messages import MAP
 from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
@@ -29,6 +23,7 @@ from tests.sim.invariants import Broken
 from tests.sim.linearizable import Operation
 from tests.sim.network import Hold
 from tests.sim.node import SimNode
+from tests.sim.slot_moves import move_request
 from tests.sim.sockets import LATENCY_S, Socket
 from tests.sim.world import World
 from tests.support.wire import Wire
@@ -36,23 +31,18 @@ from tests.support.wire import Wire
 PARAMETERS: dict[str, Any] = directed_cross_shard.PARAMETERS | {"migrates": True, "page_items": 4, "timeout_ms": 1000}
 REPLICATED: dict[str, Any] = {"nodes": 3, "replicas": 3}  # every shard has a replica on `a`, `b` and `c`
 GATE_TIMEOUT_S = 1.4  # by then, a gate has opened by itself
-_SHARD_OF_TAG = {"z": 0, "m": 1, "s": 1, "t": 2}
 
 
 class RawClient(Wire):
-    """A connection whose commands are not recorded in the history, so the script must check their replies.
+    """A connection whose commands are not recorded in the history, so the script must check their replies."""
 
-    `expand` replaces the hash tags in a command.
-    """
-
-    def __init__(self, node: SimNode, expand: Callable[[str], str], *, cluster_view: bool) -> None:
+    def __init__(self, node: SimNode, *, cluster_view: bool) -> None:
         super().__init__(Socket(node, partial(node.server.connect, cluster_view)))
         self.socket.settimeout(directed.WAIT_S)
-        self._expand = expand
 
     def send(self, *commands: str) -> None:
         """Sends the commands, and returns when they have arrived."""
-        super().send(*map(self._expand, commands))
+        super().send(*commands)
         self.socket.node.world.run(LATENCY_S)
 
     def execute(self, *commands: str) -> Any:
@@ -78,28 +68,14 @@ class Migrations(Controls):
         self.requests: list[tuple[int, list[bytes]]] = []
         self.is_delayed: Callable[[str, Any], bool] = lambda _target, _message: False
         self._delays = self._hold_delayed()
-        self._slots: dict[str, int] = {}
-        self._tags: dict[str, str] = {}
-        for name, shard in _SHARD_OF_TAG.items():
-            for tag in (f"{name}{number}" for number in itertools.count()):
-                slot = slots.slot_of(tag.encode())
-                if world.topology.slots[slot] == shard and slot not in self._slots.values():
-                    self._slots[name], self._tags[name] = slot, tag
-                    break
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         self.world.run_until(lambda: bool(condition()), directed.WAIT_S, what)
 
     # -- clients
 
-    def _expand(self, command: str) -> str:
-        return command.format_map({name: f"{{{tag}}}" for name, tag in self._tags.items()})
-
-    def send(self, through: str, *commands: str) -> Operation:
-        return super().send(through, *map(self._expand, commands))
-
     def connect(self, through: str, *, cluster_view: bool = False) -> RawClient:
-        return RawClient(self.world.nodes[through], self._expand, cluster_view=cluster_view)
+        return RawClient(self.world.nodes[through], cluster_view=cluster_view)
 
     def expect_success(self, operation: Operation, seconds: float = directed.WAIT_S) -> None:
         self.world.run_until(lambda: operation.completed < math.inf, seconds, "a command is answered")
@@ -112,19 +88,10 @@ class Migrations(Controls):
         node = self.world.nodes["a"]
         self.world.at(self.world.now, node, lambda: node.server.changes.submit(request, lambda _outcome: None))
 
-    def copy(self, tag: str = "m", target: int = 2) -> None:
+    def copy(self, tag: str = "g", target: int = 2) -> None:
         """Starts to move a slot, and waits until its keys are staged. The handover waits for `allow_handover`."""
-        slot = self._slots[tag]
-
-        def request(current: ClusterMap, _view: object) -> Decision:
-            topology, placement = current.topology, current.placement
-            transfer = Transfer(topology.slots[slot], target, ((slot, slot),))
-            change = Change(title="move a slot", previous=placement, goal=placement, transfers=(transfer,))
-            changed = replace(current, topology=replace(topology, epoch=topology.epoch + 1), change=change)
-            return Decision(Plan(title=change.title, lines=()), changed)
-
         self.world.delays_handover = True
-        self.submit(request)
+        self.submit(move_request(tag, target=target))
         self.catch_up()
 
     def catch_up(self) -> None:
@@ -155,7 +122,7 @@ class Migrations(Controls):
         """Waits until a node has adopted the map of the handover."""
         self.wait(lambda: self.world.nodes[name].core.maps.current.copying is None, f"{name} has the new map")
 
-    def move(self, tag: str = "m", target: int = 2) -> None:
+    def move(self, tag: str = "g", target: int = 2) -> None:
         self.copy(tag, target)
         self.finish()
 

@@ -57,8 +57,6 @@ MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
 LARGE_CLUSTER_FROM = 390_000_000  # the first of those seeds with `LARGE_CLUSTER_NODES` nodes
 LARGE_CLUSTER_NODES = 30
 DEGRADED_FROM = 400_000_000  # the first seed with degraded nodes
-SLOTS = 64  # a small keyspace makes scans of all slots cheap
-MIGRATION_SLOTS = SLOTS // 4
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -115,7 +113,7 @@ class Parameters:
     page_items: int = 512  # items per page of a collection
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
     cross_shard: bool = False  # clients start at cluster version 2, where commands are atomic across shards
-    migrates: bool = False  # slots may move, so they are assigned by the real ring instead of in stripes
+    migrates: bool = False  # slots may move, so their ownership is checked
     part_rows: int = 4  # records per part of a migration
     staging_s: float = 0.0  # the minimum duration of a migration's copy, as if its slots held much more data
     databases: tuple[int, ...] = (0,)  # the groups of keys are distributed over these
@@ -132,7 +130,7 @@ class Parameters:
     aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
     first_faults: tuple[str, ...] = ()  # injected before the random ones, and before the first request
     script: str = ""  # a directed script (`tests.sim.directed`), which replaces the random faults and requests
-    is_scripted: bool = False  # a `Sim` drives it, on all 16,384 slots
+    is_scripted: bool = False  # a `Sim` drives it
     options: dict[str, Any] = field(default_factory=dict)  # further fields of every node's `Config`
     tunables: Tunables | None = None  # by default `small_tunables`
     steps: int = 24
@@ -164,7 +162,6 @@ def small_tunables(parameters: Parameters) -> Tunables:
         placement_backoff_s=parameters.return_after_s,
         placement_tenure_min_s=parameters.return_after_s,
         slot_scan_step_keys=8,
-        migration_slots_max=MIGRATION_SLOTS,
         migration_part_rows=parameters.part_rows,
         migration_large_key_bytes=1000,
         migration_probed_pages_max=4,

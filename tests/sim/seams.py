@@ -1,4 +1,4 @@
-"""The patches for what `Environment` does not inject: probes for the invariants, randomness, and the number of slots.
+"""The patches for what `Environment` does not inject: probes for the invariants, and randomness.
 
 `installed(world)` points respkv's modules at a world for the duration of a `with` block. Patching a name that does not
 exist fails immediately, so that a rename cannot disable a probe unnoticed.
@@ -10,7 +10,6 @@ import itertools
 import logging
 import os
 import random
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -18,14 +17,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv.cluster import map as map_module
-from respkv.cluster import ring as ring_module
-from respkv.cluster import topology as topology_module
-from respkv.cluster.topology import Topology
-from respkv.control.planning import slot_plans
 from respkv.keyspace.collections import page_cache as memory_module
-from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.node.identity import manifest as manifest_module
 from respkv.raft import identity as identity_module
@@ -39,13 +31,11 @@ from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches, Timing
 from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
-from respkv.shard.replica import store as store_module
 from respkv.shard.state import machine as machine_module
 from respkv.shard.state.script_calls import Script
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
-from tests.sim.parameters import SLOTS
 
 if TYPE_CHECKING:
     from respkv.reply import RespError
@@ -53,18 +43,6 @@ if TYPE_CHECKING:
 
 
 PAGES_BYTES = 5000  # the page cache of collections, in every third seed
-_uncached_tokens = ring_module.tokens.__wrapped__
-
-
-def few_slots(key: bytes) -> int:
-    """Replaces `respkv.keyspace.hash_slot.slot_of`."""
-    return slot_of(key) % SLOTS
-
-
-def few_buckets(key: bytes) -> int:
-    """Replaces `respkv.keyspace.system.bucket_of`."""
-    bucket = bucket_of(key)
-    return few_slots(key) if bucket < RECORDS_BUCKET else bucket
 
 
 def live_locations(buckets: list[Any]) -> Iterator[list[int]]:
@@ -84,25 +62,6 @@ def live_locations(buckets: list[Any]) -> Iterator[list[int]]:
             yield from live_module._slices(entries)
             entries, start = [], number
     yield from live_module._slices(entries)
-
-
-def slot_table_seams(*, migrates: bool) -> list[tuple[Any, str, Any]]:
-    """Returns the patches that assign the `SLOTS` slots to shards: by a ring of that size, or else in stripes."""
-    if migrates:
-        return [
-            *((module, "SLOTS", SLOTS) for module in (ring_module, topology_module, map_module, slot_plans)),
-            (ring_module, "tokens", _uncached_tokens),
-        ]
-    return [(ring_module, "owners", _stripes), (Topology, "_ranges", property(_stripe_ranges))]
-
-
-def _stripes(tokens: Sequence[Any]) -> tuple[int, ...]:
-    return tuple(slot % len(tokens) for slot in range(SLOTS))
-
-
-def _stripe_ranges(topology: Topology) -> tuple[Any, ...]:
-    count = len(topology.shards)
-    return tuple(tuple((slot, slot) for slot in range(shard, SLOTS, count)) for shard in range(count))
 
 
 def _kind_of_entry(before: Configuration, after: Configuration) -> str:
@@ -214,7 +173,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ between simulations
     ]
     if not world.parameters.is_scripted:
-        seams += [(Script, "check", lambda self: None), (Script, "call", call), *_few_slots_seams(world)]
+        seams += [(Script, "check", lambda self: None), (Script, "call", call)]
     return seams
 
 
@@ -237,38 +196,12 @@ def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:
     return [(InFlightBatches, "fail", fail), (ForwardClient, "_on_failed", on_failed)]
 
 
-def _few_slots_seams(world: World) -> list[tuple[Any, str, Any]]:
-    """Returns the patches that put all keys into `SLOTS` slots."""
-    return [
-        *(
-            (module, name, few)
-            for name, real, few in (("slot_of", slot_of, few_slots), ("bucket_of", bucket_of, few_buckets))
-            for module_name, module in sorted(sys.modules.items())
-            if module_name.startswith("respkv.") and module.__dict__.get(name) is real
-        ),
-        (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
-        *slot_table_seams(migrates=world.parameters.migrates),
-    ]
-
-
-@contextmanager
-def patched(seams: list[tuple[Any, str, Any]]) -> Iterator[None]:
-    """Sets the named attribute of each module or class for the duration of the block."""
-    saved = [(place, name, place.__dict__[name]) for place, name, _ in seams]
-    for place, name, value in seams:
-        setattr(place, name, value)
-    try:
-        yield
-    finally:
-        for place, name, value in saved:
-            setattr(place, name, value)
-
-
 @contextmanager
 def installed(world: World) -> Iterator[None]:
     """Applies all patches and redirects logging to `world`, for the duration of the block."""
     random.seed(world.seed)  # for the library's election timeouts, request numbers and the entries' seeds
-    configuration = structlog.get_config()
+    configuration, seams = structlog.get_config(), _seams(world)
+    saved = [(place, name, place.__dict__[name]) for place, name, _ in seams]
 
     def tell(_logger: Any, level: str, event: dict[str, Any]) -> Any:
         world.logged(str(event.pop("event")), level, event)
@@ -280,7 +213,10 @@ def installed(world: World) -> Iterator[None]:
         cache_logger_on_first_use=False,
     )
     try:
-        with patched(_seams(world)):
-            yield
+        for place, name, value in seams:
+            setattr(place, name, value)
+        yield
     finally:
+        for place, name, value in saved:
+            setattr(place, name, value)
         structlog.configure(**configuration)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from respkv.cluster.map import NEWEST_VERSION
+from respkv.keyspace.hash_slot import slot_of
 from tests.sim import degraded, directed, disk, list_check, model, operator_mistakes, seams, watch_check
 from tests.sim.aimed_faults import AimedFaults
 from tests.sim.changes import Operator
@@ -138,7 +139,7 @@ def _note_shards(world: World) -> None:
     If slots moved while a pipeline was in flight, the mark lists an operation's shards before and after each move.
     """
     for operation in world.history.operations:
-        slots = [seams.few_slots(key) for key in model.keys_of(operation.args)]
+        slots = [slot_of(key) for key in model.keys_of(operation.args)]
         shards = tuple(frozenset(table[slot] for slot in slots) for table in world.slot_tables[operation.session])
         if any(len(each) == 1 for each in shards) and operation.args[0] not in model.SCRIPTS:
             operation.shard = shards

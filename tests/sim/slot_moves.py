@@ -25,8 +25,8 @@ def submit_change(sim: Sim, request: Request) -> None:
     sim.act(name, partial(sim[name].server.changes.submit, request, lambda _outcome: None))
 
 
-def begin_move(sim: Sim, *moved: int | str, target: int) -> Migration:
-    """Starts to copy slots of one shard, given as numbers or keys, and postpones their handover."""
+def move_request(*moved: int | str, target: int) -> Request:
+    """Returns a request that moves slots of one shard, given as numbers or keys."""
     slots = sorted({each if isinstance(each, int) else slot_of(each.encode()) for each in moved})
 
     def request(current: ClusterMap, _view: object) -> Decision:
@@ -36,8 +36,13 @@ def begin_move(sim: Sim, *moved: int | str, target: int) -> Migration:
         changed = replace(current, topology=replace(topology, epoch=topology.epoch + 1), change=change)
         return Decision(Plan(title=change.title, lines=()), changed)
 
+    return request
+
+
+def begin_move(sim: Sim, *moved: int | str, target: int) -> Migration:
+    """Starts to copy the slots of a `move_request`, and postpones their handover."""
     sim.world.delays_handover = True
-    submit_change(sim, request)
+    submit_change(sim, move_request(*moved, target=target))
     return sim.run_until(lambda: sim.world.cluster_map.copying, "a migration has begun")
 
 

@@ -28,7 +28,6 @@ from tests.sim.network import Network
 from tests.sim.node import SimNode, address_of
 from tests.sim.parameters import Parameters, small_tunables
 from tests.sim.replica import SimReplica
-from tests.sim.seams import patched, slot_table_seams
 from tests.sim.slot_ownership import SlotOwnership
 from tests.sim.watch_check import WatchedExec
 from tests.sim.workload import Workload
@@ -43,9 +42,8 @@ Event = tuple[float, int, SimNode | None, int, Action]
 
 
 @cache
-def _topology(names: str, shards: int, replicas: int, *, migrates: bool, is_scripted: bool) -> Topology:
-    with patched([] if is_scripted else slot_table_seams(migrates=migrates)):
-        return Topology.build(map(address_of, names), shards, replicas, cluster_id="sim")
+def _topology(names: str, shards: int, replicas: int) -> Topology:
+    return Topology.build(map(address_of, names), shards, replicas, cluster_id="sim")
 
 
 class World:
@@ -78,13 +76,7 @@ class World:
         self.sync_s = parameters.sync_s
         self.inline_sync = parameters.inline_sync
         self.names = string.ascii_letters[: parameters.nodes]
-        self.topology = _topology(
-            self.names,
-            parameters.shards,
-            parameters.replicas,
-            migrates=parameters.migrates,
-            is_scripted=parameters.is_scripted,
-        )
+        self.topology = _topology(self.names, parameters.shards, parameters.replicas)
         self.cluster_map = ClusterMap.initial(self.topology)
         self.change_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
         self.round_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
