@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
-from respkv.shard.pipeline.callers import SingleCaller
 from tests.sim.cluster import Sim
 from tests.sim.replica import SimReplica
 
@@ -22,9 +21,9 @@ def submit(
     This is for internal operations, and for orders of events within one loop iteration.
     """
     replies, handle = [], sim.handle(name, shard)
-    caller = SingleCaller(client or f"client {id(replies)}", replies.append, replies.append)
+    client = client or f"client {id(replies)}"
     args = args.encode().split() if isinstance(args, str) else args
-    sim.act(name, partial(handle.read if is_read else handle.write, caller, 0, args))
+    sim.act(name, partial(handle.query if is_read else handle.submit, args, replies.append, client=client))
     return replies
 
 

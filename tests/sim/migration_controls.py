@@ -14,7 +14,6 @@ from typing import Any
 from respkv.control.planning import planner
 from respkv.control.planning.planner import Request
 from respkv.peers.messages import MAP
-from respkv.shard.pipeline.callers import SingleCaller
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.operations import SWEEP_OP
 from tests.sim import directed, directed_cross_shard
@@ -198,8 +197,7 @@ class Migrations(Controls):
         """Submits an earlier request again, as if a deposed leader's copy of it had been delayed."""
         leader = self.world.leader_of(shard)
         assert leader is not None
-        caller = SingleCaller(None, lambda _reply: None, lambda _error: None)
-        self.world.at(self.world.now, leader.host, partial(leader.host.core.handles[shard].write, caller, 0, args))
+        self.world.at(self.world.now, leader.host, partial(leader.host.core.handles[shard].submit, args))
 
     def disconnect_from_coordinator(self, name: str) -> None:
         """Makes a node miss the gate."""

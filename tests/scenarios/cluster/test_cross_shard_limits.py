@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from respkv.keyspace.view import ReadView
 from respkv.net.schema import Message
 from respkv.peers import codec
-from respkv.server.dispatch.cross_shard_read import _Gather
+from respkv.server.dispatch.cross_shard_read import OptimisticRead
 from respkv.shard.cross_shard.messages import ANNOUNCING_ROUNDS_FROM, Executed, ReplySizes
 from respkv.tunables import Tunables
 from tests.scenarios.cluster.rounds import Node
@@ -42,8 +42,8 @@ def tunables() -> Tunables:
 @contextmanager
 def gathered_parts() -> Iterator[list[Any]]:
     """Yields the list that collects the shards' replies to reads without locks."""
-    parts, put = [], _Gather.put
-    with patch.object(_Gather, "put", lambda self, token, value: (parts.append(value), put(self, token, value))):
+    parts, on_read = [], OptimisticRead._on_read
+    with patch.object(OptimisticRead, "_on_read", lambda self, got: (parts.extend(got.values()), on_read(self, got))):
         yield parts
 
 

@@ -12,7 +12,6 @@ from respkv.peers.codec import encode
 from respkv.raft import chunking
 from respkv.raft.messages import ACK, APPEND
 from respkv.reply import Simple
-from respkv.shard.pipeline.callers import TrackedCaller
 from respkv.shard.pipeline.forward_client import SCRIPTS_MAX
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol.blocking import Block
@@ -320,10 +319,11 @@ def test_a_report_with_invalid_replies_changes_nothing(sim):
 
 
 def write_tracked(sim, name):
-    """Writes with a `TrackedCaller`, and returns the list that receives its callbacks' names and arguments."""
+    """Writes with `on_overdue`, and returns the list that receives its callbacks' names and arguments."""
     calls = []
-    callbacks = [lambda value, kind=kind: calls.append((kind, value)) for kind in ("reply", "failure", "overdue")]
-    sim.act(name, partial(sim.handle(name).write, TrackedCaller(None, *callbacks), 0, [b"APPEND", b"log", b"1"]))
+    kinds = "reply", "failure", "overdue"
+    callbacks = {f"on_{kind}": lambda value, kind=kind: calls.append((kind, value)) for kind in kinds}
+    sim.act(name, partial(sim.handle(name).submit, [b"APPEND", b"log", b"1"], **callbacks))
     return calls
 
 

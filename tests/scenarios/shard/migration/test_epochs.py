@@ -13,7 +13,7 @@ from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import APPEND
 from respkv.reply import NULL_ARRAY, OK
 from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.callers import Caller, SingleCaller
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, shard_unavailable
 from respkv.shard.protocol.messages import FORWARD
 from respkv.shard.protocol.migration import outdated_routing
@@ -73,15 +73,24 @@ def requests_for(key):
     return [f"APPEND {key} !", f"SET {key} new", f"SET {key} {'v' * LARGE_BYTES}", f"GET {key}", f"STRLEN {key}"]
 
 
-class SetCaller(SingleCaller):
+class SetCaller(Caller):
+    client = "client"
+
+    def __init__(self, replies):
+        super().__init__()
+        self.replies, self.reply = replies, OK
+
     def fail(self, ok, error):
-        self.fail_command(0, error)
+        self.reply = error
+
+    def done(self):
+        self.replies.append(self.reply)
 
 
 def submit_plain_set(sim, name, shard, key, value=b"v"):
     """Works like `submit`."""
     replies, batcher = [], sim.handle(name, shard).batcher
-    sim.act(name, partial(batcher.join, SetCaller("client", lambda _: replies.append(OK), replies.append)))
+    sim.act(name, partial(batcher.join, SetCaller(replies)))
     batcher.put(slot_of(key), key, value)
     return replies
 
