@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv.keyspace.collections import page_cache as memory_module
+from respkv.keyspace.collections import page_cache
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.node.identity import manifest as manifest_module
 from respkv.raft import identity as identity_module
@@ -169,7 +169,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
         *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),
-        *((module, "os", SimOs()) for module in (memory_module, bitcask_module, identity_module, manifest_module)),
+        *((module, "os", SimOs()) for module in (page_cache, bitcask_module, identity_module, manifest_module)),
         (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ between simulations
     ]
     if not world.parameters.is_scripted:

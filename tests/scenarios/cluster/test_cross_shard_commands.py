@@ -9,7 +9,7 @@ import redis
 
 from respkv import errors
 from respkv.commands.core.table import Growth
-from respkv.keyspace.system import PARTS_BUCKET
+from respkv.keyspace.system import PAGES_BUCKET
 from respkv.keyspace.usage import LFU_INIT
 from respkv.peers import codec
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS, Execute
@@ -36,7 +36,7 @@ def test_a_renamed_key_keeps_its_expiries_and_leaves_no_pages_behind(node: Node)
     client.rename(node.b, node.c)
     assert (client.keys(), client.hlen(node.c), client.pexpiretime(node.c)) == ([node.c], 3000, at_ms)
     assert client.execute_command("HPEXPIRETIME", node.c, "FIELDS", 2, "7", "8") == [at_ms - 1, -1]
-    node.sim.run_until(lambda: not node.core.replicas[1].engine.bucket_size(PARTS_BUCKET))
+    node.sim.run_until(lambda: not node.core.replicas[1].engine.bucket_size(PAGES_BUCKET))
 
 
 def test_swapdb_swaps_all_shards_or_none(node: Node) -> None:

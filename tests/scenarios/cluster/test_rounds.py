@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from respkv.commands.core.fanout import MSET
-from respkv.keyspace.system import PARTS_BUCKET
+from respkv.keyspace.system import PAGES_BUCKET
 from respkv.net.schema import BadMessage
 from respkv.peers import codec
 from respkv.server.dispatch import cross_shard
@@ -198,7 +198,7 @@ def test_a_stored_intent_is_resolved_after_a_restart(is_committed: bool) -> None
         found = node.client.get(node.a), node.client.get(node.b), node.client.llen(node.c)
         assert found == (("1", "1", 2000) if is_committed else (None, None, 0))
         node.client.delete(node.a, node.c)
-        sim.run_until(lambda: not sim.replica("a", 2).engine.bucket_size(PARTS_BUCKET))
+        sim.run_until(lambda: not sim.replica("a", 2).engine.bucket_size(PAGES_BUCKET))
 
 
 def test_malformed_round_messages_only_close_the_link(node: Node) -> None:

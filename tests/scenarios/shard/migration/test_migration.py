@@ -13,7 +13,7 @@ from respkv.admin.transfer.dumping import live_keys
 from respkv.commands.core.table import Growth
 from respkv.keyspace.events import Observer
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.system import PARTS_BUCKET, TIMERS_BUCKET
+from respkv.keyspace.system import PAGES_BUCKET, TIMERS_BUCKET
 from respkv.keyspace.values import ChangeInFlight
 from respkv.keyspace.victims import victims
 from respkv.reply import NULL_ARRAY, OK
@@ -121,13 +121,13 @@ def test_staging_and_dropping_raise_no_events(sim):
 def test_the_source_frees_keys_and_pages(sim):
     add_members(sim, "{g}s")
     source = sim.machine(1).engine
-    count = source.bucket_size(PARTS_BUCKET)
+    count = source.bucket_size(PAGES_BUCKET)
     sim.stage("g")
     assert sim.try_handover() is None
     sim.run_until("drop_end_proposed")
     sim.run_until(lambda: not sim.machine(1).db.slot_record.dropping)
-    assert (len(source), source.bucket_size(PARTS_BUCKET), source.reclaiming) == (0, 0, True)
-    assert sim.machine(2).engine.bucket_size(PARTS_BUCKET) == count > 2
+    assert (len(source), source.bucket_size(PAGES_BUCKET), source.reclaiming) == (0, 0, True)
+    assert sim.machine(2).engine.bucket_size(PAGES_BUCKET) == count > 2
 
 
 def test_staged_pages_are_swept_only_after_the_handover(sim):
@@ -150,7 +150,7 @@ def test_staged_pages_are_swept_only_after_the_handover(sim):
 
 def test_a_delayed_sweep_does_not_hit_a_collection_that_has_returned(sim):
     add_members(sim, "{g}s")
-    delayed = sim.machine(1).engine.keys_in(PARTS_BUCKET)
+    delayed = sim.machine(1).engine.keys_in(PAGES_BUCKET)
     sim.migrate("g")
     sim.migrate("g", target=1)
     assert sim.on(1, [SWEEP_OP, *delayed]) == 0
@@ -218,7 +218,7 @@ def test_a_cancelled_migration_leaves_nothing_and_cannot_be_handed_over(sim):
     sim.stage("g")
     sim.cancel()
     target = sim.machine(2).engine
-    assert (len(target), target.bucket_size(PARTS_BUCKET)) == (0, 0)
+    assert (len(target), target.bucket_size(PAGES_BUCKET)) == (0, 0)
     assert "not copying" in sim.try_handover().text
     assert sim("SCARD {g}s") == 40
 
