@@ -187,7 +187,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """`respkv cluster` kills the nodes that have not stopped by then."""
     import_batch_commands: int = 1000
     import_retry_s: float = 1.0
-    """The pause before a retry. It is long enough for the commands that a failed node forwarded to finish."""
+    """The pause before an import or a comparison reconnects or retries. It is long enough for the commands that a
+    failed node forwarded to finish."""
     import_atomic_string_bytes_max: int = 32 << 20
     """A larger string is imported with a plain SET, which is chunked. A SET with options would block its shard."""
     embedded_start_timeout_s: float = 600.0

@@ -19,6 +19,7 @@ from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.following import Following
 from respkv.admin.transfer.replication import Replication
 from respkv.resp.encoder import encode_commands
+from respkv.tunables import Tunables
 from tests.fuzz.clients import ARGUMENTS, WORDS
 from tests.fuzz.rdb import rdb_file
 from tests.fuzz.source import cut, mutate
@@ -86,7 +87,7 @@ def replication_streams(rng: Random) -> None:
         mock.patch("respkv.admin.client.connect", side_effect=map(ScriptedSocket, links)),
         suppress(ClientError, FileError),
     ):
-        source = Replication(Address("source.invalid", 0), retry_s=0)
+        source = Replication(Address("source.invalid", 0), Tunables(import_retry_s=0))
         try:
             _replay(source)
         finally:

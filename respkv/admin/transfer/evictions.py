@@ -9,7 +9,7 @@ too.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -18,20 +18,24 @@ from respkv.admin.overview import NodeStatus, gather
 from respkv.admin.transfer.target import TargetError
 from respkv.keyspace.victims import EMPTY_BYTES
 from respkv.printable import counted
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 
+_APPLY_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.1
 _RAISE_LIMIT: Final = "raise its maxmemory or max-data-bytes to keep all keys"
 
 
 @contextmanager
-def failing_on_eviction(target: Address, apply_timeout_s: float = 30.0) -> Iterator[None]:
+def failing_on_eviction(
+    target: Address, clock: Clock = SYSTEM_CLOCK, sleep: Callable[[float], None] = time.sleep
+) -> Iterator[None]:
     """Raises TargetError after the `with` block, unless it is certain that the block's writes caused no eviction."""
     before = gather(target)
     yield
     nodes = gather(target)
     if not any(map(_may_evict, [*before, *nodes])):
         return
-    nodes = _wait_until_applied(target, nodes, apply_timeout_s)
+    nodes = _wait_until_applied(target, nodes, clock, sleep)
     after = gather(target)  # an eviction that has brought a node in `nodes` below its limit is counted by now
     counts = {node.node: _evicted(node) for node in before}
     if count := sum(max(0, _evicted(node) - counts.get(node.node, 0)) for node in after):
@@ -49,17 +53,19 @@ def failing_on_eviction(target: Address, apply_timeout_s: float = 30.0) -> Itera
             raise _unverified(node, "was restarted or removed, or its statistics were reset")
 
 
-def _wait_until_applied(target: Address, nodes: list[NodeStatus], timeout_s: float) -> list[NodeStatus]:
+def _wait_until_applied(
+    target: Address, nodes: list[NodeStatus], clock: Clock, sleep: Callable[[float], None]
+) -> list[NodeStatus]:
     """Returns the state of the nodes once each replica has applied its Raft log up to the commit index in `nodes`."""
     committed: dict[int, int] = {}
     for node in nodes:
         for shard, fields in node.shards.items():
             committed[shard] = max(committed.get(shard, 0), int(fields.get("commit", 0)))
-    deadline = time.monotonic() + timeout_s
+    deadline = clock.now() + _APPLY_TIMEOUT_S
     while lagging := _lagging(nodes, committed):
-        if time.monotonic() > deadline:
+        if clock.now() > deadline:
             raise _unverified(lagging[0], "has not applied all imported keys")
-        time.sleep(_POLL_S)
+        sleep(_POLL_S)
         nodes = gather(target)
     return nodes
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 import hiredis
 
 from respkv.admin.client import Address, Client, ClientError, error_code
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 TIMEOUT_S: Final = 60.0
 TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
@@ -56,9 +57,9 @@ class Pipeline(Client):
 class ReadingPipeline(Pipeline):
     """A pipeline for read-only commands, which it retries if they fail during a failover."""
 
-    def __init__(self, address: Address, retry_s: float = 1.0) -> None:
+    def __init__(self, address: Address, tunables: Tunables = DEFAULT_TUNABLES) -> None:
         super().__init__(address)
-        self._retry_s = retry_s
+        self._retry_s = tunables.import_retry_s
         self._sent: Sequence[Sequence[Any]] = ()
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:

@@ -30,6 +30,7 @@ from respkv.admin.transfer.protocol import (
 )
 from respkv.admin.transfer.rewriting import for_client
 from respkv.fileio.disk import naming
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 TIMEOUT_S: Final = 60.0
 _ACK_EVERY_S: Final = 1.0
@@ -127,17 +128,15 @@ class _Link(Client):
 class Replication:
     """Replicates the server at `address`. `snapshot` is its RDB file, and `transactions` yields later writes.
 
-    `retry_s` is the time between attempts to reconnect.
-
     Raises:
         ReplicationRefused: the server does not accept replicas.
         ClientError: the server is unreachable or not ready.
         OSError: the temporary directory is full.
     """
 
-    def __init__(self, address: Address, retry_s: float = 1.0) -> None:
+    def __init__(self, address: Address, tunables: Tunables = DEFAULT_TUNABLES) -> None:
         self.address = address
-        self._retry_s = retry_s
+        self._retry_s = tunables.import_retry_s
         self.failure = ""  # why the stream has ended permanently
         self._link = _Link(address)
         try:

@@ -10,7 +10,7 @@ from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus
 from respkv.admin.transfer import evictions
 from respkv.admin.transfer.target import TargetError
-from tests.support.clock import LONG_S
+from tests.support.clock import ManualTime
 
 UNREACHABLE = NodeStatus("host:2", "n2", "connection refused")
 
@@ -21,11 +21,12 @@ def node(name: str, *, commit: int = 5, applied: int = 5, **fields: object) -> N
     return NodeStatus(name, name, info={field: str(value) for field, value in info.items()}, shards=shards)
 
 
-def check(monkeypatch: pytest.MonkeyPatch, *states: list[NodeStatus], timeout_s: float = LONG_S) -> None:
+def check(monkeypatch: pytest.MonkeyPatch, *states: list[NodeStatus]) -> None:
     """Runs an empty import. The cluster reports `states` one after the other, and then repeats the last one."""
     reports = chain(states, repeat(states[-1]))
     monkeypatch.setattr(evictions, "gather", lambda _target: next(reports))
-    with evictions.failing_on_eviction(Address("host", 1), timeout_s):
+    time = ManualTime()
+    with evictions.failing_on_eviction(Address("host", 1), time.clock, time.advance):
         pass
 
 
@@ -68,4 +69,4 @@ def test_a_lagging_node_is_checked_after_it_has_applied_the_import(monkeypatch: 
 
 def test_a_node_that_keeps_lagging_fails_the_import(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(TargetError, match="node n2 has not applied"):
-        check(monkeypatch, [node("n1", commit=9, applied=9), node("n2")], timeout_s=-1)
+        check(monkeypatch, [node("n1", commit=9, applied=9), node("n2")])

@@ -11,6 +11,7 @@ import pytest
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import Pipeline, ReadingPipeline
+from respkv.tunables import Tunables
 
 
 def answer(listener: socket.socket, replies: Sequence[bytes], asked: list[bytes]) -> None:
@@ -31,7 +32,7 @@ def test_commands_with_transient_errors_are_retried() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=answer, args=(listener, replies, asked))
         thread.start()
-        with ReadingPipeline(Address(*listener.getsockname()), retry_s=0) as server:
+        with ReadingPipeline(Address(*listener.getsockname()), Tunables(import_retry_s=0)) as server:
             first, second, third = server.ask([("GET", "a"), ("GET", "b"), ("GET", "c")])
         thread.join()
     assert (first, second, str(third)) == (b"1", b"2", "ERR wrong")
