@@ -48,6 +48,14 @@ def pytest_collectreport(report: pytest.CollectReport) -> None:
     pytest_runtest_logreport(report)
 
 
+@pytest.fixture
+def start_supervisor(tmp_path):
+    """Runs `respkv cluster DIR FLAGS` and waits until it is ready. Its output is in DIR.out."""
+    from tests.support.supervisor import supervising  # not at the top: it imports the whole server
+
+    yield from supervising(tmp_path)
+
+
 @pytest.fixture(autouse=True)
 def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
     """Removes the developer's RESPKV_* environment variables so that they cannot affect a test."""

@@ -24,7 +24,7 @@ from tests.support.cluster import (
     wait_until,
 )
 from tests.support.recovery import KEYS, write_keys
-from tests.support.supervisor import SUPERVISOR, Start, connect, start  # noqa: F401 - `start` is a fixture
+from tests.support.supervisor import SUPERVISOR, Start, connect
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +44,9 @@ def connect_to_both(stack: ExitStack, port: int) -> list[Client]:
     return list(clients.values())
 
 
-def test_the_data_of_a_single_node_is_refused_in_place_and_served_as_node_1(tmp_path: Path, start: Start) -> None:  # noqa: F811
+def test_the_data_of_a_single_node_is_refused_in_place_and_served_as_node_1(
+    tmp_path: Path, start_supervisor: Start
+) -> None:
     with running_cluster(tmp_path / "single", nodes=1, shards=3) as single:
         [node] = single.nodes
         write_keys(node, KEYS)
@@ -58,15 +60,15 @@ def test_the_data_of_a_single_node_is_refused_in_place_and_served_as_node_1(tmp_
     assert (refused.returncode, "move it to NEW/node-1" in refused.stderr) == (2, True)
     data.mkdir()
     old.rename(data / "node-1")
-    start(data, *flags)
+    start_supervisor(data, *flags)
     with ExitStack() as stack:
         assert [client.call("DBSIZE") for client in connect_to_both(stack, port)] == [len(KEYS)] * 2
 
 
-def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start: Start) -> None:  # noqa: F811
+def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start_supervisor: Start) -> None:
     port, data = free_ports(3), tmp_path / "data"
     flags = ("--processes", "2", "--shared-port", str(port), "--port", str(port + 1))
-    first_supervisor = start(data, *flags)
+    first_supervisor = start_supervisor(data, *flags)
     keys = [f"key{number}" for number in range(20)]
     with ExitStack() as stack:
         one, other = connect_to_both(stack, port)
@@ -89,7 +91,7 @@ def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start: S
 
     first_supervisor.kill()
     first_supervisor.wait(STOP_S)
-    second_supervisor = start(data, *flags)
+    second_supervisor = start_supervisor(data, *flags)
     assert data.with_suffix(".out").read_text().count("adopted") == 2
     pid = running_pid(data / "node-2")
     assert pid is not None
@@ -111,12 +113,12 @@ def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start: S
     assert (done.returncode, done.stdout.count("is not restarted")) == (1, 2), done.stdout
 
 
-def test_a_machine_joins_and_serves_through_its_own_shared_port(tmp_path: Path, start: Start) -> None:  # noqa: F811
+def test_a_machine_joins_and_serves_through_its_own_shared_port(tmp_path: Path, start_supervisor: Start) -> None:
     port = free_ports(5)
-    start(tmp_path / "first", "--processes", "1", "--shared-port", str(port), "--port", str(port + 1))
+    start_supervisor(tmp_path / "first", "--processes", "1", "--shared-port", str(port), "--port", str(port + 1))
     with connect(port) as client:
         client.call("SET", "key", "value")
     flags = ("--shared-port", str(port + 2), "--port", str(port + 3), "--host", "127.0.0.1")
-    start(tmp_path / "second", "--processes", "2", "--join", f"127.0.0.1:{port}", *flags)
+    start_supervisor(tmp_path / "second", "--processes", "2", "--join", f"127.0.0.1:{port}", *flags)
     with ExitStack() as stack:
         assert [client.text("GET", "key") for client in connect_to_both(stack, port + 2)] == ["value"] * 2

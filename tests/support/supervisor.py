@@ -9,8 +9,6 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import pytest
-
 from respkv.admin.client import Address, Client
 from respkv.cli.process import running_pid
 from respkv.tunables import Tunables
@@ -31,9 +29,8 @@ SUPERVISOR = [sys.executable, "-m", "respkv", "cluster"]
 Start = Callable[..., subprocess.Popen[bytes]]
 
 
-@pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Runs `respkv cluster DIR FLAGS` and waits until it is ready. Its output is in DIR.out."""
+def supervising(tmp_path: Path) -> Iterator[Start]:
+    """Implements the fixture `start_supervisor`."""
     supervisors = []
 
     def run(directory: Path, *flags: str) -> subprocess.Popen[bytes]:
