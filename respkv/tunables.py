@@ -33,7 +33,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     value_chunk_bytes: int = 1 << 20
     """A large value is written, and read from a Bitcask, in chunks of at most this size."""
     append_slice_bytes: int = 8 << 20
-    """The bytes that one job of `Engine.append_in_slices` writes."""
+    """The bytes that one job of `Writer.append_in_slices` writes."""
     maintenance_slice_records: int = 500
     """The number of records that one slice of Bitcask's maintenance handles."""
     merge_keys_per_record: int = 8

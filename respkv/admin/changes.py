@@ -74,8 +74,8 @@ class ChangeClient:
     def status(self) -> ClusterStatus:
         """Returns the cluster status from the current member, and learns the other members' addresses from it.
 
-        If that member has an older revision of the cluster map (the replicated record of members and replica placement)
-        than was seen before, returns the earlier status and switches to the next member.
+        If that member has an older revision of the cluster map than was seen before, returns the earlier status and
+        switches to the next member.
         """
         status = self._call(ClusterStatus, self.tunables.change_query_timeout_s, "STATUS")
         if self._newest is not None and status.revision < self._newest.revision:

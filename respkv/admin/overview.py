@@ -103,8 +103,7 @@ class Watcher:
 def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
     """Queries the node at `first` and every other member, including up to `slow` slow log entries of each.
 
-    If another node reports a newer membership (a higher `epoch`, its version number) than `first`, the query is
-    repeated with that node's member list.
+    If another node reports a higher epoch than `first`, the query is repeated with that node's member list.
     """
     nodes = _query_members(first, slow)
     newest = max(nodes, key=lambda node: node.epoch)

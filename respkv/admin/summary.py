@@ -2,10 +2,6 @@
 
 `respkv status --json` prints these structs, so their fields are a stable interface (docs/reference/status.md). A
 field is None if no node reports it: releases without `INFO membership` describe only their own replicas.
-
-The *cluster map* is the replicated record of the members and of replica placement; a *change* is a membership change,
-which has one *step* for each shard that it affects. A *zone* is a failure domain. Shard 0 coordinates cross-shard
-transactions.
 """
 
 from __future__ import annotations
@@ -318,13 +314,13 @@ def _majority_warnings(shards: Sequence[ShardSummary], down: dict[str, int]) -> 
 
 def _prepared_warnings(shards: Sequence[ShardSummary]) -> list[str]:
     """Warns about each shard whose writes are blocked because shard 0 has not reported a transaction's outcome."""
-    coordinator = next((shard for shard in shards if shard.shard == 0), None)
-    if coordinator is not None and coordinator.has_majority is False:
+    shard_0 = next((shard for shard in shards if shard.shard == 0), None)
+    if shard_0 is not None and shard_0.has_majority is False:
         remedy = "restore the majority of shard 0"
-    elif coordinator is None or coordinator.leader is None:
+    elif shard_0 is None or shard_0.leader is None:
         remedy = "shard 0 needs a leader"
     else:
-        remedy = f"check the link to {coordinator.leader}, which leads shard 0, and whether it runs a large transaction"
+        remedy = f"check the link to {shard_0.leader}, which leads shard 0, and whether it runs a large transaction"
     return [
         f"shard {shard.shard} accepts no writes, because it has waited {shard.prepared_ms // 1000} s for shard 0 to"
         f" report the outcome of a cross-shard transaction: {remedy}"

@@ -1,4 +1,4 @@
-"""The system calls of the journal (the Raft log) and the storage engine, behind one replaceable interface.
+"""The system calls of the journal and the storage engine, behind one replaceable interface.
 
 Every call that modifies the disk goes through a `Disk`, so that tests can inject errors, partial writes and the loss of
 unsynced data. Errors are `OSError`s that name the file. The only read here is `read`, which the storage engine uses for

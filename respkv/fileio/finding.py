@@ -1,4 +1,4 @@
-"""The result type of `respkv check`, which verifies the journal (the Raft log) and data files of a stopped node."""
+"""The result type of `respkv check`, which verifies the journal and data files of a stopped node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Finding(NamedTuple):
 
     - `damage`: corruption; bytes that were durable are missing or wrong.
     - `torn`: a write was in progress when the process ended; the next start truncates it.
-    - `hint`: a Bitcask hint file (the key index of a data file) is unusable and will be rebuilt.
+    - `hint`: a Bitcask hint file is unusable and will be rebuilt.
     - `leftover`: a file that the next start removes.
     """
 

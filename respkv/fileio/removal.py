@@ -1,8 +1,8 @@
 """Removes directories, also on file systems that cannot delete a file while it is open.
 
-NFS and FUSE rename such a file to a *placeholder* in the same directory, and delete that when the file is closed. Until
-then the directory cannot be removed, but it can be renamed. It therefore gets a hidden name, which frees its own name
-at once, and a later removal in the same parent directory deletes it.
+NFS and FUSE rename such a file to a *placeholder file* in the same directory, and delete that when the file is closed.
+Until then the directory cannot be removed, but it can be renamed. It therefore gets a hidden name, which frees its own
+name at once, and a later removal in the same parent directory deletes it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Exports a running cluster to one RDB file, from a *cut*: snapshots of all shards at one point in time.
+"""Exports a running cluster to one RDB file, from a cut.
 
 respkv's `BACKUP` command transfers a shard's data files unchanged, which puts little load on its leader. This module
 opens the files locally and writes each key in the format of DUMP. If the cluster cannot take a cut, each shard's

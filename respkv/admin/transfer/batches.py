@@ -1,7 +1,6 @@
 """Groups the writes that a live import replays, so that each group is either pipelined or one transaction.
 
-A live import replays the replication stream of a Redis server, the *source*, on a respkv cluster, the *target*. A group
-is sent between MULTI and EXEC in two cases:
+A group is sent between MULTI and EXEC in two cases:
 
 - It contains a transaction of the source, whose writes readers of the target should see all at once.
 - It contains a command with several keys. If those are on several shards, the target would interrupt the pipeline for a
@@ -21,7 +20,7 @@ _GROUP_WRITES: Final = 250
 _GROUP_BYTES: Final = 256 << 10
 
 
-class Step(NamedTuple):
+class PlannedWrite(NamedTuple):
     """A write to replay, with its keys.
 
     The target must execute it before the Unix time `safe_until_ms`, when a key or hash field that it uses may expire.
@@ -33,36 +32,36 @@ class Step(NamedTuple):
 
 
 @dataclass(slots=True)
-class Group:
-    steps: list[Step] = field(default_factory=list)
+class WriteGroup:
+    writes: list[PlannedWrite] = field(default_factory=list)
     needs_transaction: bool = False
 
     @property
     def is_full(self) -> bool:
-        steps = self.steps
-        return len(steps) >= _GROUP_WRITES or steps[-1].write.end - steps[0].write.end >= _GROUP_BYTES
+        writes = self.writes
+        return len(writes) >= _GROUP_WRITES or writes[-1].write.end - writes[0].write.end >= _GROUP_BYTES
 
 
-class Batch:
-    """Collects steps (writes to replay) in order, in groups. A transaction of the source is never split between two."""
+class ReplayBatch:
+    """Collects planned writes in order, in groups. A transaction of the source is never split between two."""
 
     def __init__(self) -> None:
-        self._groups: list[Group] = []
-        self._is_first = True  # the next step is the first of its transaction
+        self._groups: list[WriteGroup] = []
+        self._is_first = True  # the next write is the first of its transaction
 
     def begin_transaction(self) -> None:
-        """Must be called before the steps of each MULTI block, and before each step outside one."""
+        """Must be called before the writes of each MULTI block, and before each write outside one."""
         self._is_first = True
 
-    def add(self, step: Step) -> None:
+    def add(self, planned: PlannedWrite) -> None:
         if not self._groups or (self._is_first and self._groups[-1].is_full):
-            self._groups.append(Group())
+            self._groups.append(WriteGroup())
         group = self._groups[-1]
-        group.steps.append(step)
-        group.needs_transaction |= len(step.keys) > 1 or not self._is_first
+        group.writes.append(planned)
+        group.needs_transaction |= len(planned.keys) > 1 or not self._is_first
         self._is_first = False
 
-    def take(self) -> list[Group]:
+    def take(self) -> list[WriteGroup]:
         """Removes and returns the groups collected so far."""
         groups, self._groups, self._is_first = self._groups, [], True
         return groups

@@ -1,4 +1,4 @@
-"""Compares the keys of two servers: the *source* of an import and its *target*.
+"""Compares the keys of the source and the target of an import.
 
 The comparison covers values and expiry times. It excludes the encoding of a value and, in a stream's consumer groups,
 the read counter, delivery times and counts, and consumers without pending entries.

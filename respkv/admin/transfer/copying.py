@@ -1,4 +1,4 @@
-"""Copies an RDB file into a respkv cluster, the *target*."""
+"""Copies an RDB file into the target."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Tracks when keys and hash fields expire in respkv (the *target*) while it replays a Redis server's writes.
+"""Tracks when keys and hash fields expire at the target of a live import.
 
-In such a live import, the Redis server is the *source*. A Redis replica never expires a key: it waits for its master's
-DEL. The target is a master and does expire keys, so a write that arrives late may find its key gone although the source
-had renewed it in time. `Deadlines` tells until when a write can be applied safely.
+A Redis replica never expires a key: it waits for its master's DEL. The target is a master and does expire keys, so a
+write that arrives late may find its key gone although the source had renewed it in time. `Deadlines` tells until when a
+write can be applied safely.
 
 All times are Unix times in milliseconds, and all are lower bounds: a deadline that is too early only causes a key to be
 copied from the source again, whereas one that is too late loses data.

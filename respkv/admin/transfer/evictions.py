@@ -1,4 +1,4 @@
-"""Fails an import if its *target*, the respkv cluster that receives the data, has evicted keys or is about to.
+"""Fails an import if its target has evicted keys or is about to.
 
 A node evicts only while it is above a limit (`maxmemory` or `max-data-bytes`), and checks its limits periodically. The
 check therefore has three steps: wait until every replica has applied the imported keys, confirm that no node is above a

@@ -1,7 +1,7 @@
-"""Applies the replication streams of an import's source (Redis masters) to its target (respkv), exactly once.
+"""Applies the replication streams of the source's masters to the target, exactly once.
 
 Writes are replayed in batches, and a transaction stays one transaction (`respkv.admin.transfer.batches`). Where
-replaying a write might give another result than it had at the source, its keys become *stale*:
+replaying a write might give another result than it had at the source, its keys become *stale at the target*:
 
 - The target lost a node, so the outcome of a batch is unknown, and INCR or LPUSH cannot be repeated.
 - A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.deadlines`).
@@ -10,8 +10,7 @@ replaying a write might give another result than it had at the source, its keys 
 - The target did not confirm a SWAPDB of the key's database.
 
 A stale key is copied again, in all databases, together with the replication offset at which it was read. Writes to it
-up to that offset are skipped. A *step* is one write to replay, with its keys and `safe_until_ms`, the time at which one
-of them may expire at the target.
+up to that offset are skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from itertools import islice
 from typing import Final, Self
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer.batches import Batch, Group, Step
+from respkv.admin.transfer.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.deadlines import NEVER, Deadlines
 from respkv.admin.transfer.files import Key, Library
 from respkv.admin.transfer.pieces import restoring
@@ -113,7 +112,7 @@ class Following:
         self.replays = True  # if False, all keys that are written are copied again
         self._nodes = nodes
         self._tunables = tunables
-        self._connection: Target[Step | None] | None = None
+        self._connection: Target[PlannedWrite | None] | None = None
         self._masters: list[_Master] = []
         self._holders = _Holders() if master_count > 1 else None
         self._deadlines = Deadlines()
@@ -128,7 +127,7 @@ class Following:
         return len(self._stale)
 
     @property
-    def _target(self) -> Target[Step | None]:
+    def _target(self) -> Target[PlannedWrite | None]:
         """The target connection. It opens on first use, as an idle one might be closed while snapshots are copied."""
         self._connection = self._connection or Target(self._nodes, self._tunables)
         return self._connection
@@ -167,7 +166,7 @@ class Following:
     # --- replaying writes ---
 
     def _replay_batch(self, master: _Master) -> None:
-        batch = Batch()
+        batch = ReplayBatch()
         first, start, now_ms = self.write_count, master.replication.consumed_offset, SYSTEM_CLOCK.unix_ms()
         for transaction in master.replication.transactions():
             batch.begin_transaction()
@@ -177,7 +176,7 @@ class Following:
                 break
         self._execute(batch.take())
 
-    def _replay(self, master: _Master, received: Write, batch: Batch, now_ms: int) -> None:
+    def _replay(self, master: _Master, received: Write, batch: ReplayBatch, now_ms: int) -> None:
         """Adds a write to `batch`. A write without keys is executed at once, after the batch."""
         self.write_count += 1
         if received.end > master.copied_until:
@@ -187,12 +186,12 @@ class Following:
                 return
             self._use_databases([write.database, *other_databases(write.command)])
             keys = keys_of(write.command)
-            step = self._plan(master, write, keys, now_ms) if keys else None
+            planned = self._plan(master, write, keys, now_ms) if keys else None
         if not keys:
             self._execute(batch.take())
             self._execute_keyless(master, write)
-        elif step:
-            batch.add(step)
+        elif planned:
+            batch.add(planned)
 
     def _select(self, write: Write) -> Write | None:
         """Restricts a write to `only_database`, if that is set. Returns None if nothing remains to be replayed."""
@@ -220,8 +219,8 @@ class Following:
             for master in self._masters:
                 self._mark_stale(master.copied)
 
-    def _plan(self, master: _Master, write: Write, keys: Sequence[bytes], now_ms: int) -> Step | None:
-        """Returns the step that replays `write`, or None if its keys are copied from the source instead.
+    def _plan(self, master: _Master, write: Write, keys: Sequence[bytes], now_ms: int) -> PlannedWrite | None:
+        """Returns the plan for replaying `write`, or None if its keys are copied from the source instead.
 
         In that case, each key whose last copy does not include the write becomes stale.
         """
@@ -239,38 +238,38 @@ class Following:
             safe_until_ms = self._deadlines.safe_until(database, command, keys)
             if safe_until_ms > now_ms:
                 self._deadlines.record(database, command, keys, now_ms)
-                return Step(write, keys, safe_until_ms)
+                return PlannedWrite(write, keys, safe_until_ms)
         self._mark_stale(uncopied)
         return None
 
-    def _execute(self, groups: list[Group]) -> None:
-        """Replays `groups` of consecutive steps at the target, each as a transaction if that is needed and supported.
+    def _execute(self, groups: list[WriteGroup]) -> None:
+        """Replays `groups` of consecutive writes at the target, each as a transaction if that is needed and supported.
 
-        The keys of a step that is rejected, or may have run after its `safe_until_ms`, become stale. So do all keys of
-        later steps that use one of them.
+        The keys of a write that is rejected, or may have executed after its `safe_until_ms`, become stale. So do all
+        keys of later writes that use one of them.
         """
-        steps = [step for group in groups for step in group.steps]
-        if not steps:
+        all_planned = [planned for group in groups for planned in group.writes]
+        if not all_planned:
             return
         target = self._target
         try:
             has_transactions = any(group.needs_transaction for group in groups) and target.has_transactions()
             for group in groups:
-                commands = [(step.write.database, step.write.command, step) for step in group.steps]
+                commands = [(planned.write.database, planned.write.command, planned) for planned in group.writes]
                 if has_transactions and group.needs_transaction:
                     target.add_transaction(commands)
                 else:
                     for command in commands:
                         target.add(*command, may_fail=True)
             target.flush()
-            now_ms = target.now_ms() if any(step.safe_until_ms < NEVER for step in steps) else 0
+            now_ms = target.now_ms() if any(planned.safe_until_ms < NEVER for planned in all_planned) else 0
         except OutcomeUnknown:
             target.reconnect()
-            self._mark_stale(key for step in steps for key in step.keys)
+            self._mark_stale(key for planned in all_planned for key in planned.keys)
             return
-        rejected = {step.write.end for step in target.take_rejected() if step}
+        rejected = {planned.write.end for planned in target.take_rejected() if planned}
         wrong: set[bytes] = set()
-        for write, keys, safe_until_ms in steps:
+        for write, keys, safe_until_ms in all_planned:
             if safe_until_ms <= now_ms + _CLOCK_SKEW_MS or write.end in rejected or not wrong.isdisjoint(keys):
                 wrong.update(keys)
         self._mark_stale(wrong)

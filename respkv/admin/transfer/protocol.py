@@ -32,7 +32,7 @@ _SNAPSHOT: Final = re.compile(rb"\$(\d{1,19})|\$EOF:(.{%d})" % MARK_BYTES)
 
 
 class BadReplication(ClientError):
-    """The master (the source of the import) broke the replication protocol. Reconnecting does not help."""
+    """The source broke the replication protocol. Reconnecting does not help."""
 
     def __init__(self, problem: str, data: bytes) -> None:
         super().__init__(

@@ -1,4 +1,4 @@
-"""Acts as a replica of a Redis server, the *source*: receives its RDB snapshot and then its replication stream.
+"""Acts as a replica of the source: receives its RDB snapshot and then its replication stream.
 
 Both are buffered in temporary files, because a master drops a replica that reads too slowly. After a broken link the
 stream is resumed by a partial resynchronization.
@@ -61,7 +61,7 @@ class Write(NamedTuple):
 
 
 class _Link(Client):
-    """The replication connection to the source (the Redis master), read as raw bytes and lines."""
+    """The replication connection to the source, read as raw bytes and lines."""
 
     def __init__(self, address: Address) -> None:
         super().__init__(address, TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Queries the *source* of an import, a Redis server or Redis Cluster, for its masters and the state of single keys.
+"""Queries a running source for its masters and the state of single keys.
 
 It uses ordinary client connections, not the replication link.
 """

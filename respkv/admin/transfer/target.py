@@ -1,4 +1,4 @@
-"""The *target* of an import: the respkv cluster that it writes to.
+"""The connection through which an import writes to its target.
 
 When a node fails, `OutcomeUnknown` is raised, and `reconnect` connects to another node or to the same one after its
 restart. The commands in flight may or may not have been executed, so the caller gives each command a tag, such as its
