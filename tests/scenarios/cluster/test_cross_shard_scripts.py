@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from respkv.server.dispatch.script_batch import ScriptBatch
-from respkv.server.dispatch.spanning_scripts import LOCAL_RUNS_TO_FORGET
+from respkv.server.dispatch.spanning_scripts import LOCAL_EXECUTIONS_TO_FORGET
 from respkv.shard.cross_shard.messages import CoordinatorAlive, Executed, Outcome
 from respkv.shard.cross_shard.round import HOLD_S_MAX
 from respkv.shard.protocol.cross_shard import NEEDS_COORDINATOR
@@ -28,9 +28,9 @@ def test_a_script_that_turns_out_to_need_another_shard_is_applied_once(node: Nod
     script = "redis.call('INCR', KEYS[1]) return redis.pcall('INCR', ARGV[1])"
     assert [node.client.eval(script, 1, node.b, node.c) for _ in range(3)] == [1, 2, 3]
     assert (node.client.get(node.b), node.stats.rounds) == ("3", 3)
-    for _ in range(LOCAL_RUNS_TO_FORGET + 5):  # it returns to its own shard once it stays there
+    for _ in range(LOCAL_EXECUTIONS_TO_FORGET + 5):  # it returns to its own shard once it stays there
         node.client.eval(script, 1, node.b, node.b)
-    assert node.stats.rounds == 3 + LOCAL_RUNS_TO_FORGET
+    assert node.stats.rounds == 3 + LOCAL_EXECUTIONS_TO_FORGET
     assert node.client.eval_ro("return redis.call('GET', ARGV[1])", 1, node.b, node.c) == "3"
 
 
