@@ -22,8 +22,8 @@ from respkv.storage.record import Record
 
 
 class CollectionOps(WriteTxn):
-    """Adds collections to `WriteTxn`, the base class that manages write transactions. A collection's contents are
-    changed through the `Collection` objects that these methods return."""
+    """Adds collections to `WriteTxn`. A collection's contents are changed through the `Collection` objects that these
+    methods return."""
 
     def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
         super().__init__(engine, now)

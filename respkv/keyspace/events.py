@@ -28,7 +28,7 @@ Observed = tuple[list[Event], dict[bytes, bytes], bool]
 
 
 class ObservedKeys(Protocol):
-    """The part of `Db`, a shard's keyspace, that an `Observer` reads to recognize new and expired keys."""
+    """The part of `Db` that an `Observer` reads to recognize new and expired keys."""
 
     def exists(self, key: bytes) -> bool: ...
     def has_record(self, key: bytes) -> bool: ...

@@ -17,7 +17,7 @@ from respkv.storage.engine import Engine
 
 
 class StringOps(WriteTxn):
-    """Adds string writes to `WriteTxn`, which collects the writes of one Raft log entry."""
+    """Adds string writes to `WriteTxn`."""
 
     def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
         super().__init__(engine, now)

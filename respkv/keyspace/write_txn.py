@@ -38,8 +38,7 @@ from respkv.storage.record import Record
 
 
 class WriteTxn(ReadView):
-    """Adds write transactions, and writes that do not depend on a key's type, to `ReadView`, which reads a shard's
-    keys."""
+    """Adds write transactions, and writes that do not depend on a key's type, to `ReadView`."""
 
     def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
         super().__init__(engine, now)

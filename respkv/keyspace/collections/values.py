@@ -33,7 +33,7 @@ C = TypeVar("C", bound="Collection")
 
 
 class CollectionOwner(Protocol):
-    """The part of `Db`, a shard's keyspace, that collections and hash field expiry use."""
+    """The part of `Db` that collections and hash field expiry use."""
 
     now_ms: int
     pages: PageCache

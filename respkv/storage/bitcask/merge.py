@@ -217,8 +217,8 @@ class Merge:
             self._originals.append(locate(file.number, offset, size) if has_value else 0)
 
     def _frame_head(self, body_bytes: int, *magic: bytes) -> bytes:
-        """Encodes the header of a frame, a batch of records. Every frame has the Raft index of the last write in the
-        source files, because the new file appears atomically."""
+        """Encodes the header of a frame. Every frame has the Raft index of the last write in the source files, because
+        the new file appears atomically."""
         last = self._sources[-1]
         numbers = (body_bytes, last.index, last.term, last.clock_ms, last.index)
         return encode_head(self._head.seed, self._length, *numbers, *magic)
