@@ -40,6 +40,16 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The number of keydir entries that can be scanned in the time that it takes to read and skip one dead record."""
     data_file_numbers_max: int = 1 << 20
     """The number of file numbers that a Bitcask allocates before it reuses them. A location has no room for more."""
+    deadline_block_buckets: int = 128
+    """The number of Bitcask's buckets that share a lower bound on their earliest deadline."""
+    deadline_leaf_keys_max: int = 4096
+    """A leaf of a table of deadlines is split above this size."""
+    deadline_small_leaf_keys: int = 64
+    """A bucket with at most this many deadlines is examined in full, and does not remember its earliest keys."""
+    deadline_front_keys_max: int = 512
+    """The maximum number of earliest keys that a larger leaf remembers."""
+    deadline_search_work: int = 50_000
+    """The work of one search for due keys, in deadlines examined."""
 
     # --- the keyspace
 

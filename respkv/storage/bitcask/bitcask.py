@@ -111,7 +111,8 @@ class Bitcask(KeydirQueries):
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
             raise ValueError(f"segment_bytes must be from 1024 to {FILE_BYTES_MAX - 1}, not {segment_bytes}")
         disk = disk or Disk()
-        super().__init__(Path(path), Keydir(buckets, bucket_of, hidden, groups), disk, cache_bytes, tunables, on_damage)
+        keydir = Keydir(buckets, bucket_of, hidden, groups, tunables)
+        super().__init__(Path(path), keydir, disk, cache_bytes, tunables, on_damage)
         self.segment_bytes = segment_bytes
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False

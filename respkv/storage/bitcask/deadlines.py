@@ -19,7 +19,8 @@ from math import isqrt
 from operator import contains
 from typing import Any, Final
 
-from respkv.storage.bitcask.table import LEAF_KEYS_MAX, Leaf, Positions, SplitTable, Table, bounded, leaves_of, select
+from respkv.storage.bitcask.table import Leaf, Positions, SplitTable, Table, bounded, leaves_of, select
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NEVER: Final = 1 << 62
 # The work of a search is counted in deadlines examined.
@@ -72,29 +73,18 @@ class Deadlines:
     """The deadlines, in Unix milliseconds, of the keys in `buckets` buckets. Implements `ExpiryIndex`, the storage
     engine's interface for finding expired keys.
 
-    A bucket with at most `small_leaf_keys` keys has no front. `search_work` bounds the work of one search.
-
     Attributes:
         tables: the deadlines by bucket. Callers must not modify them.
         count: the number of keys that have a deadline.
         work: the work that all searches have done, in deadlines examined.
     """
 
-    def __init__(
-        self,
-        buckets: int,
-        *,
-        block_buckets: int = 128,
-        small_leaf_keys: int = 64,
-        leaf_keys_max: int = LEAF_KEYS_MAX,
-        front_keys_max: int = 512,
-        search_work: int = 50_000,
-    ) -> None:
-        self._block_buckets = block_buckets
-        self._small_leaf_keys = small_leaf_keys
-        self._leaf_keys_max = leaf_keys_max
-        self._front_keys_max = front_keys_max
-        self._search_work = search_work
+    def __init__(self, buckets: int, tunables: Tunables = DEFAULT_TUNABLES) -> None:
+        self._block_buckets = tunables.deadline_block_buckets
+        self._small_leaf_keys = tunables.deadline_small_leaf_keys
+        self._leaf_keys_max = tunables.deadline_leaf_keys_max
+        self._front_keys_max = tunables.deadline_front_keys_max
+        self._search_work = tunables.deadline_search_work
         self.tables: list[Table] = [_NO_KEYS] * buckets
         self.count = 0
         self.work = 0

@@ -37,6 +37,7 @@ from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import expiry_of
 from respkv.storage.errors import UnknownGroup
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 NUMBER_SHIFT = 44
 OFFSET_MASK = 0xFFFFFFFF
@@ -79,12 +80,13 @@ class Keydir:
         bucket_of: Callable[[bytes], int] | None,
         hidden: int | range = 0,
         groups: Sequence[range] = (),
+        tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         self.hidden = range(buckets - hidden, buckets) if isinstance(hidden, int) else hidden
         if not 0 <= self.hidden.start <= self.hidden.stop <= buckets or len(self.hidden) == buckets:
             raise ValueError(f"there must be at least one bucket that is not hidden: {self.hidden} of {buckets}")
         self.buckets: list[Table] = [{} for _ in range(buckets)]
-        self.deadlines = Deadlines(buckets)
+        self.deadlines = Deadlines(buckets, tunables)
         self.bucket_of = bucket_of or (lambda key: crc32(key) % buckets)
         self._groups = groups
         edges = {0, buckets} | {edge for each in (self.hidden, *groups) for edge in (each.start, each.stop)}

@@ -12,6 +12,7 @@ import pytest
 
 from respkv.storage.bitcask.deadlines import Deadlines
 from respkv.storage.bitcask.table import LEAF_KEYS_MAX, leaves_of
+from respkv.tunables import Tunables
 
 LAYOUTS = pytest.mark.parametrize("buckets", [1, 300], ids=["one hash tag", "many slots"])
 
@@ -30,7 +31,10 @@ def test_it_agrees_with_a_dict_under_random_writes_and_clock_changes(seed: int) 
     """The limits are so small that leaves split, fronts overflow and searches stop early all the time."""
     rng = random.Random(seed)
     buckets, key_count = rng.choice([1, 3, 5]), rng.choice([10, 100])
-    deadlines = Deadlines(buckets, block_buckets=2, small_leaf_keys=2, leaf_keys_max=8, front_keys_max=4)
+    tunables = Tunables(
+        deadline_block_buckets=2, deadline_small_leaf_keys=2, deadline_leaf_keys_max=8, deadline_front_keys_max=4
+    )
+    deadlines = Deadlines(buckets, tunables)
     model, now_ms = dict[bytes, int](), 50
     for _ in range(1500):
         choice, key = rng.random(), b"%d" % rng.randrange(key_count)
@@ -100,7 +104,7 @@ def test_steady_expiry_examines_few_deadlines_per_key(buckets: int) -> None:
 
 @LAYOUTS
 def test_one_call_does_bounded_work_when_all_bounds_pass_at_once(buckets: int) -> None:
-    deadlines = Deadlines(buckets, search_work=5000)
+    deadlines = Deadlines(buckets, Tunables(deadline_search_work=5000))
     keys, work_max = [b"%d" % key for key in range(60_000)], 6000 + 2 * LEAF_KEYS_MAX
     set_all(deadlines, ((key, 100) for key in keys))
     set_all(deadlines, ((key, 200 + number % 2) for number, key in enumerate(keys[1:])))
