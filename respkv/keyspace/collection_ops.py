@@ -17,7 +17,7 @@ from respkv.keyspace.view import NO_EXPIRY
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.reply_limit import size_of
 from respkv.storage.batch import State, is_expiry
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Writer
 from respkv.storage.record import Record
 
 
@@ -25,7 +25,7 @@ class CollectionOps(WriteTxn):
     """Adds collections to `WriteTxn`. A collection's contents are changed through the `Collection` objects that these
     methods return."""
 
-    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
+    def __init__(self, engine: Writer, now: Callable[[], float]) -> None:
         super().__init__(engine, now)
         self.encodings = Encodings()
 

@@ -36,7 +36,7 @@ from respkv.keyspace.values import STRING
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import EXPIRY_MAX
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Reader, Writer
 from respkv.storage.record import OVERHEAD_BYTES, Record
 
 __all__ = ["NO_EXPIRY", "Database", "Db"]
@@ -56,7 +56,7 @@ class Db(StringOps, CollectionOps):
     number: Final = 0
     """The number of the database that this object serves."""
 
-    def __init__(self, engine: Engine, now: Callable[[], float] = lambda: 0.0) -> None:
+    def __init__(self, engine: Writer, now: Callable[[], float] = lambda: 0.0) -> None:
         """`now` is the clock, in seconds, by which slow commands are suspended."""
         super().__init__(engine, now)
         self._now = now
@@ -67,7 +67,7 @@ class Db(StringOps, CollectionOps):
     def reader(self) -> Db:
         """A second `Db` on the same storage engine. It reads the data as of the last applied Raft entry, even while
         this one has a write transaction open."""
-        reader = Db(self.engine, self._now)
+        reader = Db(self._writer, self._now)
         reader.ahead_ms, reader.encodings = self.ahead_ms, self.encodings
         reader.idle, reader._raws = self.idle, self._raws
         return reader
@@ -205,7 +205,7 @@ class Database:
     # --- shared by all databases of the shard
 
     @property
-    def engine(self) -> Engine:
+    def engine(self) -> Reader:
         return self._db.engine
 
     @property

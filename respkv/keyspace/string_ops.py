@@ -13,13 +13,13 @@ from respkv.keyspace.values import STRING
 from respkv.keyspace.view import NO_EXPIRY, Found, length_of
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.storage.batch import Patch, is_expiry
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Writer
 
 
 class StringOps(WriteTxn):
     """Adds string writes to `WriteTxn`."""
 
-    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
+    def __init__(self, engine: Writer, now: Callable[[], float]) -> None:
         super().__init__(engine, now)
         self.patches = True
         """Whether a partial update of a large string, or a change of expiry, may be written as a delta."""

@@ -27,7 +27,7 @@ from respkv.keyspace.values import STRING, TREE_FLAG, ReadNeedsLog
 from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch, Patch, is_expiry
-from respkv.storage.engine import Engine, ExpiryIndex, Measure
+from respkv.storage.engine import ExpiryIndex, Measure, Reader
 from respkv.storage.record import LargeRecord, Record
 
 NO_EXPIRY: Final = 0
@@ -52,7 +52,7 @@ def _with_expiry(found: bytes | Record | Measure, expire_ms: int) -> Record | Me
 class ReadView:
     """Reads the applied state and, while a write transaction is open, the changes made in it. Single-threaded."""
 
-    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
+    def __init__(self, engine: Reader, now: Callable[[], float]) -> None:
         self.engine = engine
         self.tunables = engine.tunables
         self.now_ms = engine.clock_ms
@@ -66,7 +66,7 @@ class ReadView:
         self._cached = engine.cache.get_cached
         self.batch: Batch | None = None
         """The changes of the open write transaction; None if there is none."""
-        self._source: Engine | Batch = engine
+        self._source: Reader | Batch = engine
         self.slot_record = SlotRecord()
         """The shard's migration state as of the last applied entry."""
         self.hidden = slot_set(frozenset())

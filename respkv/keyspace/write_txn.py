@@ -33,15 +33,16 @@ from respkv.keyspace.system import (
 from respkv.keyspace.usage import Frequency
 from respkv.keyspace.view import ReadView
 from respkv.storage.batch import CLEAR_FIELD, EXPIRED, GONE, Columns, Patch
-from respkv.storage.engine import Engine
+from respkv.storage.engine import Writer
 from respkv.storage.record import Record
 
 
 class WriteTxn(ReadView):
     """Adds write transactions, and writes that do not depend on a key's type, to `ReadView`."""
 
-    def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
+    def __init__(self, engine: Writer, now: Callable[[], float]) -> None:
         super().__init__(engine, now)
+        self._writer = engine
         self.observer: Observer | None = None
         self.pages = PageCache(engine, check=self.suspender.check)
         self.awaited: Mapping[bytes, object] = {}
@@ -84,7 +85,7 @@ class WriteTxn(ReadView):
     def append(self, index: int, term: int, now_ms: int, columns: Columns, changes: Changes | None = None) -> None:
         """Applies `columns`, the encoded records of Raft entry `index`, whose timestamp is `now_ms`. `changes` is the
         result of `end` if this replica executed the entry."""
-        self.engine.append(index, term, now_ms, columns, {} if changes is None else changes.batch.changes)
+        self._writer.append(index, term, now_ms, columns, {} if changes is None else changes.batch.changes)
         self.applied(columns, changes)
 
     def applied(self, columns: Columns, changes: Changes | None) -> None:

@@ -35,8 +35,6 @@ from respkv.tunables import Tunables
 BUSY_PASSES: Final = 240
 """The write load counts as heavy if it would fill a data file within this many calls of `Maintenance.maintain`."""
 
-BUSY_RUNS: Final = BUSY_PASSES
-
 SCAN_KEYS_MAX: Final = 4096
 """The maximum number of keys that `Reader.scan` yields at once."""
 
@@ -288,9 +286,11 @@ class Reader(Statistics, Protocol):
     path: Path
     cache: ReadCache
     """Strings that were read recently. The engine keeps it consistent with writes."""
-    on_damage: OnDamage
     bucket_of: Callable[[bytes], int]
     hidden: range
+
+    @property
+    def on_damage(self) -> OnDamage: ...
 
     @property
     def group_of(self) -> Callable[[bytes], range]:
