@@ -1,4 +1,4 @@
-"""The receivers of a shard's replies."""
+"""The receivers of a shard's replies, and the functions by which server code submits its own operations."""
 
 from __future__ import annotations
 
@@ -71,58 +71,6 @@ class Caller:
         """Tells the caller that its replies will take at least another second, so that it can extend its timeout."""
 
 
-class SingleCaller(Caller):
-    """Receives the outcome of one command of `client`: `on_reply` gets its reply, or `on_failure` the shard's error."""
-
-    __slots__ = ("_client", "_error", "_on_failure", "_on_reply", "_reply")
-
-    def __init__(self, client: Any, on_reply: OnReply, on_failure: OnError) -> None:
-        super().__init__()
-        self._client = client
-        self._on_reply = on_reply
-        self._on_failure = on_failure
-        self._reply: Any = None
-        self._error: RespError | None = None
-
-    @property
-    def client(self) -> Any:
-        return self._client
-
-    def put(self, token: int, value: Any) -> None:
-        self._reply = value
-
-    def fail_command(self, token: int, error: RespError) -> None:
-        self._error = error
-
-    def done(self) -> None:
-        if self._error is None:
-            self._on_reply(self._reply)
-        else:
-            self._on_failure(self._error)
-
-
-class TrackedCaller(SingleCaller):
-    """A `SingleCaller` that keeps waiting for the outcome of a command that is in flight at its deadline.
-
-    `on_overdue` gets the `-TIMEOUT` that would end another caller. `on_reply` or `on_failure` still follows.
-    The latter gets `-TIMEOUT` only if the outcome cannot be found out any more.
-    """
-
-    __slots__ = ("on_overdue",)
-
-    on_overdue: OnError
-
-    def __init__(
-        self,
-        client: Any,
-        on_reply: OnReply,
-        on_failure: OnError,
-        on_overdue: OnError,
-    ) -> None:
-        super().__init__(client, on_reply, on_failure)
-        self.on_overdue = on_overdue
-
-
 Sink = tuple[Caller, int]
 """The destination of a reply: the caller and its token for the command."""
 
@@ -137,8 +85,35 @@ Entrance = Callable[[Caller, int, list[bytes]], None]
 """The `write` or `read` method of a shard."""
 
 
+class _Operation(Caller):
+    """Receives the outcome for `submit`."""
+
+    __slots__ = ("_client", "_on_failure", "_on_outcome", "_outcome", "on_overdue")
+
+    def __init__(self, size: int, client: Any, on_reply: OnReply | None, on_failure: OnError | None) -> None:
+        super().__init__(size)
+        self._client = "" if client is None else client
+        self._on_outcome: OnReply | None = on_reply
+        self._on_failure = on_failure or on_reply
+        self._outcome: Reply = None
+
+    @property
+    def client(self) -> Any:
+        return self._client
+
+    def put(self, token: int, value: Reply) -> None:
+        self._outcome = value
+
+    def fail_command(self, token: int, error: RespError) -> None:
+        self._outcome, self._on_outcome = error, self._on_failure
+
+    def done(self) -> None:
+        if self._on_outcome is not None:
+            self._on_outcome(self._outcome)
+
+
 def submit(
-    write: Entrance,
+    enter: Entrance,
     args: list[bytes],
     on_reply: OnReply | None,
     client: Any = None,
@@ -150,19 +125,12 @@ def submit(
 
     If the operation belongs to a client's pipeline, pass the pipeline's `handles`, so that later reads wait for it.
     """
-    client = "" if client is None else client
-    on_reply = on_reply or (lambda _reply: None)
-    on_failure = on_failure or on_reply
-    caller = (
-        TrackedCaller(client, on_reply, on_failure, on_overdue)
-        if on_overdue
-        else SingleCaller(client, on_reply, on_failure)
-    )
-    caller.size = sum(map(len, args))
+    caller = _Operation(sum(map(len, args)), client, on_reply, on_failure)
+    caller.on_overdue = on_overdue
     if handles is not None:
         caller.handles = handles
     caller.pending = 1  # keeps the callback out of the read path, which would catch its exceptions and reply again
-    write(caller, 0, args)
+    enter(caller, 0, args)
     finish(caller)
 
 
